@@ -67,6 +67,7 @@ def create_handlers(hf: AsyncClient, provider: ProviderClient, ledger: AsyncLedg
         "payments/{payment}/collect",
         lock="customers/{customer}",
         recover=find_charge,
+        verify=True,  # also looks before a first charge, if the store may have lost records
         keep=True,  # so that `reconcile` needs no message
         final=(Declined,),
     )
@@ -118,6 +119,7 @@ def create_handlers(hf: AsyncClient, provider: ProviderClient, ledger: AsyncLedg
         "payments/{payment}/refunds/{refund_id}",
         lock="customers/{customer}",
         recover=find_refund,
+        verify=True,
         keep=True,
         final=(Declined, RefundRefused),
     )

@@ -99,6 +99,7 @@ def find_charge(order: Charge) -> str | NotDone:
 @hf.once(
     "payments/{order.payment}/charge",
     recover=find_charge,
+    verify=True,  # also looks before a first charge, if the store may have lost records
     keep=True,
     final=FINAL,
     no_effect=(stripe.RateLimitError,),
@@ -134,6 +135,7 @@ def find_capture(order: Capture) -> str | NotDone:
 @hf.once(
     "payments/{order.payment}/captures/{order.capture_id}",
     recover=find_capture,
+    verify=True,
     keep=True,
     final=FINAL,
     no_effect=(stripe.RateLimitError, NotAuthorized),
@@ -197,6 +199,7 @@ def find_refund(order: Refund) -> str | NotDone:
 @hf.once(
     "payments/{order.payment}/refunds/{order.refund_id}",
     recover=find_refund,
+    verify=True,
     keep=True,
     final=FINAL,
     no_effect=(NotCaptured,),  # not a 429: by then the refund is booked
