@@ -29,6 +29,7 @@ from holdfast_coordinator.node import Node, compaction
 from holdfast_coordinator.node.gc_tuning import GcTuner
 from holdfast_coordinator.node.initial_limits import InitialLimitsHost
 from holdfast_coordinator.node.limits_keeper import LimitsKeeper
+from holdfast_coordinator.node.loss_log import LossLog
 from holdfast_coordinator.node.node import explain_unsupported_entry
 from holdfast_coordinator.node.readiness import ReadinessLog, format_status_line
 from holdfast_coordinator.node.vitals import HealthCollector
@@ -152,9 +153,11 @@ async def _serve(
     keeper = LimitsKeeper(node, reloader.config)
     reloader.listeners.append(keeper.set_config)
     reloading = asyncio.create_task(reloader.reload_on_request(reload_requested), name="reload")
+    losses = asyncio.create_task(LossLog(config.incarnation).follow(node), name="log losses")
     await asyncio.wait((stop, engine.failed), return_when=asyncio.FIRST_COMPLETED)
     readiness.stop()
     reloading.cancel()
+    losses.cancel()
     await keeper.stop()
     manager.notify_stopping()
     if not engine.failed.done():

@@ -78,6 +78,7 @@ class Worker:
             return {}
         names = ("token", "remaining", "fence", "horizon", "previous", "checkpoints", "recovering")
         names += ("generation", "doubt_age_ms", "doubt_later_attempts", "doubt_check_after_ms")
+        names += ("verification",)
         body = dict(zip(names, rest, strict=False))
         ending = ("token", "ended", "floor", "resolved", "failed")
         previous = zip(ending, body["previous"][0] or (), strict=False)
@@ -132,6 +133,28 @@ async def test_outcome_reported_by_a_retried_job_decides_if_its_key_still_needs_
         assert "code" not in await worker.call("release", token=2, outcome=outcome)
     granted = await worker.acquire("pay", attempt=RECOVER)
     assert (granted["token"], granted.get("recovering")) == (3, doubt)
+
+
+@pytest.mark.parametrize(
+    ("in_period", "verify", "begins_body", "leaves_doubt"),
+    [
+        (True, True, False, False),
+        (True, True, True, True),
+        (True, False, False, True),
+        (False, True, False, True),
+    ],
+)
+async def test_first_attempt_begins_as_a_lookup_only_if_it_verifies_during_a_period(
+    worker, in_period, verify, begins_body, leaves_doubt
+):
+    period = {"action": "start", "reason": "restored", "operator": "ops"}
+    await worker.post("verification", period | {"prefix": "pay" if in_period else "x"}, "chief")
+    granted = await worker.acquire("pay", attempt=FIRST | {"verify": verify})
+    assert granted.get("verification") == (1 if in_period else None)
+    if begins_body:
+        await worker.post("locks/mark", {"session": SESSION, "token": 1, "mark": "body"})
+    await worker.call("release", token=1, outcome="failed")
+    assert ((await worker.read("pay"))["closed"] is not None) == leaves_doubt
 
 
 async def test_pending_key_admits_only_a_lookup_and_ends_as_declined(worker, node):
@@ -226,6 +249,7 @@ async def test_bad_input_is_refused_with_its_field_and_never_submitted(worker, n
         ({"attempt": FIRST | {"recover": "yes"}}, "attempt.recover"),
         ({"attempt": FIRST | {"arguments": {"amount": 5}}}, "attempt.arguments"),
         ({"attempt": FIRST | {"arguments": "é" * 2_049}}, "attempt.arguments"),
+        ({"attempt": FIRST | {"verify": "always"}}, "attempt.verify"),
         ({"attempt": FIRST | {"lookup": 1}}, "attempt.lookup"),
         ({"attempt": FIRST | {"any_digest": "yes"}}, "attempt.any_digest"),
         ({"attempt": FIRST | {"key": "other"}}, "attempt.key"),

@@ -18,8 +18,8 @@ from schemathesis.checks import load_all_checks
 from schemathesis.pytest.lazy import get_all_tests
 from schemathesis.specs.openapi.checks import positive_data_acceptance
 
-from holdfast import wire
-from holdfast.protocol import bodies
+from holdfast import portable, wire
+from holdfast.protocol import bodies, transfer
 from holdfast.reading.spelling import find_invisible_character
 from holdfast.table import ClosedBy, Ended, EventRecord, Limits
 from holdfast.table.event_log import Kind
@@ -69,6 +69,11 @@ async def test_openapi_document_lists_exactly_the_routes_of_the_server(node):
         ("MarkRequest", bodies.MarkBody),
         ("ForceReleaseRequest", bodies.ForceReleaseBody),
         ("ResolveRequest", bodies.ResolveClosedKeyBody),
+        ("SetVerificationRequest", bodies.SetVerificationBody),
+        ("ReadRecordsRequest", bodies.ReadRecordsBody),
+        ("ImportRecordsRequest", bodies.ImportRecordsBody),
+        ("PortableRecord", portable.PortableRecord),
+        ("PortableDoubt", portable.PortableDoubt),
         ("LateWriteRequest", bodies.StaleWriteReportBody),
         ("ExplainRequest", bodies.ExplainBody),
         ("ReadClosedRequest", bodies.ListClosedKeysBody),
@@ -113,6 +118,13 @@ def test_openapi_bounds_match_default_limits():
     assert SCHEMAS["ReleaseRequest"]["properties"]["error"]["maxLength"] == wire.ERROR_BYTES_MAX
     check_after = SCHEMAS["MarkRequest"]["properties"]["check_after_ms"]
     assert check_after["maximum"] == wire.CHECK_AFTER_MS_MAX
+    duration = SCHEMAS["SetVerificationRequest"]["properties"]["duration_ms"]
+    assert duration["maximum"] == wire.VERIFICATION_MS_MAX
+    imported = SCHEMAS["ImportRecordsRequest"]["properties"]
+    assert imported["records"]["maxItems"] == portable.RECORDS_PER_IMPORT_MAX
+    assert imported["floor"]["maximum"] == wire.IMPORTED_FLOOR_MAX
+    page_size = SCHEMAS["ReadRecordsRequest"]["properties"]["limit"]
+    assert page_size["maximum"] == transfer.RECORDS_PER_PAGE_MAX
     for name in ("CompleteRequest", "ResolveRequest"):
         retain = SCHEMAS[name]["properties"]["retain_ms"]
         assert (retain["minimum"], retain["maximum"]) == (wire.RETAIN_MS_MIN, wire.RETAIN_MS_MAX)
@@ -133,6 +145,10 @@ def test_openapi_enums_match_state_machine():
     assert set(SCHEMAS["Mode"]["enum"]) == set(get_args(Mode))
     assert set(SCHEMAS["OnUnclean"]["enum"]) == set(get_args(OnUnclean))
     assert SCHEMAS["MarkRequest"]["properties"]["mark"]["enum"] == list(get_args(wire.AttemptMark))
+    imported = SCHEMAS["Imported"]["properties"]["outcomes"]["items"]
+    assert imported["enum"] == list(get_args(portable.ImportOutcome))
+    cause = SCHEMAS["Periods"]["properties"]["periods"]["items"]["properties"]["cause"]
+    assert cause["enum"] == list(get_args(wire.VerificationCause))
     outcomes = SCHEMAS["ReleaseRequest"]["properties"]["outcome"]["enum"]
     assert set(outcomes) == {*get_args(ReleaseOutcome), None}
     assert set(SCHEMAS["Record"]["properties"]["kind"]["enum"]) == set(get_args(Kind))
@@ -223,6 +239,7 @@ NOT_EXPRESSIBLE = {
     "GET /v1/history": [positive_data_acceptance],
     "POST /v1/history/read": [positive_data_acceptance],
     "POST /v1/locks/late-write": [positive_data_acceptance],
+    "POST /v1/records/import": [positive_data_acceptance],  # distinct keys below the prefix
     "GET /v1/events": [positive_data_acceptance],
     "GET /v1/stream": [positive_data_acceptance],  # a WebSocket; `test_stream` speaks one
     "POST /v1/cluster/replace-node": [positive_data_acceptance],

@@ -26,6 +26,9 @@ REQUIRED = {
     "fence": 1,
     "mark": "body",
     "highest": 2,
+    "action": "start",
+    "records": [],
+    "floor": 0,
 }
 
 

@@ -30,8 +30,9 @@ info:
 
     **Format level 5** is required for `attempt`, `outcome` of a release, `keys` of a complete and `result` of a resolve. Until all nodes
     are upgraded, such a request is refused with `conflict` (`no_leader` if the level may be about to rise), or by an older node with `bad_request`.
-    **Format level 8** is required in the same way for `arguments`, `lookup` and `any_digest` of an attempt, `error` of a release,
-    `new_idempotency_key`, and `/v1/locks/mark`, which an older node answers with `not_found`.
+    **Format level 8** is required in the same way for `arguments`, `lookup`, `any_digest` and `verify` of an attempt, `error` of a release,
+    `new_idempotency_key`, and a POST to `/v1/locks/mark`, `/v1/verification` or `/v1/records/import`. An older node answers these paths,
+    and `/v1/records/read`, with `not_found`.
 
     **Authentication.** If `access` is set in cluster.yml, a call without `Authorization: Bearer ...` or a client certificate gets a 401.
     An identity has the rights `acquire`, `read`, `force` or `admin` for key prefixes. A missing right is a 403, whether or not the key
@@ -44,6 +45,7 @@ tags:
   - {name: sessions, description: A session holds locks for as long as its client renews its lease.}
   - {name: locks, description: "Acquire, release and inspect locks."}
   - {name: operators, description: Manual interventions. The history records the operator and the reason.}
+  - {name: records, description: "Verification periods after a loss of records, and moving records between stores."}
   - {name: history, description: Past and present events.}
   - {name: node, description: Node health and cluster administration.}
   - {name: console, description: The web console.}
@@ -612,6 +614,101 @@ paths:
         "415": {$ref: "#/components/responses/UnsupportedMediaType"}
         "500": {$ref: "#/components/responses/Internal"}
         "503": {$ref: "#/components/responses/Unavailable"}
+
+  /v1/verification:
+    get:
+      tags: [records]
+      operationId: listVerificationPeriods
+      summary: List the periods in which records may be missing.
+      description: |
+        A restore, an import or an operator starts a period. In it, an attempt that finds its key without a record is granted with
+        `verification`. The longest matching prefix decides. The list has only the periods that decide for a key that the caller may read.
+      parameters: [{$ref: "#/components/parameters/consistency"}]
+      responses:
+        "200":
+          description: The periods, sorted by prefix.
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/Periods"}}
+            application/msgpack: {schema: {$ref: "#/components/schemas/Periods"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "500": {$ref: "#/components/responses/Internal"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+    post:
+      tags: [records]
+      operationId: setVerification
+      summary: Start, shorten or end a verification period.
+      description: |
+        `start` shortens no period and `end` lengthens none, so both can be repeated. Needs `force` for every key below the prefix.
+        At most 100 prefixes have a period of their own; the `limit` of that refusal is `verification_periods`.
+      requestBody: {$ref: "#/components/requestBodies/SetVerification"}
+      responses:
+        "200":
+          description: The periods are as requested.
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/VerificationChanged"}}
+            application/msgpack: {schema: {$ref: "#/components/schemas/VerificationChanged"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "415": {$ref: "#/components/responses/UnsupportedMediaType"}
+        "429": {$ref: "#/components/responses/LimitReached"}
+        "500": {$ref: "#/components/responses/Internal"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        "504": {$ref: "#/components/responses/UnknownOutcome"}
+
+  /v1/records/read:
+    post:
+      tags: [records]
+      operationId: readRecords
+      summary: Read a page of results and doubts, in the form that an import takes.
+      description: |
+        Keys are sorted by their bytes; pass `next` as `after` for the next page. A page may be shorter than `limit`, or empty, without
+        being the last. A running attempt appears as the doubt that it would leave. Needs `admin`, and `read` for all keys.
+      requestBody: {$ref: "#/components/requestBodies/ReadRecords"}
+      responses:
+        "200":
+          description: A page.
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/RecordPage"}}
+            application/msgpack: {schema: {$ref: "#/components/schemas/RecordPage"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "415": {$ref: "#/components/responses/UnsupportedMediaType"}
+        "500": {$ref: "#/components/responses/Internal"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+
+  /v1/records/import:
+    post:
+      tags: [records]
+      operationId: importRecords
+      summary: Add a batch of records from another store.
+      description: |
+        A different record is never replaced, so a batch can be repeated. Every batch, also an empty one, raises the tokens above `floor`,
+        and starts or extends a verification period of 30 days for `prefix`. A batch that is invalid or exceeds a limit is refused as a
+        whole. Needs `admin`, and `force` for all keys.
+      requestBody: {$ref: "#/components/requestBodies/ImportRecords"}
+      responses:
+        "200":
+          description: The outcome of each record.
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/Imported"}}
+            application/msgpack: {schema: {$ref: "#/components/schemas/Imported"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "413": {$ref: "#/components/responses/TooLarge"}
+        "415": {$ref: "#/components/responses/UnsupportedMediaType"}
+        "429": {$ref: "#/components/responses/LimitReached"}
+        "500": {$ref: "#/components/responses/Internal"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        "504": {$ref: "#/components/responses/UnknownOutcome"}
 
   /v1/history:
     get:
@@ -1215,6 +1312,27 @@ components:
           schema: {$ref: "#/components/schemas/ResolveRequest"}
           example: {key: payments/78, token: 18, reason: the provider has no such capture, operator: ops@example.org}
         application/msgpack: {schema: {$ref: "#/components/schemas/ResolveRequest"}}
+    SetVerification:
+      required: true
+      content:
+        application/json:
+          schema: {$ref: "#/components/schemas/SetVerificationRequest"}
+          example: {action: start, prefix: payments/, reason: the key template has changed, operator: ops@example.org}
+        application/msgpack: {schema: {$ref: "#/components/schemas/SetVerificationRequest"}}
+    ReadRecords:
+      required: true
+      content:
+        application/json:
+          schema: {$ref: "#/components/schemas/ReadRecordsRequest"}
+          example: {prefix: payments/, limit: 1000}
+        application/msgpack: {schema: {$ref: "#/components/schemas/ReadRecordsRequest"}}
+    ImportRecords:
+      required: true
+      content:
+        application/json:
+          schema: {$ref: "#/components/schemas/ImportRecordsRequest"}
+          example: {records: [{key: payments/77, digest: 9f86d081, result: receipt, retain_ms: 86400000}], floor: 18, operator: ops@example.org}
+        application/msgpack: {schema: {$ref: "#/components/schemas/ImportRecordsRequest"}}
     LateWrite:
       required: true
       content:
@@ -1423,6 +1541,11 @@ components:
         any_digest:
           description: Do not compare the digest. A key in doubt keeps its own digest and arguments.
           type: [boolean, "null"]
+        verify:
+          description: |
+            Begin with the mark `lookup` if the grant has `verification`. Then ask the provider, and mark `body` before you do the work.
+            This implies `recover`.
+          type: [boolean, "null"]
     AcquireRequest:
       description: |
         Exactly one of `key` and `keys`; at least one of `session` and `ttl_ms`; `request_id` and `settled` need `session`. `limit` goes
@@ -1577,6 +1700,69 @@ components:
       anyOf:
         - {properties: {result: {type: "null"}, retain_ms: {type: "null"}}}
         - {required: [result], properties: {result: {type: string}, new_idempotency_key: {enum: [false, null]}}}
+    SetVerificationRequest:
+      type: object
+      additionalProperties: false
+      required: [action, reason, operator]
+      properties:
+        action: {type: string, enum: [start, end]}
+        reason: {$ref: "#/components/schemas/Reason"}
+        operator: {$ref: "#/components/schemas/Operator"}
+        prefix: {$ref: "#/components/schemas/OptionalPrefix", description: All keys if absent.}
+        duration_ms:
+          description: The period lasts at least this long after `start` (30 days if absent), and at most this long after `end` (0 if absent).
+          type: [integer, "null"]
+          minimum: 0
+          maximum: 31622400000
+      anyOf:
+        - {properties: {action: {const: end}}}
+        - {properties: {duration_ms: {type: [integer, "null"], minimum: 1}}}
+    ReadRecordsRequest:
+      type: object
+      additionalProperties: false
+      properties:
+        prefix: {$ref: "#/components/schemas/OptionalPrefix"}
+        limit: {type: [integer, "null"], minimum: 1, maximum: 5000, description: 100 if absent. A node with a lowered `list_limit_max` returns at most that many.}
+        after: {$ref: "#/components/schemas/OptionalKey"}
+    ImportRecordsRequest:
+      type: object
+      additionalProperties: false
+      required: [records, floor, operator]
+      properties:
+        records: {type: array, maxItems: 500, items: {$ref: "#/components/schemas/PortableRecord"}, description: "Each key once, and below `prefix`."}
+        floor: {type: integer, minimum: 0, maximum: 4503599627370496, description: The `floor` of the exported page.}
+        operator: {$ref: "#/components/schemas/Operator"}
+        prefix: {$ref: "#/components/schemas/OptionalPrefix", description: The prefix that was exported.}
+    PortableRecord:
+      description: "What a store knows of the work of one key: `result` and `retain_ms`, or `doubt`, or only `generation`."
+      type: object
+      additionalProperties: false
+      required: [key]
+      properties:
+        key: {$ref: "#/components/schemas/Key"}
+        digest: {type: [string, "null"], minLength: 1, maxLength: 128}
+        result: {type: [string, "null"], maxLength: 4096}
+        retain_ms: {type: [integer, "null"], minimum: 1, maximum: 2592000000, description: The remaining retention time.}
+        doubt: {oneOf: [{$ref: "#/components/schemas/PortableDoubt"}, {type: "null"}]}
+        generation: {type: [integer, "null"], minimum: 1, maximum: 4503599627370496, description: As in a grant.}
+    PortableDoubt:
+      description: A key that is in doubt or pending. The fields are those of `Closure` and `Doubt`.
+      type: object
+      additionalProperties: false
+      required: [ended]
+      properties:
+        ended: {type: string, enum: [released, expired, forced]}
+        age_ms: {$ref: "#/components/schemas/Milliseconds"}
+        owner: {$ref: "#/components/schemas/OptionalOwner"}
+        context: {$ref: "#/components/schemas/OptionalContext"}
+        ended_wall_ms: {$ref: "#/components/schemas/OptionalCount"}
+        error: {$ref: "#/components/schemas/ErrorClass"}
+        arguments: {type: [string, "null"], maxLength: 4096}
+        check_after_ms: {type: [integer, "null"], minimum: 0, maximum: 31622400000}
+        later_attempts: {$ref: "#/components/schemas/Count"}
+        later_age_ms: {$ref: "#/components/schemas/OptionalCount"}
+        later_wall_ms: {$ref: "#/components/schemas/OptionalCount"}
+        later_error: {$ref: "#/components/schemas/ErrorClass"}
     LateWriteRequest:
       type: object
       additionalProperties: false
@@ -1859,6 +2045,52 @@ components:
       additionalProperties: false
       required: [resolved]
       properties: {resolved: {type: boolean}}
+    Periods:
+      type: object
+      additionalProperties: false
+      required: [periods]
+      properties:
+        periods:
+          type: array
+          items:
+            type: object
+            additionalProperties: false
+            required: [prefix, number, age_ms, remaining_ms, cause, reason, operator]
+            properties:
+              prefix: {$ref: "#/components/schemas/Prefix"}
+              number: {$ref: "#/components/schemas/Token", description: The `verification` of its grants.}
+              age_ms: {$ref: "#/components/schemas/Milliseconds"}
+              remaining_ms: {$ref: "#/components/schemas/Milliseconds", description: "With 0, the keys are exempt from the period of a shorter prefix."}
+              cause: {type: string, enum: [restore, failover, missing_tables, import, operator], description: Only SQL stores have the second and third.}
+              reason: {$ref: "#/components/schemas/OptionalReason"}
+              operator: {$ref: "#/components/schemas/OptionalOperator"}
+        consistency: {$ref: "#/components/schemas/Local"}
+        age_ms: {$ref: "#/components/schemas/Age"}
+    VerificationChanged:
+      type: object
+      additionalProperties: false
+      required: [changed]
+      properties: {changed: {type: boolean, const: true}}
+    RecordPage:
+      type: object
+      additionalProperties: false
+      required: [records, next, floor]
+      properties:
+        records: {type: array, items: {$ref: "#/components/schemas/PortableRecord"}}
+        next: {oneOf: [{$ref: "#/components/schemas/Key"}, {type: "null"}], description: Pass as `after` for the next page. Null on the last page.}
+        floor: {$ref: "#/components/schemas/Count", description: No token issued so far is higher.}
+    Imported:
+      type: object
+      additionalProperties: false
+      required: [outcomes, floor]
+      properties:
+        outcomes:
+          description: |
+            Parallel to `records`. `updated`: an earlier import had brought the key's doubt. `already_done`: the key has a result, and the
+            record has none. The last five are conflicts, which leave the key as it was; after `held`, repeat the record later.
+          type: array
+          items: {type: string, enum: [added, updated, unchanged, already_done, held, other_arguments, other_result, other_attempt, other_idempotency_key]}
+        floor: {$ref: "#/components/schemas/Token", description: All later tokens are higher.}
     Grant:
       type: object
       additionalProperties: false
@@ -1904,6 +2136,9 @@ components:
         doubt_age_ms: {$ref: "#/components/schemas/Milliseconds", description: "With `recovering`, from format level 8 on: `age_ms` of the `Doubt`."}
         doubt_later_attempts: {$ref: "#/components/schemas/Count", description: With `doubt_age_ms`.}
         doubt_check_after_ms: {$ref: "#/components/schemas/Milliseconds", description: Only if the key is pending; 0 if it is overdue.}
+        verification:
+          $ref: "#/components/schemas/Token"
+          description: Only for an attempt that finds its key without a record in a verification period; its number. The work may have been done.
     Released:
       type: object
       required: [released]
@@ -2041,6 +2276,7 @@ components:
 
         The end of a failed hold has `ended` "released" and `reason` "failed". A `resolved` record with `context` "done" marked the key as
         done instead of opening it; one with "new_idempotency_key" started a generation. The mark `not_done` also writes a `resolved` record.
+        So does an import, with `reason` "imported", and `context` "done" for a result or else "imported".
 
         The `reason` of an attempt's end is "failed", "pending", "lookup", "no_effect" or "declined", and absent after an ordinary result.
         A colon and the error's class may follow the last two.
@@ -2512,6 +2748,13 @@ components:
             outdated_limits: {type: array, items: {type: string}, description: The limits in which the file differs from the replicated ones.}
             reload_refused: {type: boolean, description: Whether the last reload was refused.}
             secondary_secret: {type: boolean, description: "Whether a second cluster secret is valid, as during a rotation."}
+        incarnation:
+          description: A restore needs an `incarnation` above both. Absent on older nodes.
+          type: object
+          required: [configured, of_tokens]
+          properties:
+            configured: {$ref: "#/components/schemas/Count", description: The value in this node's cluster.yml.}
+            of_tokens: {$ref: "#/components/schemas/Count", description: "The last token divided by 2^40, which an import can raise."}
         redis_databases:
           description: Whether the database numbers of the Redis port have their own locks.
           type: object

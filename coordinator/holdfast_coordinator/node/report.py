@@ -90,6 +90,8 @@ class ProcessHealth:
     was_reload_refused: bool = False
     find_outdated_limits: Callable[[Machine], Sequence[str]] = lambda _: ()
     """A function that names the limits in which the node's cluster.yml differs from the given lock table."""
+    incarnation: int = 0
+    """The `incarnation` of the node's cluster.yml."""
 
 
 @dataclass(frozen=True, slots=True)

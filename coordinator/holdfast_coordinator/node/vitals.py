@@ -75,6 +75,7 @@ class HealthCollector:
             has_secondary_secret=self._config.secondary_secret is not None,
             was_reload_refused=self.reload_error is not None,
             find_outdated_limits=partial(find_outdated_limits, self._config),
+            incarnation=self._config.incarnation,
         )
 
 

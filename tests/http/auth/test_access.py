@@ -77,6 +77,16 @@ WHO: dict[str, tuple[Any, dict[str, Any]]] = {
     "POST /v1/locks/explain": (READERS, {"json": LOCK}),
     "GET /v1/closed": (READERS, {"params": {"prefix": "mine/"}}),
     "POST /v1/closed/read": (READERS, {"json": {"prefix": "mine/"}}),
+    "GET /v1/verification": (READERS | {"neighbour"}, {}),
+    "POST /v1/verification": (
+        {"forcer", "everything"},
+        {"json": SAID | {"action": "start", "prefix": "mine/"}},
+    ),
+    "POST /v1/records/read": ({"backup", "everything"}, {"json": {"prefix": "mine/"}}),
+    "POST /v1/records/import": (
+        {"everything"},
+        {"json": {"records": [], "floor": 0, "operator": "Ada", "prefix": "mine/"}},
+    ),
     "GET /v1/history": (READERS, {"params": LOCK}),
     "POST /v1/history/read": (READERS, {"json": LOCK}),
     "GET /v1/history/export": ({"auditor", "backup", "everything"}, {}),

@@ -3,12 +3,14 @@
 A line has the authenticated identity, the route, the stated operator and reason, and the outcome, including denials.
 Lock keys are omitted because they may be personal data; the logged tokens lead to them in the lock history. The
 authentication middleware writes the line for every route marked as audited, so a handler cannot forget to; handlers
-only add fields.
+only add fields. The successful calls of an export or import, of which there may be thousands, share lines.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 import structlog
@@ -22,27 +24,79 @@ if TYPE_CHECKING:
     from holdfast_coordinator.access import Identity
 
 ANONYMOUS_IDENTITY_LABEL: Final = "(no identity is asked for)"
+SERIES_INTERVAL_SECONDS: Final = 10.0
+"""The time for which the calls that repeat a logged one are collected in one line."""
+
+_SUMMED_FIELDS: Final = ("calls", "records")
 _log = structlog.get_logger("holdfast.audit")
 
 
-@contextlib.contextmanager
-def log_audit_line_on_exit(identity: Identity, call: str) -> Iterator[dict[str, Any]]:
-    """Write an audit log line when the block exits, including any fields added to the yielded dict.
+@dataclass(slots=True)
+class _Series:
+    """The calls that have repeated a logged one. `subject` has the fields that they share, and `line` their totals."""
 
-    The logged outcome is `done`, the code of a raised `Problem`, or `unknown_outcome` after any other exception or a
-    cancellation.
-    """
-    fields: dict[str, Any] = {}
-    outcome = wire.Code.UNKNOWN_OUTCOME.value
-    try:
-        yield fields
-        outcome = "done"
-    except Problem as problem:
-        outcome = problem.code.value
-        raise
-    finally:
-        name = identity.name or ANONYMOUS_IDENTITY_LABEL
-        _log.warning("audit", identity=name, call=call, outcome=outcome, **fields)
+    subject: dict[str, Any]
+    timer: asyncio.TimerHandle
+    line: dict[str, Any] | None = None
+
+
+class AuditLog:
+    """The writer of a node's audit lines. It holds back at most one line for each identity and route."""
+
+    def __init__(self) -> None:
+        self._series: dict[tuple[str, str], _Series] = {}
+
+    @contextlib.contextmanager
+    def record_call(
+        self, identity: Identity, call: str, *, is_batch: bool
+    ) -> Iterator[dict[str, Any]]:
+        """Log a call when the block exits, including any fields added to the yielded dict.
+
+        The logged outcome is `done`, the code of a raised `Problem`, or `unknown_outcome` after any other exception or a
+        cancellation. A successful batch may be logged up to `SERIES_INTERVAL_SECONDS` later, together with its repetitions.
+        """
+        fields: dict[str, Any] = {}
+        outcome = wire.Code.UNKNOWN_OUTCOME.value
+        try:
+            yield fields
+            outcome = "done"
+        except Problem as problem:
+            outcome = problem.code.value
+            raise
+        finally:
+            name = identity.name or ANONYMOUS_IDENTITY_LABEL
+            line = {"identity": name, "call": call, "outcome": outcome, **fields}
+            if is_batch and outcome == "done":
+                self._add_to_series((name, call), {**line, "calls": 1})
+            else:
+                _log.warning("audit", **line)
+
+    def flush(self) -> None:
+        """Write the lines that are held back."""
+        for key in list(self._series):
+            self._end_series(key)
+
+    def _add_to_series(self, key: tuple[str, str], line: dict[str, Any]) -> None:
+        subject = {name: line.get(name) for name in ("operator", "prefix")}
+        series = self._series.get(key)
+        if series is not None and series.subject == subject:
+            if series.line is not None:
+                line |= {name: series.line[name] + line[name] for name in _SUMMED_FIELDS}
+                line["floor"] = max(series.line["floor"], line["floor"])
+            series.line = line
+            return
+        if series is not None:
+            self._end_series(key)
+        _log.warning("audit", **line)
+        loop = asyncio.get_running_loop()
+        timer = loop.call_later(SERIES_INTERVAL_SECONDS, self._end_series, key)
+        self._series[key] = _Series(subject, timer)
+
+    def _end_series(self, key: tuple[str, str]) -> None:
+        series = self._series.pop(key)
+        series.timer.cancel()
+        if series.line is not None:
+            _log.warning("audit", **series.line)
 
 
 def qualify_operator_name(identity: Identity, stated_name: str) -> str:

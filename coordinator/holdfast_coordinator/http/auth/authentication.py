@@ -21,12 +21,13 @@ from holdfast_coordinator.access import (
 )
 from holdfast_coordinator.config.certificates import subject_alt_names
 from holdfast_coordinator.http.auth import rights
-from holdfast_coordinator.http.auth.audit import log_audit_line_on_exit
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from aiohttp.typedefs import Handler, Middleware
+
+    from holdfast_coordinator.http.auth.audit import AuditLog
 
 AUDIT_REQUEST_KEY: Final = web.RequestKey("audit", dict[str, Any])
 IDENTITY_REQUEST_KEY: Final = web.RequestKey("identity", Identity)
@@ -54,7 +55,7 @@ def get_route_name(request: web.Request) -> str | None:
     return f"{method} {resource.canonical}"
 
 
-def create_auth_middleware(access: AccessRules) -> Middleware:
+def create_auth_middleware(access: AccessRules, audit: AuditLog) -> Middleware:
     """Create the middleware that authenticates, authorizes and audits each request, and ends it if its rights are revoked."""
     in_progress: dict[int, web.Request] = {}  # by id, because a request is not hashable
     access.on_replaced(
@@ -73,7 +74,8 @@ def create_auth_middleware(access: AccessRules) -> Middleware:
         in_progress[id(request)] = request
         try:
             if rule is not None and rule.audited:
-                with log_audit_line_on_exit(identity, call) as request[AUDIT_REQUEST_KEY]:
+                with audit.record_call(identity, call, is_batch=rule.is_batch) as fields:
+                    request[AUDIT_REQUEST_KEY] = fields
                     rights.authorize(identity, call)
                     return await handler(request)
             rights.authorize(identity, call)

@@ -47,6 +47,8 @@ class AccessRule(NamedTuple):
     """Whether requests are written to the audit log, because they affect other clients or the cluster."""
     additional_right: Right | None = None
     """A second right that the route requires on the same keys."""
+    is_batch: bool = False
+    """Whether a request is one of many in an export or import. Its handler must audit `records` and `floor`."""
 
 
 _ALL: Final = AccessScope.ALL  # looking up a member of an enum is slow before Python 3.12
@@ -85,11 +87,11 @@ ROUTE_ACCESS_RULES: Final[dict[str, AccessRule]] = {
     "POST /v1/verification": _FORCE_RELEASE_RULE,
     # Like a backup, an export has the digests of all keys.
     "POST /v1/records/read": AccessRule(
-        AccessScope.ALL, Right.ADMIN, audited=True, additional_right=Right.READ
+        AccessScope.ALL, Right.ADMIN, audited=True, additional_right=Right.READ, is_batch=True
     ),
     # An import sets results, as `resolve` does, and raises the fences of all keys.
     "POST /v1/records/import": AccessRule(
-        AccessScope.ALL, Right.ADMIN, audited=True, additional_right=Right.FORCE
+        AccessScope.ALL, Right.ADMIN, audited=True, additional_right=Right.FORCE, is_batch=True
     ),
     "GET /v1/history": _READ_KEY_RULE,
     "POST /v1/history/read": _READ_KEY_RULE,

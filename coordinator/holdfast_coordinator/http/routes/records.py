@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
+from holdfast import wire
 from holdfast.protocol import bodies, transfer
+from holdfast.protocol.problems import bad_request
+from holdfast.table import encode_operation
 from holdfast.table.outcomes import Imported, VerificationChanged
 from holdfast.table.scanning import KeyPageScan
 from holdfast.table.transfer_rules import WITH_RECORD, read_portable_record
@@ -19,16 +23,27 @@ from holdfast_coordinator.http.routes.handler_context import (
     build_response,
     define_post_route,
     fit_page,
-    parse_query,
+    parse_consistency,
     read_body_rejecting_query,
 )
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
+    from holdfast.table.verification import Periods
+
+IMPORT_BYTES_MAX: Final = 2 * wire.BODY_BYTES_MAX
+"""The largest encoded import. It must fit a log entry, however high `body_bytes_max` is set."""
 
 _decode_verification: Final = bodies.Decoder(bodies.SetVerificationBody).decode
 _decode_read: Final = bodies.Decoder(bodies.ReadRecordsBody).decode
 _decode_import: Final = bodies.Decoder(bodies.ImportRecordsBody).decode
+
+
+class _ReadPeriodsView(transfer.PeriodsView, frozen=True):
+    """The verification periods, with the staleness of a local read."""
+
+    consistency: str | msgspec.UnsetType = msgspec.UNSET
+    age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
 class RecordHandlers:
@@ -48,15 +63,15 @@ class RecordHandlers:
 
     async def list_periods(self, request: web.Request) -> web.Response:
         """Return the verification periods that apply to a key that the client may read."""
-        parse_query(request, frozenset())
+        consistency = parse_consistency(request)
         readable = get_readable_prefixes(get_identity(request), "")
-        state = (await self._context.wait_for_linearizable_read()).state
-        periods = {
-            prefix: period
-            for prefix, period in state.periods.items()
-            if any(prefix.startswith(each) or each.startswith(prefix) for each in readable)
-        }
-        return build_response(request, transfer.build_periods_view(periods, state.cluster_time_ms))
+
+        def read_table(machine: Machine) -> _ReadPeriodsView:
+            periods = _select_periods(machine.state.periods, readable)
+            view = transfer.build_periods_view(periods, machine.cluster_time_ms)
+            return _ReadPeriodsView(view.periods)
+
+        return await self._context.respond_with_table_read(request, consistency, read_table)
 
     async def set_verification(self, request: web.Request) -> web.Response:
         """Start or end a verification period on behalf of an operator."""
@@ -67,6 +82,7 @@ class RecordHandlers:
             operator=operation.operator,
             reason=operation.reason,
             action=operation.action,
+            prefix=operation.prefix,
             duration_ms=operation.duration_ms,
         )
         authorize(identity, "POST /v1/verification", (operation.prefix,))
@@ -78,6 +94,10 @@ class RecordHandlers:
         """Return a page of an export."""
         body = await read_body_rejecting_query(request, _decode_read)
         read = transfer.parse_records_request(body)
+        get_audit_fields(request).update(prefix=read.prefix)
+        limit, list_limit_max = read.limit, self._context.limits.list_limit_max
+        if list_limit_max < wire.LIST_LIMIT_MAX:
+            limit = min(limit, list_limit_max)  # a short page is valid, so an export needs no retry
 
         def page(machine: Machine, scan: KeyPageScan) -> transfer.RecordPageView:
             found = (read_portable_record(machine.state, key) for key in scan.keys)
@@ -86,10 +106,10 @@ class RecordHandlers:
             following = records[-1].key if is_cut else scan.following
             return transfer.RecordPageView(records, following, machine.last_token)
 
-        scan = KeyPageScan(WITH_RECORD, (read.prefix,), read.after, read.limit)
-        return build_response(
-            request, await self._context.scan_in_slices(scan, "linearizable", page)
-        )
+        scan = KeyPageScan(WITH_RECORD, (read.prefix,), read.after, limit)
+        view = await self._context.scan_in_slices(scan, "linearizable", page)
+        get_audit_fields(request).update(records=len(view.records), floor=view.floor)
+        return build_response(request, view)
 
     async def import_records(self, request: web.Request) -> web.Response:
         """Import one batch of records."""
@@ -97,9 +117,25 @@ class RecordHandlers:
         body = await read_body_rejecting_query(request, _decode_import)
         operation = transfer.parse_import_request(body)
         get_audit_fields(request).update(
-            operator=operation.operator, records=len(operation.records), floor=operation.floor
+            operator=operation.operator,
+            prefix=operation.prefix,
+            records=len(operation.records),
+            floor=operation.floor,
         )
+        if (size := len(encode_operation(operation))) > IMPORT_BYTES_MAX:
+            detail = f"take {size} bytes, and the limit is {IMPORT_BYTES_MAX}; send fewer at a time"
+            raise bad_request("records", detail)
         operation = replace(operation, operator=qualify_operator_name(identity, operation.operator))
         imported = await self._context.submit(identity, operation, Imported)
         view = transfer.ImportedView(list(imported.outcomes), imported.floor)
         return build_response(request, view)
+
+
+def _select_periods(periods: Periods, readable: tuple[str, ...]) -> Periods:
+    """Return the periods that decide for a readable key: those below a readable prefix, and the nearest above each."""
+    nearest = {max(filter(each.startswith, periods), key=len, default=None) for each in readable}
+    return {
+        prefix: period
+        for prefix, period in periods.items()
+        if prefix in nearest or prefix.startswith(readable)
+    }

@@ -8,6 +8,7 @@ import msgspec
 
 from holdfast.protocol.views import ClusterView, MemberView
 from holdfast.table.doubt_summary import DoubtSummary
+from holdfast.table.incarnations import incarnation_of
 from holdfast.table.limits import hash_limits
 from holdfast_coordinator.node import usage
 from holdfast_coordinator.node.report import (
@@ -82,6 +83,13 @@ class ConfigView(msgspec.Struct, frozen=True):
     secondary_secret: bool
 
 
+class IncarnationView(msgspec.Struct, frozen=True):
+    """The incarnation in a node's cluster.yml, and that of the fencing tokens, which an import may have raised."""
+
+    configured: int
+    of_tokens: int
+
+
 class RedisDatabasesView(msgspec.Struct, frozen=True):
     """The cluster's Redis database mode and, while it is `shared`, the numbers that a node has recently served."""
 
@@ -119,6 +127,7 @@ class NodeReportView(msgspec.Struct, frozen=True):
     usage: list[LimitUsage]
     history: HistoryUsage
     config: ConfigView
+    incarnation: IncarnationView
     members: list[MemberView]
     refused_directories: dict[str, str]
 
@@ -176,6 +185,7 @@ def build_node_report_view(
         usage=metrics.measure_limit_usage(machine),
         history=usage.measure_history(machine, vitals.history),
         config=ConfigView(outdated, vitals.was_reload_refused, vitals.has_secondary_secret),
+        incarnation=IncarnationView(vitals.incarnation, incarnation_of(machine)),
         members=_build_member_views(status),
         refused_directories=dict(storage.refused_directories),
     )

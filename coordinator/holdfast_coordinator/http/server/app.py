@@ -21,6 +21,7 @@ from holdfast.wire import Code
 from holdfast_coordinator.access import AccessRules
 from holdfast_coordinator.config import HistorySettings, HttpLimits, TenantRateLimit
 from holdfast_coordinator.console import ConsoleHandlers
+from holdfast_coordinator.http.auth.audit import AuditLog
 from holdfast_coordinator.http.auth.authentication import create_auth_middleware
 from holdfast_coordinator.http.auth.rights import ROUTE_ACCESS_RULES
 from holdfast_coordinator.http.routes.backups import BackupHandlers
@@ -119,14 +120,14 @@ def create_app(
     context.set_quota_labels(metrics.quota_labels or tenant_label_map(rates))
     context.follow_limits()
     stop_following_limits = node.on_applied(context.follow_limits)
-    rules = AccessRules(access)
+    rules, audit = AccessRules(access), AuditLog()
     watchers = WatcherRegistry(node)
     metrics.open_watchers.set_function(lambda: watchers.count)
     in_flight = InFlightCounter(limits.requests_in_flight_max)
     app = web.Application(
         middlewares=[
             _create_middleware(metrics, in_flight),
-            create_auth_middleware(rules),
+            create_auth_middleware(rules, audit),
         ],
         client_max_size=limits.body_bytes_max,
     )
@@ -166,11 +167,12 @@ def create_app(
         watchers.stop()
         await streams.stop()
 
-    async def stop_counting(app: web.Application) -> None:
+    async def clean_up(app: web.Application) -> None:
+        audit.flush()
         await context.doubts.stop()
 
     app.on_shutdown.append(stop_watching)
-    app.on_cleanup.append(stop_counting)
+    app.on_cleanup.append(clean_up)
     return app
 
 

@@ -66,7 +66,7 @@ SUPPORTED_FIELDS: Final = frozenset(
         *("session", "ttl_ms", "owner", "context", "request_id", "settled", "key", "keys"),
         *("mode", "limit", "on_unclean", "delay_ms", "require_clean", "attempt"),
         *("token", "outcome", "result", "retain_ms", "value", "number"),
-        *("digest", "recover"),
+        *("digest", "recover", "verify"),
     }
 )
 """Fields of a request body, and of its `attempt`, that the fast path accepts.

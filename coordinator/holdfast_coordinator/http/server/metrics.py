@@ -262,6 +262,11 @@ class _NodeMetricsCollector(Collector):
             ("history_max_bytes", "Disk budget of the history.", history.bytes_max),
             ("history_needed_bytes", "Size that the retention time needs.", history.needed_bytes),
             ("checkpoints", "Keys that carry a checkpoint.", counts.checkpoints),
+            (
+                "verification_remaining_seconds",
+                "Time until the last verification period ends; 0 without one.",
+                _measure_verification_ms(self._node.machine) / 1000,
+            ),
             ("redis_keys", "Keys of the Redis port.", counts.redis_keys),
             ("trail_revision", "Revision of the newest event.", event_log.last_revision),
             (
@@ -337,6 +342,11 @@ def _has_leader(status: ClusterStatus, report: NodeReport) -> bool:
     """
     reachable = {status.node, *(peer.name for peer in report.peers if peer.connected)}
     return status.leader in reachable
+
+
+def _measure_verification_ms(machine: Machine) -> int:
+    now_ms = machine.cluster_time_ms
+    return max([0, *(each.deadline_ms - now_ms for each in machine.state.periods.values())])
 
 
 def _collect_closed_key_metrics(delayed: int, done: int, doubts: DoubtSummary) -> Iterator[Metric]:

@@ -255,6 +255,7 @@ async def test_request_that_sets_a_newly_added_body_field_bypasses_the_fast_path
     ("path", "fields", "is_general"),
     [
         (ACQUIRE, {"attempt": {"digest": "d", "recover": True}}, False),
+        (ACQUIRE, {"attempt": {"digest": "d", "verify": True}}, False),
         (ACQUIRE, {"attempt": {"digest": "d", "arguments": ""}}, True),
         (ACQUIRE, {"attempt": {"digest": "d", "lookup": True}}, True),
         (ACQUIRE, {"attempt": {"digest": "d", "any_digest": True}}, True),
