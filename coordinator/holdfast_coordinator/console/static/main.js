@@ -14,6 +14,7 @@ import * as lock from "./screen_lock.js";
 import * as locks from "./screen_locks.js";
 import * as session from "./screen_session.js";
 import * as sessions from "./screen_sessions.js";
+import { loadPeriods, verificationNotice } from "./verification.js";
 import { pluralize, duration, formatTime } from "./format.js";
 
 const SCREENS = { locks, lock, sessions, session, closed, cluster };
@@ -30,7 +31,7 @@ const TYPING_MS = 250;
 const refreshAll = () => [feed, status].forEach((each) => each.poll());
 const root = document.getElementById("page");
 const page = {
-  cluster: null, report: null, findings: [], grantsPerSecond: null,
+  cluster: null, report: null, findings: [], periods: [], grantsPerSecond: null,
   action: null,
   open: (action) => change({ action }),
   find: (typed) => {
@@ -84,11 +85,11 @@ function showFromTheTop() {
 }
 
 async function loadStatus(before) {
-  const [members, report, { findings }] = await Promise.all([callApi("cluster"), callApi("cluster/node"), callApi("cluster/findings")]);
+  const [members, report, { findings }, periods] = await Promise.all([callApi("cluster"), callApi("cluster/node"), callApi("cluster/findings"), loadPeriods()]);
   const loadedAt = performance.now();
   const since = before ? (loadedAt - before.loadedAt) / 1000 : 0;
   const grants = before ? report.locks.grants_total - before.report.locks.grants_total : 0;
-  return { cluster: members, report, findings, grantsPerSecond: since > 0 ? grants / since : null, loadedAt };
+  return { cluster: members, report, findings, periods, grantsPerSecond: since > 0 ? grants / since : null, loadedAt };
 }
 
 async function onStatusUpdate() {
@@ -167,7 +168,7 @@ function pageNotices() {
       p("Other nodes may have newer data: ", links(otherNodeUrls())),
     );
   if (feed.problem && feed.value) return errorNotice(feed.problem);
-  return [healthNotice(), inDoubtNotice()];
+  return [healthNotice(), verificationNotice(page.periods), inDoubtNotice()];
 }
 
 function healthNotice() {

@@ -255,16 +255,18 @@ const hold = (each, doubt) =>
     td({ "data-label": "Token", class: "figure" }, each.token),
   );
 
-// A change by an operator or by reconcile, with the result before and after it.
+// A change by an operator, by reconcile or by an import, with the result before and after it.
 function resolution(record) {
   const { revision, wall_ms: at, token, context, result_before: before, result_after: after } = record;
   const marked = parseErrorResult(after) ? "marked declined" : "marked done";
+  // An operator may give the same reason, but then the record has a result or no such context.
+  const imported = context === "imported" ? "imported without a result" : context === "done" && record.reason === "imported" && after === undefined ? "result imported" : null;
   const what = context === "done" ? marked : context === "new_idempotency_key" ? "reopened with a new idempotency key" : "reopened";
   const side = (words, result) => fact(words, result === undefined ? span({ class: "faint" }, "no result") : code({ dir: "auto" }, describeResult(result)));
   return tr(
     { key: `resolved ${revision}` },
     td({ "data-label": "At" }, formatTime(at)),
-    td({ class: "main", colspan: 4 }, what, operatorNote(record), (before ?? after) === undefined ? null : dl({ class: "change" }, side("Before", before), side("After", after))),
+    td({ class: "main", colspan: 4 }, imported ? [`${imported} by `, person(record.operator)] : [what, operatorNote(record)], (before ?? after) === undefined ? null : dl({ class: "change" }, side("Before", before), side("After", after))),
     td({ "data-label": "Token", class: "figure" }, token),
   );
 }

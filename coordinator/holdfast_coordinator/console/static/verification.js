@@ -1,0 +1,36 @@
+// The banner for verification periods, in which a key without a record may still have been paid.
+import { ApiError, readLocal } from "./api.js";
+import { code, li, p, span, strong, ul } from "./elements.js";
+import { key, notice, person } from "./components.js";
+import { count, duration } from "./format.js";
+
+const CAUSES = { restore: "after a restore", import: "after an import", operator: "started" };
+const LISTED_MAX = 5;
+
+// An older node lacks the call, and an identity may lack the right to read. Neither has periods to show.
+export async function loadPeriods() {
+  try {
+    return (await readLocal("verification")).periods;
+  } catch (problem) {
+    if (problem instanceof ApiError && ["not_found", "forbidden"].includes(problem.code)) return [];
+    throw problem;
+  }
+}
+
+export function verificationNotice(periods) {
+  if (!periods.some((each) => each.remaining_ms > 0)) return null;
+  const hidden = periods.length - LISTED_MAX;
+  return notice(
+    "wait",
+    p(strong("Verification period: records may be missing. "), "Functions with ", code("verify=True"), " ask the provider before a first attempt. Others may repeat work that was done."),
+    ul(periods.slice(0, LISTED_MAX).map((each) => li({ key: each.prefix }, describe(each))), hidden > 0 ? li(`and ${count(hidden)} more`) : null),
+    p(strong("Do: "), "hold back old messages for those other functions. When no old message can return, end the period with ", code("holdfast verification end"), "."),
+  );
+}
+
+const describe = ({ prefix, remaining_ms: left, age_ms: age, cause, operator, reason }) => [
+  prefix === "" ? "All keys" : key(prefix),
+  left === 0
+    ? ": exempt"
+    : [`: ${duration(left)} left, ${CAUSES[cause] ?? cause} ${duration(age)} ago`, operator ? [" by ", person(operator)] : null, reason ? [": ", span({ dir: "auto" }, reason)] : null],
+];
