@@ -277,5 +277,5 @@ def _require_newer_incarnation(config: ClusterConfig, machine: table.Machine) ->
     raise BackupError(
         f"{config.file}: $.incarnation is {config.incarnation}, but the backup is from incarnation {before}; write "
         f"`incarnation: {before + 1}` on every machine (or a higher, unused value if the cluster was restored since "
-        "that backup). This keeps new tokens above all earlier ones and locks out the old cluster's nodes"
+        "that backup, or has imported records). This keeps new tokens above all earlier ones and locks out the old cluster's nodes"
     )

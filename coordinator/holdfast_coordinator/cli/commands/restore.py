@@ -5,10 +5,11 @@ from __future__ import annotations
 import dataclasses
 from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 
+from holdfast import wire
 from holdfast.cli import exit_codes
 from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
@@ -19,6 +20,16 @@ from holdfast_coordinator.cli.progress import ByteProgress, begin_step
 if TYPE_CHECKING:
     from holdfast_coordinator.config import ClusterConfig
     from holdfast_coordinator.offline_backup import ReplayedDirectory
+
+
+PERIOD_NOTICE: Final = (
+    "records may be missing, so a verification period of 30 days begins when the cluster serves at format level 8: "
+    "once functions with verify=True look before they act, and others may repeat finished work; see `holdfast verification`"
+)
+IMPORT_NOTICE: Final = (
+    "an import of records can raise the tokens to a later incarnation, which an older backup does not show: "
+    "if there was one, check that first_token is above every fence in use before you start the nodes"
+)
 
 
 @click.command(short_help="Restore a stopped cluster from a backup.")
@@ -66,6 +77,9 @@ def restore(
     The restored cluster is a new incarnation: its tokens exceed all that could have been granted since the backup, and
     nodes of the old cluster cannot join it. It may have a different number of nodes.
 
+    Records from after the backup are lost, so a verification period of 30 days begins: `once` functions with verify=True
+    run `recover` before every first attempt. Functions without it may repeat finished work.
+
     Stop every node first. Run this command on every machine with the same FILE, cluster.yml and --holds, then start all
     nodes without --bootstrap. They serve once all are connected; nodes restored from different files reject each other.
     See docs/operations/backup-and-restore.md for how --holds affects running clients.
@@ -112,6 +126,7 @@ def restore(
     if as_json:
         if summary is not None:
             done["source"] = dataclasses.asdict(summary)
+        done["verification_period_ms"] = wire.RETAIN_MS_MAX
         print_json({"file": None if file is None else str(file), "ok": True, **done})
         return
     directories = done.pop("directories")
@@ -124,6 +139,8 @@ def restore(
         print_notice(f"the limits of {path} replace those of the backup: {name} {change}")
     if summary is not None:
         config_loading.print_warnings(summary.warnings)
+    print_notice(PERIOD_NOTICE)
+    print_notice(IMPORT_NOTICE)
     print_notice(
         "run the same restore on every other machine, compare the sha256, then start all nodes"
     )
