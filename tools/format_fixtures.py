@@ -34,6 +34,7 @@ import msgpack
 import msgspec
 import redis.asyncio
 
+from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.table import (
     Acquire,
     Attempt,
@@ -74,6 +75,7 @@ from holdfast.table.levels import (
 from holdfast.table.limit_rules import build_set_limits
 from holdfast.table.operations import (
     FlushRedisScripts,
+    ImportRecords,
     LoadRedisScript,
     MarkAttempt,
     RedisListing,
@@ -83,6 +85,7 @@ from holdfast.table.operations import (
     ReleaseWithError,
     ResolveWithNewGeneration,
     SetRedisDatabases,
+    SetVerification,
 )
 from holdfast.wire import build_error_result
 from holdfast_coordinator.local_cluster import LocalCluster
@@ -201,6 +204,38 @@ def doubt_operations(last_token: int) -> list[Operation]:
     ]
 
 
+def transfer_operations() -> list[Operation]:
+    """Return the verification periods and imports of level 8. The tokens end in a later incarnation."""
+    session = "i" * 32
+    doubt = PortableDoubt(
+        "released", 9_000, "worker-i", "t3", 1_600_000_000_000, "Timeout", '{"amount":5}', DAY_MS,
+        2, 4_000, 1_600_000_005_000, "ConnectionError",
+    )  # fmt: skip
+    records = (
+        PortableRecord("moved/done", "digest", '{"id":2}', DAY_MS),
+        PortableRecord("moved/pending", "digest", doubt=doubt),
+        PortableRecord("moved/renewed", generation=7),
+        PortableRecord("moved/settled", "digest", doubt=PortableDoubt("expired")),
+    )
+    settled = PortableRecord("moved/settled", "digest", '{"id":3}', DAY_MS)
+
+    def attempt(key: str, *, verify: bool) -> Acquire:
+        terms = Terms(attempt=Attempt(key, "digest", recover=True, verify=verify))
+        return Acquire((key,), session, request_id=key, wait_ms=20_000, terms=terms)
+
+    return [
+        OpenSession(session, 60_000),
+        SetVerification("start", "checked/", DAY_MS, "the template has changed", "on-call"),
+        SetVerification("end", "checked/exempt/", 0, "no old messages", "on-call"),
+        attempt("checked/verifying", verify=True),
+        attempt("checked/unverified", verify=False),
+        attempt("checked/exempt/1", verify=True),
+        attempt("once/recovering", verify=True),  # waits
+        ImportRecords(records, 1_000, "moved/", "on-call"),
+        ImportRecords((settled,), 18 * 10**12, "moved/", "on-call"),
+    ]
+
+
 def redis_operations() -> list[Operation]:
     """Return the operations of level 6, which leave every new kind of record in the state."""
     writes = (
@@ -247,6 +282,7 @@ def entries(level: int) -> list[bytes]:
             last_token += sum(type(each) is Acquire for each in later)
         later += attempt_operations(last_token)
         later += redis_operations() if level >= REDIS_KEYS_LEVEL else []
+        later += transfer_operations() if level >= DOUBT_DETAILS_LEVEL else []
         later += limit_operations() if level >= STORED_RECORDS_LEVEL else []
         further = enumerate(later, sequence + 1)
         numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
@@ -370,6 +406,7 @@ async def data_directories(directory: Path, level: int) -> dict[str, Any]:
                 await post(f"locks/{call}", {"session": session, "token": grant["token"], **fields})
         if level >= DOUBT_DETAILS_LEVEL:
             await _leave_pending_key(post, session)
+            await _leave_periods(post, session)
         if level >= REDIS_KEYS_LEVEL:
             async with redis.asyncio.from_url(f"redis://{cluster.redis['n1']}/2") as client:
                 await client.set("kept", b"\xff", nx=True)
@@ -407,6 +444,20 @@ async def _leave_pending_key(post: Callable[..., Awaitable[dict[str, Any]]], ses
     hold = {"session": session, "token": grant["token"]}
     await post("locks/mark", {**hold, "mark": "pending", "check_after_ms": DAY_MS})
     await post("locks/release", {**hold, "outcome": "failed", "error": "Pending"})
+
+
+async def _leave_periods(post: Callable[..., Awaitable[dict[str, Any]]], session: str) -> None:
+    """Leave imported records, the periods of an import and of an operator, and an attempt that verifies."""
+    records = [
+        {"key": "moved/done", "digest": "digest", "result": "2", "retain_ms": DAY_MS},
+        {"key": "moved/doubt", "digest": "digest", "doubt": {"ended": "expired"}},
+    ]
+    below = {"prefix": "moved/", "operator": "on-call"}
+    await post("records/import", {**below, "records": records, "floor": 1_000})
+    period = {"action": "start", "prefix": "checked/", "reason": "a new template"}
+    await post("verification", {**period, "operator": "on-call"})
+    attempt = {"digest": "digest", "verify": True}
+    await post("locks/acquire", {"key": "checked/1", "session": session, "attempt": attempt})
 
 
 async def _leave_and_join(cluster: LocalCluster, name: str) -> None:

@@ -158,6 +158,15 @@ def check_kept_state(machine: Machine, level: int, prefixes: tuple[str, ...]) ->
         pending = machine.closure("once/pending")
         assert (pending.by, pending.owner) == ("pending", "keeper")
         assert (pending.doubt.arguments, pending.doubt.error) == ('{"amount":5}', "Pending")
+        state = machine.state
+        assert machine.closure("moved/done").result == "2"
+        assert state.closures["moved/doubt"].details.is_imported
+        verifying = state.occupants["checked/1"]
+        assert (verifying.stage, verifying.verification) == ("lookup", verifying.token)
+    if machine.level >= DOUBT_DETAILS_LEVEL:
+        causes = {prefix: each.cause for prefix, each in machine.state.periods.items()}
+        left = {"checked/": "operator", "moved/": "import"} if level >= DOUBT_DETAILS_LEVEL else {}
+        assert causes == ({"": "restore"} if incarnation_of(machine) else left)
     for prefix in prefixes if level >= STORED_RECORDS_LEVEL else ():
         assert machine.closure(f"{prefix}/done").result == f"result of {prefix}"
         assert machine.state.history.has_unresolved_unclean_end(f"{prefix}/unclean")
@@ -217,6 +226,8 @@ def test_backup_of_every_version_is_restored_completely(level: int, tmp_path: Pa
             assert getattr(machine.counts(), name) == before[name]
         if level >= STORED_RECORDS_LEVEL:
             check_kept_state(machine, level, ("stored",))
+        machine.apply(Entry(0, 0, level=HIGHEST_LEVEL))
+        assert machine.state.periods[""].cause == "restore"
 
 
 def test_first_snapshot_after_an_upgrade_moves_records_to_the_disk_store(

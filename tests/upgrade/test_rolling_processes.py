@@ -14,6 +14,7 @@ import pytest
 import redis.asyncio
 
 import holdfast
+from holdfast.portable import PortableRecord
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast_coordinator.local_cluster import LocalCluster
 from kit.cluster import ClusterFactory
@@ -215,6 +216,8 @@ async def test_doubts_of_format_7_are_finished_after_a_rolling_upgrade(
         options = {"recover": find, "final": KeyError, "no_effect": IndexError}
         collect = client.once("payments/{payment}", **options)(charge)
         keeping = client.once("payments/{payment}", keep=True, **options)(charge)
+        verifying = client.once("checked/{payment}", verify=True, **options)(charge)
+        moved = [PortableRecord("checked/moved", None, '"paid elsewhere"', 3_600_000)]
         await until(lambda: all('"format_level": 7' in cluster.log(name) for name in cluster.names))
         await expect(collect, "late", TimeoutError(), TimeoutError)
         await expect(collect, "late", IndexError(), IndexError)
@@ -222,9 +225,18 @@ async def test_doubts_of_format_7_are_finished_after_a_rolling_upgrade(
         await expect(collect, "declined", KeyError(), KeyError)
         await expect(collect, "declined", TimeoutError(), KeyError)
         await expect(keeping, "kept", TimeoutError(), holdfast.Unsuitable)
-        for call in (client.settle(collect, "late"), client.reconcile(collect)):
+        for call in (client.settle(collect, "late"), client.reconcile(collect), verifying("late")):
             with pytest.raises(holdfast.Unsuitable, match="format level 8"):
                 await call
+        for call in (
+            client.start_verification(reason="too early", operator="olga"),
+            client.import_records(moved, floor=0, operator="olga"),
+        ):
+            with pytest.raises(holdfast.Refused, match="format level 8"):
+                await call
+        assert await client.verification_periods() == []
+        exported = [each.key for each in (await client.read_records("payments/")).records]
+        assert exported == ["payments/debit", "payments/declined", "payments/late"]
 
         work = Work(client)
         working = asyncio.ensure_future(work.go_on())
@@ -232,15 +244,21 @@ async def test_doubts_of_format_7_are_finished_after_a_rolling_upgrade(
         await restart_each(cluster, http, work)
         await until(lambda: all(raised in cluster.log(name) for name in cluster.names))
         await expect(keeping, "kept", holdfast.Pending(check_after=0), holdfast.Pending)
+        assert await client.verification_periods() == []
+        await client.import_records(moved, floor=10**9, operator="olga", prefix="checked/")
         await restart_each(cluster, http, work)
         working.cancel()
         await asyncio.gather(working, return_exceptions=True)
 
+        assert work.tokens == sorted(set(work.tokens))
+        assert work.tokens[-1] > 10**9
+        assert await verifying("moved") == "paid elsewhere"
         listed = [(each.by, each.owner) async for each in client.all_closures("payments/")]
         assert listed == [("in_doubt", "worker"), ("declined", None), *[("in_doubt", "worker")] * 2]
         found |= dict.fromkeys(("debit", "kept", "late"), "paid")
         result = await client.reconcile(keeping, older_than=0)
         assert result.settled == [f"payments/{each}" for each in found]
+        assert await verifying("late") == "paid"
         await expect(collect, "declined", TimeoutError(), KeyError)
 
 
