@@ -69,6 +69,11 @@ rows:
         text: 'Since its first attempt, or since a pending key was due. If it keeps growing, check that `holdfast reconcile` runs.'
         queries:
           - {legend: 'age', expr: 'max(holdfast_oldest_doubt_age_seconds{$C})'}
+      - title: Verification period
+        unit: s
+        text: 'While it runs, records may be missing, and only functions with `verify=True` look before they act.'
+        queries:
+          - {legend: 'remaining', expr: 'max(holdfast_verification_remaining_seconds{$C})'}
   - title: Capacity
     panels:
       - title: Replicated limits and quotas

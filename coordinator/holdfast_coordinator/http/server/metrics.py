@@ -262,11 +262,6 @@ class _NodeMetricsCollector(Collector):
             ("history_max_bytes", "Disk budget of the history.", history.bytes_max),
             ("history_needed_bytes", "Size that the retention time needs.", history.needed_bytes),
             ("checkpoints", "Keys that carry a checkpoint.", counts.checkpoints),
-            (
-                "verification_remaining_seconds",
-                "Time until the last verification period ends; 0 without one.",
-                _measure_verification_ms(self._node.machine) / 1000,
-            ),
             ("redis_keys", "Keys of the Redis port.", counts.redis_keys),
             ("trail_revision", "Revision of the newest event.", event_log.last_revision),
             (
@@ -291,6 +286,7 @@ class _NodeMetricsCollector(Collector):
             yield GaugeMetricFamily(f"holdfast_{name}", text, value=value)
         yield from _collect_health_metrics(report.vitals)
         yield from _collect_closed_key_metrics(counts.delayed, counts.done, self._metrics.doubts)
+        yield _build_verification_metric(self._node.machine)
         counters = (
             ("raft_leader_changes", "Leader changes observed by this node.", status.leader_changes),
             (
@@ -344,9 +340,11 @@ def _has_leader(status: ClusterStatus, report: NodeReport) -> bool:
     return status.leader in reachable
 
 
-def _measure_verification_ms(machine: Machine) -> int:
+def _build_verification_metric(machine: Machine) -> Metric:
     now_ms = machine.cluster_time_ms
-    return max([0, *(each.deadline_ms - now_ms for each in machine.state.periods.values())])
+    left_ms = max([0, *(each.deadline_ms - now_ms for each in machine.state.periods.values())])
+    text = "Time until the last verification period ends; 0 without one."
+    return GaugeMetricFamily("holdfast_verification_remaining_seconds", text, value=left_ms / 1000)
 
 
 def _collect_closed_key_metrics(delayed: int, done: int, doubts: DoubtSummary) -> Iterator[Metric]:
