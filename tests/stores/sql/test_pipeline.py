@@ -115,12 +115,6 @@ async def test_once_takes_four_round_trips_also_with_keep_verify_and_a_further_l
         monkeypatch.setattr(LibpqPipeline, "run", count)
         engine = hf._transport._store._engine
         sa.event.listen(engine, "before_cursor_execute", lambda *args: trips.append(args[2]))
-        monkeypatch.setattr(
-            hf._transport._store,
-            "_sweeper",
-            type("Idle", (), {"start_if_due": int, "close": int}),
-            raising=False,
-        )
         await collect("p1")
         assert trips == [(False, True), (True, True)] * 2
 

@@ -17,6 +17,7 @@ from holdfast.stores.sql import (
     endings,
     generations,
     migration,
+    obsolete_rows,
     records,
     schema,
     session_calls,
@@ -26,6 +27,7 @@ from holdfast.stores.sql import (
 from holdfast.table import Granted
 from holdfast.table.operations import Attempt
 from kit.waiting import until
+from stores.sql.sweeps import run_batch
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -122,14 +124,14 @@ async def test_once_runs_the_function_a_single_time_when_commit_responses_are_lo
 def test_cleanup_deletes_expired_results_in_bounded_batches_and_keeps_unresolved_records(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each complete and each sweep deletes a limited number of expired records, and nothing else."""
-    monkeypatch.setattr(sweeping, "RECORDS_PER_SWEEP", 5)
+    """Each batch of the sweep deletes a limited number of expired records, and nothing else."""
+    monkeypatch.setitem(obsolete_rows.ROWS_PER_BATCH, engine.name, 5)
     monkeypatch.setattr(sweeping, "PREVIOUS_HOLDS_RETAINED", 0)
     expired = select(func.count()).where(schema.records.c.expires_ms == 1)
     with engine.begin() as connection:
         attempt(connection, 1)
         endings.release_hold(connection, SESSION, attempt(connection, 2), "failed")
-        old = [f"old{number}" for number in range(endings.SWEPT_PER_RECORD + 7)]
+        old = [f"old{number}" for number in range(7)]
         records.replace_records(connection, old, token=1, result=b"", expires_ms=1)
         assert not records.read_records(connection, old)
         endings.complete_hold(
@@ -138,8 +140,7 @@ def test_cleanup_deletes_expired_results_in_bounded_batches_and_keeps_unresolved
         assert connection.execute(expired).scalar() == 7
         connection.execute(update(schema.sessions).values(deadline_ms=1))
         for left in (2, 0):
-            connection.execute(update(schema.store).values(swept_ms=0))
-            sweeping.delete_expired_rows_if_due(connection)
+            run_batch(connection)
             assert connection.execute(expired).scalar() == left
         closed = records.list_closed_keys(connection, "", None, None, 10)
         assert [(each.key, each.by, each.ended) for each in closed] == [
@@ -199,7 +200,7 @@ def test_sweep_deletes_abandoned_lookups_and_the_expired_generations_of_free_key
         connection.execute(update(schema.generations).values(expires_ms=1))
         generations.start_generation(connection, "recent", 7)
         connection.execute(update(schema.sessions).values(deadline_ms=1))
-        sweeping.sweep_attempts_and_generations(connection)
+        run_batch(connection)
         assert connection.execute(select(schema.records.c.key)).all() == [("k2",)]
         kept = select(schema.generations.c.key).where(schema.generations.c.expires_ms > 1)
         assert set(connection.execute(kept).scalars()) == {"k2", "recent"}

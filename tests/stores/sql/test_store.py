@@ -26,6 +26,7 @@ from holdfast.stores.sql import reads as looking
 from holdfast.stores.sql.store import SqlStore
 from holdfast.table import Granted, Previous
 from kit.waiting import block_until, until
+from stores.sql.sweeps import run_round
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -233,13 +234,14 @@ def test_row_count_stays_bounded_after_many_locks(
             .where(schema.sessions.c.id == OTHER)
             .values(deadline_ms=long_ago)
         )
-        sweeping.delete_expired_rows_if_due(connection)
+        run_round(connection)
         left = connection.execute(
             select(schema.locks.c.key).order_by(schema.locks.c.token)
         ).scalars()
         assert list(left) == ["held", "k18", "k19", "k20"]
-        for table, rows in ((schema.sessions, 1), (schema.requests, 1)):
-            assert connection.execute(select(func.count()).select_from(table)).scalar() == rows
+        assert connection.execute(select(schema.sessions.c.id)).all() == [(HOLDER,)]
+        asked = connection.execute(select(schema.requests.c.session)).scalars()
+        assert sorted(asked) == [sweeping.PROGRESS_SESSION, HOLDER]
     engine.dispose()
 
 

@@ -70,15 +70,6 @@ _ENDED_KEYS: Final = _UNSETTLED.with_only_columns(records.c.key).where(~_IS_HELD
 _SELECT_BY_TOKEN: Final = _CURRENT.where(records.c.token == bindparam("a_token"))
 _SELECT_BY_KEYS: Final = _CURRENT.where(records.c.key.in_(bindparam("some_keys", expanding=True)))
 _DELETE: Final = delete(records).where(records.c.key == bindparam("a_key"))
-_DELETE_EXPIRED: Final = delete(records).where(
-    records.c.key.in_(
-        select(records.c.key)
-        .where(records.c.expires_ms <= bindparam("now"))
-        .order_by(records.c.expires_ms)
-        .limit(bindparam("count"))
-        .with_for_update(skip_locked=True)
-    )
-)
 
 
 def _build_upsert_statement(dialect: str) -> Insert:
@@ -198,12 +189,6 @@ def delete_record(connection: Connection, key: str) -> None:
     send(connection, _DELETE, {"a_key": key})
 
 
-def list_abandoned_attempts(connection: Connection, count: int) -> list[str]:
-    """Return the keys of up to `count` attempts whose hold has ended without a write."""
-    query = _ENDED_KEYS.where(records.c.session.isnot(None)).limit(count)
-    return list(connection.execute(query).scalars())
-
-
 def date_doubts_of_earlier_releases(connection: Connection) -> None:
     """Let the doubts without details age from now on, without waiting for locked ones."""
     if not can_use_records_table(connection):
@@ -219,11 +204,3 @@ def date_doubts_of_earlier_releases(connection: Connection) -> None:
         keys = select(records.c.key).where(records.c.token.in_(tokens), records.c.result.is_(None))
         unlocked = records.c.key.in_(keys.with_for_update(skip_locked=True))
         connection.execute(update(records).where(unlocked).values(result=details))
-
-
-def delete_expired_results(connection: Connection, now: int, count: int) -> None:
-    """Delete up to `count` done records that expired by `now`, without waiting for locked ones.
-
-    The time is a parameter because PostgreSQL uses no index for a comparison with its running clock.
-    """
-    connection.execute(_DELETE_EXPIRED, {"now": now, "count": count})

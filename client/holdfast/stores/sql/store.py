@@ -4,7 +4,7 @@ Invariants:
 * Every call is one short transaction on a thread of a small pool. A waiter has neither a connection nor a transaction.
 * If a hold is missing while its session lives, the next renewal ends the session (`granted_holds.py`).
 * No session-level advisory locks: a pooler in front of the database would give them to other clients.
-* Renewals have a thread of their own, so that acquires never delay them.
+* Renewals have a thread of their own, so that acquires never delay them. So has the sweep (`sweeping.py`).
 """
 
 from __future__ import annotations
@@ -16,10 +16,6 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
 
-from sqlalchemy.exc import SQLAlchemyError
-
-from holdfast.connection.transport import NoResponse, NotSent
-from holdfast.errors import Unsuitable
 from holdfast.stores import base
 from holdfast.stores.base import DoneResult, Refusal, Resolution, StoreAcquireRequest
 from holdfast.stores.granted_holds import GrantedHolds
@@ -35,7 +31,7 @@ from holdfast.stores.sql.database import Database, DiskFull
 from holdfast.stores.sql.direct_calls import DirectCalls
 from holdfast.stores.threads import StoreThreadPool
 from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
-from holdfast.wire import MS_PER_SECOND, Code
+from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -54,7 +50,7 @@ T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
 THREADS: Final = {"postgresql": 8, "sqlite": 2}
-"""Worker threads per client, by dialect, in addition to the renewal thread. SQLite allows only one writer at a time."""
+"""Worker threads per client, by dialect, besides those for renewals and the sweep. SQLite allows only one writer at a time."""
 CLOSE_SECONDS: Final = 2.0
 """How long closing the store waits for running transactions. Hung threads are left to die with the process."""
 
@@ -64,7 +60,7 @@ class SqlStore:
 
     def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
         """Create the store without connecting to the database."""
-        self._database = Database(address, lambda dialect: THREADS[dialect] + 1)
+        self._database = Database(address, lambda dialect: THREADS[dialect] + 2)
         self._engine = self._database.engine
         self._transact = self._database.transact
         self.name: str = self._engine.dialect.name
@@ -73,22 +69,22 @@ class SqlStore:
         self._draw = draw
         self._work = StoreThreadPool("store", THREADS[self.name], self._on_pool_closed)
         self._renewals = StoreThreadPool("renew", 1, self._on_pool_closed)
-        self._pools_left = 2
+        sweep_thread = StoreThreadPool("sweep", 1, self._on_pool_closed)
+        self._sweeper = sweeping.Sweeper(self._transact, sweep_thread, clock, address.shown)
+        self._pools_left = 3
         self._pools = threading.Lock()
         self._notify_closed: Callable[[], object] = lambda: None
         self._granted = GrantedHolds()
         self.direct_calls = DirectCalls(self._transact, self._work, self._granted, clock)
-        self._swept_at = clock.now()
         self._wakes = WaiterWakeups()
         self._listener = self._database.create_listener(self._wakes, clock)
 
     async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
-        """Open a session, clean up old rows if due, and return the milliseconds left of the lease."""
+        """Open a session, start the sweep if it is due, and return the milliseconds left of the lease."""
         work = partial(self._transact, session_calls.open_session, session, ttl_ms, owner)
         left_ms = await self._renewals.run(work)
-        if await self._renewals.run(partial(self._maintain, sweeping.delete_expired_rows_if_due)):
-            # This part waits for key rows, which must not delay a renewal.
-            await self._work.run(partial(self._maintain, sweeping.sweep_attempts_and_generations))
+        await self._work.run(self._sweeper.read_schedule)
+        self._sweeper.start_if_due()
         return left_ms
 
     async def renew_session(self, session: str) -> int:
@@ -112,6 +108,7 @@ class SqlStore:
         except Refusal:
             self._granted.forget_session(session)
             raise
+        self._sweeper.start_if_due()
         return left_ms
 
     async def close_session(self, session: str) -> list[int]:
@@ -141,6 +138,7 @@ class SqlStore:
             request, poll, self._wakes, self._ensure_listening, self._clock, self._draw
         )
         self._granted.add(request.session, request.request_id, granted)
+        self._sweeper.start_if_due()
         return granted
 
     async def release(
@@ -162,10 +160,6 @@ class SqlStore:
         self, session: str, token: int, done: DoneResult, keys: Sequence[str] | None
     ) -> int:
         """End a hold, store its result, and return the remaining retention in milliseconds."""
-        # A worker can keep one session for months, and each of its jobs leaves a row in `holdfast_locks`.
-        if self._clock.now() - self._swept_at >= sweeping.SWEEP_EVERY_MS / MS_PER_SECOND:
-            self._swept_at = self._clock.now()
-            self._work.submit(self._delete_obsolete_rows)
         self._granted.forget_token(session, token)
         return await self._write_txn(endings.complete_hold, session, token, done, keys)
 
@@ -181,7 +175,10 @@ class SqlStore:
         """Return up to `limit` closed keys, sorted by key. A new doubt of an earlier release begins to age when it is listed."""
         page = await self._read_txn(records.list_closed_keys, prefix, by, after, limit)
         if any(each.doubt and not each.doubt.age_ms and not each.ended_wall_ms for each in page):
-            await self._work.run(partial(self._maintain, records.date_doubts_of_earlier_releases))
+            try:
+                await self._write_txn(records.date_doubts_of_earlier_releases)
+            except sweeping.FAILURES as error:
+                log.info("could not date the doubts of earlier releases: %s", error)
         return page
 
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
@@ -208,6 +205,7 @@ class SqlStore:
 
     async def aclose(self) -> None:
         """Stop the listener and the worker threads, and close all connections."""
+        self._sweeper.close()
         if self._listener is not None:
             await self._listener.aclose()
         self._wakes.wake_all()
@@ -237,18 +235,3 @@ class SqlStore:
 
     async def _read_txn(self, work: Callable[[Connection, *Arguments], T], *args: *Arguments) -> T:
         return await self._work.run(partial(self._transact, work, *args, read_only=True))
-
-    # -- on a thread
-
-    def _delete_obsolete_rows(self) -> None:
-        """Sweep the tables if that is due. The part that waits for key rows has a transaction of its own."""
-        if self._maintain(sweeping.delete_expired_rows_if_due):
-            self._maintain(sweeping.sweep_attempts_and_generations)
-
-    def _maintain(self, work: Callable[[Connection], T]) -> T | None:
-        """Run a transaction on which no call depends, logging any failure instead of raising it."""
-        try:
-            return self._transact(work)
-        except (NotSent, NoResponse, Refusal, SQLAlchemyError, Unsuitable) as error:
-            log.info("could not sweep the lock tables: %s", error)
-            return None

@@ -1,88 +1,290 @@
-"""Periodic deletion of obsolete rows, which keeps the SQL tables bounded."""
+"""The sweep that keeps the SQL tables bounded: its schedule, and the progress that all clients of a database share.
+
+Every minute a round starts, which passes over each kind of obsolete rows (`obsolete_rows.py`) in batches with pauses between them.
+
+Invariants:
+* One client at a time runs a batch, on a thread of its own. It claims the batch in `holdfast_store.swept_ms` and saves its progress
+  in a reserved row of `holdfast_requests`, so clients that live for a single lock continue each other's work.
+* Searches run in read-only transactions. A write transaction handles a bounded list of keys.
+* An ended hold is evicted only if `PREVIOUS_HOLDS_RETAINED` rows have higher tokens and its own is at or below the
+  `previous_horizon` of every later grant. Tokens can jump and have no index, so each round surveys them to find that limit.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+import asyncio
+import logging
+import math
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar, TypeVarTuple
 
-from sqlalchemy import delete, func, or_, select, update
+import msgspec
+from sqlalchemy import func, select, update
+from sqlalchemy.exc import SQLAlchemyError
 
-from holdfast.stores.base import ENDED_SESSION_SECONDS, PREVIOUS_HOLDS_RETAINED
-from holdfast.stores.sql import attempts, generations, key_rows
-from holdfast.stores.sql.migration import can_use_records_table
+from holdfast.connection.transport import NoResponse, NotSent
+from holdfast.errors import Unsuitable
+from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal
+from holdfast.stores.sql import obsolete_rows
+from holdfast.stores.sql.obsolete_rows import Batch
 from holdfast.stores.sql.reads import read_clock_ms
-from holdfast.stores.sql.records import (
-    date_doubts_of_earlier_releases,
-    delete_expired_results,
-    list_abandoned_attempts,
-)
-from holdfast.stores.sql.schema import locks, now_ms, queue, records, requests, sessions, store
-from holdfast.stores.sql.statements import session_is_alive
+from holdfast.stores.sql.schema import locks, now_ms, requests, store
+from holdfast.stores.sql.statements import insert_into
+from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from sqlalchemy import Connection
 
+    from holdfast.runtime.clock import Clock
+    from holdfast.stores.threads import StoreThreadPool
+
+log = logging.getLogger("holdfast")
+
+T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
+
 SWEEP_EVERY_MS: Final = 60_000
-RECORDS_PER_SWEEP: Final = 1_000
-"""Expired done records that one sweep deletes. Each `complete` also deletes a few."""
-KEYS_PER_SWEEP: Final = 200
-"""Abandoned attempts, and expired generations, whose keys one sweep locks."""
+"""The time between rounds."""
+PAUSE_MS: Final = 100
+"""The time between batches. A writer that waits for SQLite's lock tries at least this often, so it cannot miss a pause."""
+CLAIM_MS: Final = 10_000
+"""How long others leave a batch to the client that has claimed it. A batch that runs twice does no harm."""
+HOLD_OFF_MS: Final = 3_600_000
+"""How far `swept_ms` is ahead of the next batch. Earlier releases start their unbounded sweep only once it is in the past."""
+WARN_EVERY_SECONDS: Final = 600
+"""The shortest time between two warnings of one client about a failing sweep."""
+SAMPLES_RETAINED: Final = 200
+"""The number of tokens that stand for the retained rows. With it, a few percent more rows are kept than promised."""
+PROGRESS_SESSION: Final = "!sweep"
+"""The `session` of the reserved row. No session can have this id, so no release deletes the row."""
+FAILURES: Final = (NotSent, NoResponse, Refusal, SQLAlchemyError, Unsuitable)
+"""The errors of a transaction that has failed."""
+
+_SURVEY: Final = "tokens"
+_PASSES: Final = (_SURVEY, *obsolete_rows.KINDS)
+_USE_INDEXES: Final = select(
+    *(func.set_config(name, "off", True) for name in ("enable_seqscan", "enable_bitmapscan", "jit"))
+)
+"""PostgreSQL's statistics mislead it during a backlog: it would read whole tables, or compile a statement for seconds."""
 
 
-def delete_expired_rows_if_due(connection: Connection) -> bool:
-    """Delete old sessions, ended holds and expired results, unless a client has done so within the last minute.
+class Transact(Protocol):
+    """The signature of `Database.transact`."""
 
-    Locked rows are left for the next time (PostgreSQL), so that other transactions never wait for this one. Return
-    whether the sweep was due.
+    def __call__(
+        self, work: Callable[[Connection, *Arguments], T], *args: *Arguments, read_only: bool = ...
+    ) -> T:
+        """Run `work` in a transaction."""
+        ...
+
+
+class Progress(msgspec.Struct):
+    """The shared state of the sweep.
+
+    Attributes:
+        started_ms: When the last round started.
+        cursors: For each unfinished pass, the key after which it continues.
+        samples: The highest tokens that the running survey has sampled, in descending order.
+        evicted_token: The highest token whose ended holds may be forgotten.
     """
-    due = connection.execute(
-        update(store).where(store.c.swept_ms < now_ms() - SWEEP_EVERY_MS).values(swept_ms=now_ms())
-    )
-    if due.rowcount == 0:
-        return False
-    old = now_ms() - ENDED_SESSION_SECONDS * 1000
-    gone = select(sessions.c.id).where(sessions.c.deadline_ms < old)
-    for table in (queue, requests):
-        connection.execute(delete(table).where(table.c.session.in_(gone)))
-    dead = ~select(1).where(sessions.c.id == locks.c.session, session_is_alive()).exists()
-    last = select(func.max(locks.c.token)).scalar_subquery()
-    # Count rows, since tokens can jump, and keep everything above `previous_horizon`.
-    oldest = (
-        select(locks.c.token)
-        .order_by(locks.c.token.desc())
-        .offset(PREVIOUS_HOLDS_RETAINED)
-        .limit(1)
-    ).scalar_subquery()
-    forgotten = (
-        select(locks.c.key)
-        .where(
-            locks.c.token <= oldest,
-            locks.c.token <= last - PREVIOUS_HOLDS_RETAINED,
-            or_(locks.c.ended.isnot(None), dead),
-        )
-        .with_for_update(skip_locked=True)
-    )
-    if can_use_records_table(connection):
-        delete_expired_results(connection, read_clock_ms(connection), RECORDS_PER_SWEEP)
-        # The row of a key in doubt tells the operator how the attempt ended.
-        unsettled = select(1).where(records.c.key == locks.c.key, records.c.expires_ms.is_(None))
-        forgotten = forgotten.where(~unsettled.exists())
-    connection.execute(delete(locks).where(locks.c.key.in_(forgotten)))
-    kept = select(1).where(locks.c.session == sessions.c.id, locks.c.ended.is_(None)).exists()
-    connection.execute(delete(sessions).where(sessions.c.deadline_ms < old, ~kept))
-    return True
+
+    started_ms: int = 0
+    cursors: dict[str, str] = {}
+    samples: list[int] = []
+    evicted_token: int = 0
+
+    def move_cursor(self, name: str, after: str | None) -> None:
+        """Continue a pass after a key, or finish it."""
+        if after is None:
+            del self.cursors[name]
+        else:
+            self.cursors[name] = after
 
 
-def sweep_attempts_and_generations(connection: Connection) -> None:
-    """Record the end of attempts whose lease ran out, which deletes abandoned lookups, and drop the generations of free keys."""
-    if not can_use_records_table(connection):
+class Sweeper:
+    """One client's part in the sweep. Its calls start batches when they are due, and never wait for one."""
+
+    def __init__(
+        self, transact: Transact, thread: StoreThreadPool, clock: Clock, shown: str
+    ) -> None:
+        """Create a sweeper that runs its batches on `thread`. `shown` names the store in the log."""
+        self._transact = transact
+        self._thread = thread
+        self._clock = clock
+        self._shown = shown
+        self._due_at = math.inf
+        self._warned_at = -math.inf
+        self._task: asyncio.Task[None] | None = None
+        self._is_closed = False
+
+    def start_if_due(self) -> None:
+        """Start running batches in the background, if one may be due."""
+        if self._clock.now() < self._due_at or self._is_closed:
+            return
+        if self._task is None or self._task.done():
+            first = self._thread.submit(self.run_batch)
+            self._task = asyncio.create_task(self._continue_round(first), name="holdfast: sweep")
+
+    def close(self) -> None:
+        """Start no more batches. One that has been started still runs, so that a short-lived client does its share."""
+        self._is_closed = True
+        if self._task is not None:
+            self._task.cancel()
+        self._thread.close()
+
+    async def _continue_round(self, batch: asyncio.Future[int]) -> None:
+        while await asyncio.shield(batch) <= PAUSE_MS:
+            await self._clock.sleep_until(self._due_at)
+            batch = self._thread.submit(self.run_batch)
+
+    # -- on a thread
+
+    def read_schedule(self) -> None:
+        """Learn when the next batch is due, so that most short-lived clients need no thread or connection for the sweep."""
+        try:
+            swept_ms, wait_ms = self._transact(_read_schedule, read_only=True)
+            if swept_ms == 0 and not self._transact(_has_lock_rows, read_only=True):
+                wait_ms = SWEEP_EVERY_MS  # the store is new
+                self._transact(_reschedule, swept_ms, wait_ms)
+        except FAILURES as error:
+            self._report_failure("tables", error)
+            wait_ms = SWEEP_EVERY_MS
+        self._due_at = self._clock.now() + wait_ms / MS_PER_SECOND
+
+    def run_batch(self) -> int:
+        """Run one batch, unless none is due or another client has it. Return the milliseconds until the next try."""
+        wait_ms = SWEEP_EVERY_MS
+        try:
+            wait_ms = self._claim_and_run_batch()
+        except FAILURES as error:
+            self._report_failure("tables", error)
+        finally:
+            self._due_at = self._clock.now() + max(wait_ms, PAUSE_MS) / MS_PER_SECOND
+        return wait_ms
+
+    def _claim_and_run_batch(self) -> int:
+        swept_ms, wait_ms = self._transact(_read_schedule, read_only=True)
+        if 0 < wait_ms <= PAUSE_MS:
+            return wait_ms
+        claim = None if wait_ms > 0 else self._transact(_claim_batch, swept_ms)
+        if claim is None:
+            return max(wait_ms, CLAIM_MS)
+        claimed_ms, progress, batch = claim
+        self._advance_passes(progress, batch)
+        wait_ms = PAUSE_MS if progress.cursors else SWEEP_EVERY_MS
+        self._transact(_save_progress, claimed_ms, progress, wait_ms)
+        return wait_ms
+
+    def _advance_passes(self, progress: Progress, batch: Batch) -> None:
+        """Take one step in each unfinished pass. One that fails starts over in the next round, and does not stop the others."""
+        # A pass through a backlog outlasts its round, and must not hold up the next pass over the other tables.
+        if not progress.cursors or abs(batch.now_ms - progress.started_ms) >= SWEEP_EVERY_MS:
+            progress.cursors = dict.fromkeys(_PASSES, "") | progress.cursors
+            progress.started_ms = batch.now_ms
+        cursors = progress.cursors
+        progress.cursors = {name: cursors[name] for name in _PASSES if name in cursors}
+        for name in list(progress.cursors):
+            try:
+                if name == _SURVEY:
+                    self._survey_tokens(progress)
+                else:
+                    self._remove_rows(name, progress, batch)
+            except FAILURES as error:
+                self._report_failure(name, error)
+                progress.move_cursor(name, None)
+
+    def _survey_tokens(self, progress: Progress) -> None:
+        """Sample the tokens of the next rows. Without a limit for evictions, read enough rows to find one at once."""
+        step = max(1, PREVIOUS_HOLDS_RETAINED // SAMPLES_RETAINED)
+        needed = max(1, math.ceil(PREVIOUS_HOLDS_RETAINED / step))
+        windows_max = PREVIOUS_HOLDS_RETAINED // obsolete_rows.SURVEYED_ROWS + 1
+        for _ in range(1 if progress.evicted_token else windows_max):
+            after = progress.cursors[_SURVEY]
+            found, last = self._run_step(obsolete_rows.sample_tokens, after, step, read_only=True)
+            # Each sample stands for `step` rows at or above it, and the rest of each window is not counted.
+            earlier = progress.samples if after else []
+            samples = progress.samples = sorted([*earlier, *found], reverse=True)[:needed]
+            limit = 0
+            if len(samples) == needed:
+                limit = max(0, min(samples[-1] - 1, samples[0] - PREVIOUS_HOLDS_RETAINED))
+            progress.evicted_token = limit if last is None else max(limit, progress.evicted_token)
+            progress.move_cursor(_SURVEY, last)
+            if last is None:
+                return
+
+    def _remove_rows(self, name: str, progress: Progress, batch: Batch) -> None:
+        kind = obsolete_rows.KINDS[name]
+        batch = batch._replace(evicted_token=progress.evicted_token)
+        keys, after = self._run_step(kind.find, batch, progress.cursors[name], read_only=True)
+        if not keys or not self._run_step(kind.remove, batch, keys):
+            progress.move_cursor(name, after)
+
+    def _run_step(
+        self,
+        work: Callable[[Connection, *Arguments], T],
+        *args: *Arguments,
+        read_only: bool = False,
+    ) -> T:
+        def run_with_indexes(connection: Connection) -> T:
+            if connection.dialect.name == "postgresql":
+                connection.execute(_USE_INDEXES)
+            return work(connection, *args)
+
+        return self._transact(run_with_indexes, read_only=read_only)
+
+    def _report_failure(self, what: str, error: Exception) -> None:
+        level = logging.DEBUG
+        if self._clock.now() - self._warned_at >= WARN_EVERY_SECONDS:
+            level, self._warned_at = logging.WARNING, self._clock.now()
+        message = "could not sweep the %s of %s; the tables grow until a later try succeeds: %s"
+        log.log(level, message, what, self._shown, error)
+
+
+def _read_schedule(connection: Connection) -> tuple[int, int]:
+    """Return `swept_ms`, and the milliseconds until the next batch is due."""
+    swept_ms, now = connection.execute(select(store.c.swept_ms, now_ms())).one()
+    wait_ms = swept_ms - HOLD_OFF_MS - now
+    is_clock_set_back = wait_ms > max(SWEEP_EVERY_MS, CLAIM_MS)
+    return swept_ms, 0 if is_clock_set_back else max(0, wait_ms)
+
+
+def _has_lock_rows(connection: Connection) -> bool:
+    return connection.execute(select(locks.c.key).limit(1)).first() is not None
+
+
+def _reschedule(connection: Connection, swept_ms: int, wait_ms: int) -> int | None:
+    """Make the next batch due after `wait_ms`. Return the new `swept_ms`, or None if another client has changed the given one."""
+    statement = update(store).where(store.c.swept_ms == swept_ms)
+    statement = statement.values(swept_ms=now_ms() + (HOLD_OFF_MS + wait_ms))
+    return connection.execute(statement.returning(store.c.swept_ms)).scalar()
+
+
+def _claim_batch(connection: Connection, swept_ms: int) -> tuple[int, Progress, Batch] | None:
+    """Claim the batch that is due, and return the new `swept_ms` with the work, or None if another client was first."""
+    claimed_ms = _reschedule(connection, swept_ms, CLAIM_MS)
+    if claimed_ms is None:
+        return None
+    query = select(requests.c.outcome).where(requests.c.session == PROGRESS_SESSION)
+    try:
+        progress = msgspec.json.decode(connection.execute(query).scalar() or "{}", type=Progress)
+    except msgspec.DecodeError as error:
+        log.warning("the sweep starts over, because its saved progress is unreadable: %s", error)
+        progress = Progress()
+    rows = obsolete_rows.ROWS_PER_BATCH[connection.dialect.name]
+    return claimed_ms, progress, Batch(read_clock_ms(connection), progress.evicted_token, rows)
+
+
+def _save_progress(
+    connection: Connection, claimed_ms: int, progress: Progress, wait_ms: int
+) -> None:
+    """Save the progress and schedule the next batch, unless another client has taken over the claim."""
+    if _reschedule(connection, claimed_ms, wait_ms) is None:
         return
-    now = read_clock_ms(connection)
-    expired = generations.list_expired_generations(connection, now, KEYS_PER_SWEEP)
-    if keys := {*expired, *list_abandoned_attempts(connection, KEYS_PER_SWEEP)}:
-        rows = key_rows.create_and_lock_rows(connection, list(keys))
-        _, free, found = attempts.read_locked_keys(connection, rows)
-        in_use = [key for key in expired if key in found or key not in free]
-        generations.extend_generations(connection, in_use)
-    if expired:
-        generations.delete_expired_generations(connection, expired, now)
-    date_doubts_of_earlier_releases(connection)
+    saved = {"outcome": msgspec.json.encode(progress).decode()}
+    statement = insert_into(connection.dialect.name, requests).values(
+        session=PROGRESS_SESSION, request_id=0, names="[]", state="done", **saved
+    )
+    connection.execute(
+        statement.on_conflict_do_update(index_elements=list(requests.primary_key), set_=saved)
+    )

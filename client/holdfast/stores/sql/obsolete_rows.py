@@ -1,0 +1,256 @@
+"""The kinds of obsolete rows in the SQL tables, and how one bounded batch of each is found and removed.
+
+Invariants:
+* A search only reads, and follows an index that every release has created, over a bounded number of rows.
+* A removal gets the keys that a search has found, and checks again whatever may have changed since.
+* Conditions on other tables are scalar subqueries, which run row by row. For EXISTS, PostgreSQL may read a whole table.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from sqlalchemy import and_, case, delete, func, or_, select, tuple_, update
+
+from holdfast.stores.base import ENDED_SESSION_SECONDS
+from holdfast.stores.sql import attempts, generations, key_rows, record_rows
+from holdfast.stores.sql.migration import can_use_records_table
+from holdfast.stores.sql.schema import locks, queue, records, requests, sessions
+from holdfast.stores.sql.statements import session_is_alive
+from holdfast.wire import MS_PER_SECOND
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from sqlalchemy import Column, ColumnElement, Connection, Select
+
+ROWS_PER_BATCH: Final = {"postgresql": 2_000, "sqlite": 1_000}
+"""The most rows that one statement removes, by dialect. On SQLite it holds the only write lock meanwhile."""
+KEYS_PER_BATCH: Final = 25
+"""The most abandoned attempts or expired generations in one transaction. Each takes statements of its own."""
+SEARCHED_ROWS: Final = 20_000
+"""The most rows that one search tests."""
+SURVEYED_ROWS: Final = 50_000
+"""The most rows whose tokens one statement sorts."""
+HOLDS_CHECKED_PER_SESSION: Final = 100
+"""An expired session with more rows than this in `holdfast_locks` is kept until they have been swept."""
+
+
+class Batch(NamedTuple):
+    """What decides which rows one batch removes.
+
+    Attributes:
+        now_ms: The database's time. It is a parameter because PostgreSQL uses no index for a comparison with its running clock.
+        evicted_token: The highest token whose ended holds may be forgotten.
+        rows: The most rows to remove with one statement.
+    """
+
+    now_ms: int
+    evicted_token: int
+    rows: int
+
+
+class Found(NamedTuple):
+    """The keys that a search has found, and the key after which it continues, or None if it has reached the end."""
+
+    keys: list[str]
+    after: str | None
+
+
+class RowKind(NamedTuple):
+    """The search for one kind of obsolete rows, and their removal, which returns True if it must be repeated."""
+
+    find: Callable[[Connection, Batch, str], Found]
+    remove: Callable[[Connection, Batch, list[str]], bool | None]
+
+
+def _has_row(query: Select[Any]) -> ColumnElement[bool]:
+    return query.limit(1).scalar_subquery().isnot(None)
+
+
+def _read_window(
+    connection: Connection, key: Column[str], ordered: Select[Any], after: str, count: int
+) -> tuple[Select[Any], str | None]:
+    """Restrict a query to its `count` rows after a key. Also return the last of their keys, or None if there are fewer."""
+    rest = ordered.where(key > after)
+    last = connection.execute(rest.offset(count - 1).limit(1)).scalar()
+    return (rest if last is None else rest.where(key <= last)), last
+
+
+def _search(
+    connection: Connection, key: Column[str], condition: ColumnElement[bool], after: str, count: int
+) -> Found:
+    """Find up to `count` keys that meet a condition in the next rows of a table. In `holdfast_records`, skip the results."""
+    ordered = select(key).order_by(key)
+    if key is records.c.key:
+        ordered = select(key).where(_IS_UNSETTLED).order_by(records.c.expires_ms, key)
+    window, last = _read_window(connection, key, ordered, after, SEARCHED_ROWS)
+    keys = list(connection.execute(window.where(condition).limit(count)).scalars())
+    return Found(keys, keys[-1] if len(keys) == count else last)
+
+
+def _select_unlocked(
+    key: Column[str], keys: list[str], condition: ColumnElement[bool]
+) -> ColumnElement[bool]:
+    """Return the condition for those keys that still meet `condition`, skipping rows that another transaction has locked."""
+    return key.in_(select(key).where(key.in_(keys), condition).with_for_update(skip_locked=True))
+
+
+# -- ended holds
+
+
+def sample_tokens(connection: Connection, after: str, step: int) -> tuple[list[int], str | None]:
+    """Return every `step`-th highest token of the next rows of `holdfast_locks`, and the key after which to continue."""
+    ordered = select(locks.c.key).order_by(locks.c.key)
+    window, last = _read_window(connection, locks.c.key, ordered, after, SURVEYED_ROWS)
+    rank = func.row_number().over(order_by=locks.c.token.desc()).label("rank")
+    ranked = window.with_only_columns(locks.c.token, rank).order_by(None).subquery()
+    sampled = select(ranked.c.token).where(ranked.c.rank % step == 0)
+    return list(connection.execute(sampled).scalars()), last
+
+
+def _is_evictable(connection: Connection, batch: Batch) -> ColumnElement[bool]:
+    # A deadline that has only just passed proves nothing, because a renewal may be about to commit.
+    may_last = select(1).where(
+        sessions.c.id == locks.c.session, sessions.c.ended.is_(None), ~_is_old_session(batch)
+    )
+    has_ended = or_(locks.c.ended.isnot(None), ~_has_row(may_last))
+    evictable = and_(locks.c.token <= batch.evicted_token, has_ended)
+    if not can_use_records_table(connection):
+        return evictable
+    # The row of a key in doubt tells the operator how the attempt ended.
+    return and_(evictable, ~_has_row(select(1).where(records.c.key == locks.c.key, _IS_UNSETTLED)))
+
+
+def _find_ended_holds(connection: Connection, batch: Batch, after: str) -> Found:
+    return _search(connection, locks.c.key, _is_evictable(connection, batch), after, batch.rows)
+
+
+def _delete_ended_holds(connection: Connection, batch: Batch, keys: list[str]) -> None:
+    evictable = _is_evictable(connection, batch)
+    connection.execute(delete(locks).where(_select_unlocked(locks.c.key, keys, evictable)))
+
+
+# -- old sessions, with their requests and waiters
+
+_HAS_REQUESTS: Final = or_(
+    *(
+        _has_row(select(1).where(table.c.session == sessions.c.id).order_by(table.c.session))
+        for table in (requests, queue)
+    )
+)
+
+
+def _is_old_session(batch: Batch) -> ColumnElement[bool]:
+    return sessions.c.deadline_ms < batch.now_ms - ENDED_SESSION_SECONDS * MS_PER_SECOND
+
+
+def _find_sessions_with_requests(connection: Connection, batch: Batch, after: str) -> Found:
+    condition = and_(_is_old_session(batch), _HAS_REQUESTS)
+    return _search(connection, sessions.c.id, condition, after, batch.rows)
+
+
+def _delete_requests(connection: Connection, batch: Batch, ids: list[str]) -> bool:
+    counts = []
+    for table in (queue, requests):
+        some = select(*table.primary_key).where(table.c.session.in_(ids)).limit(batch.rows)
+        statement = delete(table).where(tuple_(*table.primary_key).in_(some))
+        counts.append(connection.execute(statement).rowcount)
+    return batch.rows in counts
+
+
+def _find_old_sessions(connection: Connection, batch: Batch, after: str) -> Found:
+    """Find old sessions without requests. One that expired with a hold stays, because its deadline dates the hold's end."""
+    holds = select(1).where(locks.c.session == sessions.c.id).order_by(locks.c.token)
+    is_needed = case(
+        (sessions.c.ended == "released", False),
+        (_has_row(holds.offset(HOLDS_CHECKED_PER_SESSION)), True),
+        else_=_has_row(holds.where(locks.c.ended.is_(None))),
+    )
+    condition = and_(_is_old_session(batch), ~_HAS_REQUESTS, ~is_needed)
+    return _search(connection, sessions.c.id, condition, after, batch.rows)
+
+
+def _delete_sessions(connection: Connection, batch: Batch, ids: list[str]) -> None:
+    old = _select_unlocked(sessions.c.id, ids, _is_old_session(batch))
+    connection.execute(delete(sessions).where(old))
+
+
+# -- records and generations
+
+_IS_UNSETTLED: Final = records.c.expires_ms.is_(None)
+_IS_HELD: Final = _has_row(
+    select(1)
+    .select_from(locks.join(sessions, sessions.c.id == locks.c.session))
+    .where(locks.c.key == records.c.key, locks.c.token == records.c.token)
+    .where(locks.c.ended.is_(None), session_is_alive())
+)
+_IS_UNDATED: Final = and_(records.c.result.is_(None), ~_IS_HELD)
+
+
+def _find_expired_results(connection: Connection, batch: Batch, _after: str) -> Found:
+    if not can_use_records_table(connection):
+        return Found([], None)
+    expired = select(records.c.key).where(records.c.expires_ms <= batch.now_ms)
+    query = expired.order_by(records.c.expires_ms).limit(batch.rows)
+    keys = list(connection.execute(query).scalars())
+    return Found(keys, "" if len(keys) == batch.rows else None)
+
+
+def _delete_expired_results(connection: Connection, batch: Batch, keys: list[str]) -> None:
+    # The addition keeps the planner from the index on the expiry, in which it would read the whole backlog.
+    expired = _select_unlocked(records.c.key, keys, records.c.expires_ms + 0 <= batch.now_ms)
+    connection.execute(delete(records).where(expired))
+
+
+def _find_abandoned_attempts(connection: Connection, _batch: Batch, after: str) -> Found:
+    if not can_use_records_table(connection):
+        return Found([], None)
+    abandoned = and_(records.c.session.isnot(None), ~_IS_HELD)
+    return _search(connection, records.c.key, abandoned, after, KEYS_PER_BATCH)
+
+
+def _end_abandoned_attempts(connection: Connection, _batch: Batch, keys: list[str]) -> None:
+    """Record the end of attempts whose lease ran out, which deletes abandoned lookups."""
+    attempts.read_locked_keys(connection, key_rows.create_and_lock_rows(connection, keys))
+
+
+def _find_undated_doubts(connection: Connection, batch: Batch, after: str) -> Found:
+    if not can_use_records_table(connection):
+        return Found([], None)
+    return _search(connection, records.c.key, _IS_UNDATED, after, batch.rows)
+
+
+def _date_doubts(connection: Connection, batch: Batch, keys: list[str]) -> None:
+    """Let the doubts of earlier releases, which have no details, age from now on."""
+    undated = _select_unlocked(records.c.key, keys, _IS_UNDATED)
+    details = record_rows.encode_age(batch.now_ms)
+    connection.execute(update(records).where(undated).values(result=details))
+
+
+def _find_expired_generations(connection: Connection, batch: Batch, _after: str) -> Found:
+    if not can_use_records_table(connection):
+        return Found([], None)
+    keys = generations.list_expired_generations(connection, batch.now_ms, KEYS_PER_BATCH)
+    return Found(keys, "" if len(keys) == KEYS_PER_BATCH else None)
+
+
+def _delete_expired_generations(connection: Connection, batch: Batch, keys: list[str]) -> None:
+    """Delete the generations of free keys, and extend the others."""
+    rows = key_rows.create_and_lock_rows(connection, keys)
+    _, free, found = attempts.read_locked_keys(connection, rows)
+    in_use = [key for key in keys if key in found or key not in free]
+    generations.extend_generations(connection, in_use)
+    generations.delete_expired_generations(connection, keys, batch.now_ms)
+
+
+KINDS: Final = {
+    "expired results": RowKind(_find_expired_results, _delete_expired_results),
+    "abandoned attempts": RowKind(_find_abandoned_attempts, _end_abandoned_attempts),
+    "undated doubts": RowKind(_find_undated_doubts, _date_doubts),
+    "expired generations": RowKind(_find_expired_generations, _delete_expired_generations),
+    "ended holds": RowKind(_find_ended_holds, _delete_ended_holds),
+    "old requests": RowKind(_find_sessions_with_requests, _delete_requests),
+    "old sessions": RowKind(_find_old_sessions, _delete_sessions),
+}
+"""The kinds by name, in the order of a batch. The names are stored with the sweep's progress."""

@@ -1,0 +1,34 @@
+"""Ways to run the sweep of a SQL store from a test, without threads or pauses."""
+
+from __future__ import annotations
+
+from sqlalchemy import update
+
+from holdfast.runtime.clock import BootClock
+from holdfast.stores.sql import schema, sweeping
+from holdfast.stores.threads import StoreThreadPool
+
+
+def create_sweeper(connection, clock=None):
+    """Return the sweeper of a new client, whose transactions are savepoints of `connection`."""
+
+    def transact(work, *args, read_only=False):
+        with connection.begin_nested():
+            return work(connection, *args)
+
+    thread = StoreThreadPool("unused", 1, lambda: None)
+    return sweeping.Sweeper(transact, thread, clock or BootClock(), "the store")
+
+
+def make_due(connection):
+    connection.execute(update(schema.store).values(swept_ms=1))
+
+
+def run_batch(connection):
+    """Run the next batch now, as a new client, and return whether the round goes on."""
+    make_due(connection)
+    return create_sweeper(connection).run_batch() == sweeping.PAUSE_MS
+
+
+def run_round(connection):
+    assert any(not run_batch(connection) for _ in range(100)), "the round does not end"
