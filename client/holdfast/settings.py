@@ -9,8 +9,8 @@ from __future__ import annotations
 import math
 import random
 import secrets
-from dataclasses import dataclass, field, fields
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass, field, fields, replace
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.connection.credentials import TlsFiles, tls_files_of
 from holdfast.connection.http import Encoding, parse_endpoints
@@ -21,7 +21,7 @@ from holdfast.runtime.clock import BootClock, Clock
 from holdfast.sessions.hold import Hooks
 from holdfast.stores import capabilities
 from holdfast.stores.address import parse_store_address
-from holdfast.stores.store_address import StoreAddress
+from holdfast.stores.store_address import SqlEngine, SqlUrl, StoreAddress
 
 if TYPE_CHECKING:
     import ssl
@@ -54,11 +54,16 @@ class Settings:
     """The address of the memory, SQL or Redis store, or None for a cluster."""
 
     def __reduce__(self) -> tuple[Callable[[dict[str, Any]], Settings], tuple[dict[str, Any]]]:
-        """Pickle the settings; raise `TypeError` for a memory store or a TLS context that cannot be rebuilt."""
+        """Pickle the settings; raise `TypeError` for a memory store, an engine or a TLS context that cannot be rebuilt."""
         if self.store is not None and self.store.capabilities.store.startswith("memory"):
             raise TypeError(
                 f"a client of {self.store.shown} cannot be pickled and stays in its process; for several processes use "
                 "sqlite:///locks.db or a cluster"
+            )
+        if self.store is not None and self.store.engine is not None:
+            raise TypeError(
+                "a client that was given a SQLAlchemy engine cannot be pickled; give it the address as text, or create the "
+                "client in the other process"
             )
         values = {each.name: getattr(self, each.name) for each in fields(self)}
         if self.tls is not None:
@@ -89,7 +94,7 @@ class Ports:
 
 
 def settings_of(
-    endpoints: str | Sequence[str],
+    endpoints: str | Sequence[str] | SqlUrl | SqlEngine,
     *,
     ttl: float,
     owner: str | None,
@@ -124,8 +129,13 @@ def settings_of(
     capabilities.check_requirements(
         capabilities.CLUSTER if store is None else store.capabilities, require
     )
+    if store is None:
+        shown = parse_endpoints(cast("str | Sequence[str]", endpoints))
+    else:
+        shown = (store.shown,)
+        store = replace(store, requires_disk=capabilities.is_disk_required(require))
     return Settings(
-        endpoints=parse_endpoints(endpoints) if store is None else (store.shown,),
+        endpoints=shown,
         ttl=ttl,
         owner=owner,
         timeout=timeout,

@@ -12,13 +12,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Self
 
 from holdfast.runtime.forks import ProcessLocal
-from holdfast_ledger.database import LOCK_WAIT_MS
+from holdfast_ledger.database import LOCK_WAIT_MS, Target
 from holdfast_ledger.ledger import PAGE_SIZE, Ledger
 from holdfast_ledger.schema import CAPTURE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from pathlib import Path
     from uuid import UUID
 
     from holdfast.fencing import Stale
@@ -32,7 +31,7 @@ class AsyncLedger:
     Its methods have the same arguments, results and errors as those of `Ledger`.
 
     Args:
-        ledger: A SQLite path or SQLAlchemy URL, opened by `async with` or by the first call. Alternatively an open
+        ledger: A SQLite path or a SQLAlchemy URL or engine, opened by `async with` or by the first call. Alternatively an open
             `Ledger`, which keeps its own settings and which the caller must close.
         lock_wait_ms: How long a transaction waits for another one.
         on_refused: Called with every `Stale`, in the refused thread.
@@ -40,7 +39,7 @@ class AsyncLedger:
 
     def __init__(
         self,
-        ledger: str | Path | Ledger,
+        ledger: Target | Ledger,
         *,
         lock_wait_ms: int = LOCK_WAIT_MS,
         on_refused: Callable[[Stale], object] | None = None,

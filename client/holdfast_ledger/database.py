@@ -12,6 +12,7 @@ or a pooler had closed meanwhile. A retry therefore never applies a write twice.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -19,16 +20,19 @@ from sqlalchemy import URL, event, text
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DBAPIError
 
+from holdfast.errors import Unsuitable
 from holdfast.fencing.statements import DIALECTS
 from holdfast.runtime import forks
-from holdfast.stores.address import normalize_sql_url
-from holdfast.stores.sql import engines
+from holdfast.stores.address import normalize_sql_url, split_postgres_url, unpack_sqlalchemy_object
+from holdfast.stores.sql import borrowing, engines, namespaces, poolers
+from holdfast.stores.store_address import SqlEngine, SqlUrl
 from holdfast_ledger.errors import CommitUnknown, UnsafeFile
+from holdfast_ledger.migration import choose_ledger_schema, prepare_tables
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sqlalchemy import Connection, Engine, RootTransaction
+    from sqlalchemy import Connection, Engine, RootTransaction, Table
 
 LOCK_WAIT_MS: Final = 10_000
 """Default timeout for a database lock; a ledger transaction normally takes milliseconds.
@@ -48,9 +52,10 @@ CONNECT_TIMEOUT_SECONDS: Final = 10
 TCP_TIMEOUT_MS: Final = 15_000
 """Timeout for unacknowledged TCP data; without it a dead connection is noticed only after hours."""
 
-_SET_TIMEOUTS: Final = text(
+_APPLY_SETTINGS: Final = text(
     "SELECT set_config('lock_timeout', :wait, true), "
-    "set_config('idle_in_transaction_session_timeout', :wait, true)"
+    "set_config('idle_in_transaction_session_timeout', :wait, true), "
+    + poolers.build_synchronous_commit(is_local=True)
 )
 
 _TRANSIENT_SQLSTATES: Final = frozenset({"40001", "40P01"})
@@ -58,17 +63,30 @@ _TRANSIENT_SQLSTATES: Final = frozenset({"40001", "40P01"})
 
 Result = TypeVar("Result")
 
+Target = str | Path | SqlUrl | SqlEngine
+"""What names the database of a ledger."""
+
 
 class Database:
     """A thread-safe, fork-safe runner of ledger transactions, with timeouts and retries."""
 
-    def __init__(self, target: str | Path, *, lock_wait_ms: int = LOCK_WAIT_MS) -> None:
-        """Create the engine for a SQLite path or a SQLAlchemy URL, without connecting; text without `://` is a path.
+    def __init__(self, target: Target, *, lock_wait_ms: int = LOCK_WAIT_MS) -> None:
+        """Create the engine for a SQLite path, a SQLAlchemy URL or an engine, without connecting; text without `://` is a path.
 
         Raises:
             NotImplementedError: The database is neither SQLite nor PostgreSQL.
-            ValueError: The driver is asynchronous.
+            ValueError: The driver is asynchronous, or the address is invalid.
+            TypeError: `target` names no database.
         """
+        given = None
+        self._named_schema: str | None = None
+        self._placement: namespaces.Placement | None = None
+        if isinstance(target, SqlUrl | SqlEngine):
+            target, given = unpack_sqlalchemy_object(target)
+        elif not isinstance(target, str | Path):
+            raise TypeError(
+                f"the ledger needs a path, an address as text, or a SQLAlchemy engine or URL, not {type(target).__name__}"
+            )
         if target == ":memory:":
             target = "sqlite:///:memory:"
         elif isinstance(target, str) and "://" not in target:
@@ -76,7 +94,10 @@ class Database:
         if isinstance(target, Path):
             url = URL.create("sqlite", database=str(target.absolute()))
         else:
-            url = make_url(normalize_sql_url(target))
+            target = normalize_sql_url(target)
+            if target.startswith("postgresql"):
+                target, self._named_schema = split_postgres_url(target)
+            url = make_url(target)
         self.dialect: Final[str] = url.get_backend_name()
         if self.dialect not in DIALECTS:
             raise NotImplementedError(
@@ -84,6 +105,8 @@ class Database:
             )
         open_engine = _open_postgresql if self.dialect == "postgresql" else _open_sqlite
         self._engine: Final[Engine] = open_engine(url, lock_wait_ms)
+        if given is not None:
+            borrowing.connect_like(self._engine, given)
         forks.register_for_fork_reset(self)
 
     @property
@@ -98,6 +121,32 @@ class Database:
     def close(self) -> None:
         """Close every connection of this process."""
         self.engine.dispose()
+
+    def prepare(self) -> Table:
+        """Find, create or migrate the ledger's tables, and return its table of fences.
+
+        Raises `Unsuitable` if the PostgreSQL schema is ambiguous, or if the role may not use or create the tables.
+        """
+
+        def work(connection: Connection) -> Table:
+            if self.dialect == "postgresql":
+                self._placement = choose_ledger_schema(connection, self._named_schema)
+            return prepare_tables(connection, self._placement)
+
+        try:
+            fences = self.write_txn(work)
+        except DBAPIError as error:
+            if (denial := self._explain_denial(error)) is None:
+                raise
+            raise Unsuitable(denial) from error
+        if self._placement is not None:
+            self._placement = replace(self._placement, exists=True)
+        return fences
+
+    def _explain_denial(self, error: DBAPIError) -> str | None:
+        if self._placement is None or engines.get_sqlstate(error) != namespaces.DENIED_STATE:
+            return None
+        return self._placement.explain_denial(engines.describe_driver_error(error))
 
     def write_txn(self, work: Callable[[Connection], Result]) -> Result:
         """Run `work` in one transaction and commit it. `work` may run several times, of which one takes effect.
@@ -122,12 +171,16 @@ class Database:
                 return self._run_transaction(options, work)
             except DBAPIError as error:
                 if attempt == ATTEMPTS_MAX or not _is_transient(error):
+                    if (denial := self._explain_denial(error)) is not None:
+                        error.add_detail(denial)
                     raise
         raise AssertionError("the last attempt returns or raises")
 
     def _run_transaction(
         self, options: dict[str, Any], work: Callable[[Connection], Result]
     ) -> Result:
+        if self._placement is not None:
+            options = options | {"schema_translate_map": {None: self._placement.schema}}
         with self.engine.connect() as bare:
             connection = bare.execution_options(**options)
             transaction = connection.begin()
@@ -167,8 +220,8 @@ def _open_postgresql(url: URL, lock_wait_ms: int) -> Engine:
 
     @event.listens_for(engine, "begin")
     def on_begin(connection: Connection) -> None:
-        # Set the timeouts per transaction, because a pooler may share the session.
-        connection.execute(_SET_TIMEOUTS, {"wait": f"{lock_wait_ms}ms"})
+        # Per transaction, because a pooler may share the session.
+        connection.execute(_APPLY_SETTINGS, {"wait": f"{lock_wait_ms}ms"})
 
     return engine
 

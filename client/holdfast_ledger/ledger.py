@@ -28,14 +28,12 @@ from holdfast_ledger.arguments import (
 from holdfast_ledger.audit import check_books
 from holdfast_ledger.bookings import post_booking, post_reversal, read_bookings, read_page
 from holdfast_ledger.currencies import ISO_4217
-from holdfast_ledger.database import LOCK_WAIT_MS, Database
-from holdfast_ledger.migration import prepare_tables
+from holdfast_ledger.database import LOCK_WAIT_MS, Database, Target
 from holdfast_ledger.rules import find_booking, refundable_amount
-from holdfast_ledger.schema import CAPTURE, REFUND, Books, Payment, entries, fences, payments
+from holdfast_ledger.schema import CAPTURE, REFUND, Books, Payment, entries, payments
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from pathlib import Path
     from uuid import UUID
 
     from sqlalchemy import Connection
@@ -57,7 +55,7 @@ class Ledger:
 
     def __init__(
         self,
-        target: str | Path,
+        target: Target,
         *,
         lock_wait_ms: int = LOCK_WAIT_MS,
         on_refused: Callable[[Stale], object] | None = None,
@@ -65,19 +63,20 @@ class Ledger:
         """Open the ledger, create its tables if they are missing, and migrate those of an earlier release.
 
         Args:
-            target: The path of a SQLite file, or a SQLAlchemy URL.
+            target: The path of a SQLite file, or a SQLAlchemy URL or engine. The ledger opens connections of its own as the
+                engine would. On PostgreSQL, `?schema=` names the schema.
             lock_wait_ms: How long a transaction waits for another one.
             on_refused: Called with every `Stale`, in the thread that is refused.
 
         Raises:
             UnsafeFile: Other processes could open the SQLite file without seeing the writes of this one.
+            Unsuitable: The PostgreSQL role may not use or create the tables, or several schemas could be meant.
             ValueError: The URL names an asynchronous driver, or a table of the application conflicts with the ledger's.
         """
         self._warned_currencies: set[str] = set()
         self._database = Database(target, lock_wait_ms=lock_wait_ms)
-        self._guard = SqlGuard(fences, on_refused=on_refused)
         try:
-            self._database.write_txn(prepare_tables)
+            self._guard = SqlGuard(self._database.prepare(), on_refused=on_refused)
         except BaseException:
             self.close()
             raise

@@ -9,17 +9,29 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import func, inspect, select, text
+from sqlalchemy import MetaData, inspect, text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.schema import CreateColumn
 
-from holdfast_ledger.schema import entries, metadata, payments, references, reversals
-from holdfast_ledger.triggers import create_triggers
+from holdfast.errors import Unsuitable
+from holdfast.fencing.sql import fences_table
+from holdfast.stores.sql import ddl, namespaces
+from holdfast.stores.sql.engines import describe_driver_error, get_sqlstate
+from holdfast_ledger.schema import (
+    TABLE_SET,
+    entries,
+    fences,
+    metadata,
+    payments,
+    references,
+    reversals,
+)
+from holdfast_ledger.triggers import build_trigger_ddl, create_triggers
 
 if TYPE_CHECKING:
-    from sqlalchemy import Column, Connection
+    from collections.abc import Sequence
 
-_CREATE_LOCK: Final = 0x686F6C64
-"""The advisory lock under which PostgreSQL creates the tables ("hold"), since CREATE TABLE IF NOT EXISTS races with itself."""
+    from sqlalchemy import Column, Connection, Table
 
 _MIGRATED_TABLES: Final = ("payments", "entries")
 """The tables to migrate, in the order in which writers lock them, to avoid a deadlock."""
@@ -33,8 +45,11 @@ _REVERSAL_COLUMNS: Final = (payments.c.lock_keys, entries.c.is_reversal)
 _NEW_KEY: Final = "(payment, action, refund_id)"
 _OLD_KEY: Final = re.compile(r'\(\s*"?payment"?,\s*"?action"?\s*\)')
 
-_USE_LEDGER_SCHEMA: Final = text(
-    "SELECT set_config('search_path', relnamespace::regnamespace::text, true) FROM pg_class WHERE oid = 'payments'::regclass"
+_USE_SCHEMA: Final = text(
+    "SELECT set_config('search_path', quote_ident(:name) || ', pg_temp', true)"
+)
+_PATH_IS_IN_ADDRESS: Final = text(
+    "SELECT source = 'client' FROM pg_catalog.pg_settings WHERE name = 'search_path'"
 )
 _PRIVILEGES: Final = text(
     "SELECT privilege_type, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END "
@@ -42,22 +57,79 @@ _PRIVILEGES: Final = text(
 )
 
 
-def prepare_tables(connection: Connection) -> None:
-    """Create missing tables and migrate old ones. Write nothing if the tables are up to date."""
-    if connection.dialect.name == "postgresql":
-        connection.execute(select(func.pg_advisory_xact_lock(_CREATE_LOCK)))
-    found = inspect(connection).get_multi_columns(filter_names=tuple(metadata.tables))
+def build_creation_script(schema: str, roles: Sequence[str]) -> str:
+    """Return the SQL that creates the ledger's tables in a PostgreSQL schema, and grants `roles` their use."""
+    triggers = build_trigger_ddl("postgresql")
+    return ddl.build_script(
+        TABLE_SET, schema, roles, tables=metadata.sorted_tables, further=triggers
+    )
+
+
+def choose_ledger_schema(connection: Connection, named: str | None) -> namespaces.Placement:
+    """Choose the PostgreSQL schema of the ledger. A search path in the address that has no ledger names its first schema."""
+    if named is None and connection.execute(_PATH_IS_IN_ADDRESS).scalar_one():
+        path = namespaces.read_search_path(connection)
+        if path and namespaces.find_schemas(connection, TABLE_SET.markers).keys().isdisjoint(path):
+            named = path[0]
+    return namespaces.choose_schema(connection, TABLE_SET, named)
+
+
+def prepare_tables(connection: Connection, placement: namespaces.Placement | None) -> Table:
+    """Create missing tables, migrate old ones, and return the table of fences. Write nothing if all is up to date."""
+    own_fences, tables = fences, metadata.sorted_tables
+    if placement is not None:
+        fences_schema = _choose_fences_schema(connection, placement)
+        own_fences = fences_table(MetaData(schema=fences_schema))
+        if fences_schema != placement.schema:
+            tables.remove(fences)
+        namespaces.enter_schema(connection, placement)
+        # The DDL and reflection below name no schema.
+        connection.execute(_USE_SCHEMA, {"name": placement.schema})
+    _create_or_migrate(connection, tables)
+    return own_fences
+
+
+def _choose_fences_schema(connection: Connection, placement: namespaces.Placement) -> str:
+    """Return the schema of `fences`. A ledger may share that of the application's guards and triggers, in another schema."""
+    found = namespaces.find_schemas(connection, {fences.name: fences.c.keys()})
+    if placement.schema in found:
+        return placement.schema
+    shared = found.keys() - placement.others
+    path = namespaces.read_search_path(connection)
+    if placement.exists or placement.schema in path:
+        for schema in path:
+            if schema in shared:
+                return schema
+    if not (placement.exists and shared):
+        return placement.schema
+    if len(shared) > 1:
+        raise Unsuitable(
+            f"the ledger in the schema {placement.schema!r} has no table 'fences', and could be using that of any of "
+            f"{sorted(shared)}; put the right schema on this role's search path"
+        )
+    return shared.pop()
+
+
+def _create_or_migrate(connection: Connection, tables: list[Table]) -> None:
+    found = inspect(connection).get_multi_columns(
+        namespaces.get_schema(connection), filter_names=tuple(metadata.tables)
+    )
     columns = {name: {each["name"] for each in listed} for (_, name), listed in found.items()}
     _reject_table_name_conflicts(columns)
     if "payments" not in columns:
-        metadata.create_all(connection)
+        metadata.create_all(connection, tables)
         create_triggers(connection)
     elif payments.c.lock_keys.name in columns["payments"]:
-        metadata.create_all(connection)
+        metadata.create_all(connection, tables)
     else:
         try:
             _migrate_tables(connection)
         except Exception as error:
+            if isinstance(error, DBAPIError) and get_sqlstate(error) == namespaces.DENIED_STATE:
+                raise Unsuitable(
+                    f"the ledger's tables are those of an earlier release, and this role cannot migrate them "
+                    f"({describe_driver_error(error)}); open the ledger once as their owner"
+                ) from error
             error.add_note(
                 "The ledger was not migrated and is unchanged: see docs/guide/ledger.md, 'Upgrading'."
             )
@@ -73,7 +145,7 @@ def _reject_table_name_conflicts(columns: dict[str, set[str]]) -> None:
         if missing:
             raise ValueError(
                 f"the table {name!r} of this database is not the ledger's (it has no column {min(missing)!r}): give the ledger "
-                "a database or a schema of its own"
+                "a database or a schema of its own (?schema=)"
             )
 
 
@@ -83,9 +155,6 @@ def _migrate_tables(connection: Connection) -> None:
         _add_columns(connection, _REFUND_ID_COLUMNS)
         (_replace_postgresql_keys if is_postgresql else _rebuild_sqlite_tables)(connection)
     _add_columns(connection, _REVERSAL_COLUMNS)
-    if is_postgresql:
-        # The new tables belong beside the old ones, even if this role's search path begins with another schema.
-        connection.execute(_USE_LEDGER_SCHEMA)
     metadata.create_all(connection, tables=(references, reversals))
     if is_postgresql:
         _copy_postgresql_privileges(connection)

@@ -26,6 +26,7 @@ from sqlalchemy import (
 )
 
 from holdfast.fencing.sql import fences_table
+from holdfast.stores.sql.namespaces import TableSet
 
 AMOUNT_MINOR_MAX: Final = 10**12
 """Maximum amount in minor units; nine million such amounts still sum within 64 bits."""
@@ -127,6 +128,21 @@ entries: Final[Table] = Table(
     Column("is_reversal", Boolean, nullable=False, server_default=false()),
     _booking_foreign_key(),
     ForeignKeyConstraint(["account", "currency"], ["accounts.account", "accounts.currency"]),
+)
+
+TABLE_SET: Final = TableSet(
+    title="ledger tables",
+    # The names are common ones, so the columns tell the ledger's tables from those of an application.
+    markers={
+        payments.name: ("payment", "action", "customer", "amount", "currency", "fence"),
+        entries.name: ("entry", "payment", "action", "account", "currency", "amount"),
+    },
+    privileges={("TABLE", name): "SELECT, INSERT" for name in metadata.tables}
+    | {
+        ("TABLE", fences.name): "SELECT, INSERT, UPDATE",
+        ("SEQUENCE", "entries_entry_seq"): "USAGE",
+    },
+    command="holdfast sql-schema --ledger",
 )
 
 

@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING, Final
 from sqlalchemy import func, select
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from sqlalchemy import Connection
 
 _LOCK_CLASS: Final = 0x72666E64
@@ -63,20 +65,24 @@ def lock_payment(connection: Connection, payment: str) -> None:
 
 def create_triggers(connection: Connection) -> None:
     """Create the triggers, replacing those of an earlier release."""
-    execute = connection.exec_driver_sql
+    for statement in build_trigger_ddl(connection.dialect.name):
+        connection.exec_driver_sql(statement)
+
+
+def build_trigger_ddl(dialect: str) -> Iterator[str]:
+    """Yield the statements that create or replace the triggers, on the `payments` of the search path."""
     for name, action, condition, message in _RULES:
         trigger = (
             f"CREATE TRIGGER {name} BEFORE INSERT ON payments FOR EACH ROW "
             f"WHEN (NEW.lock_keys IS NULL AND NEW.action = '{action}')"
         )
         refused = f"{_IS_NEW} AND {condition}"
-        if connection.dialect.name == "sqlite":
-            execute(f"DROP TRIGGER IF EXISTS {name}")
-            execute(f"{trigger} BEGIN SELECT RAISE(ABORT, '{message}') WHERE {refused}; END")
+        if dialect == "sqlite":
+            yield f"DROP TRIGGER IF EXISTS {name}"
+            yield f"{trigger} BEGIN SELECT RAISE(ABORT, '{message}') WHERE {refused}; END"
             continue
-        execute(f"DROP TRIGGER IF EXISTS {name} ON payments")
-        execute(
-            f"""CREATE OR REPLACE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql AS $$
+        yield f"DROP TRIGGER IF EXISTS {name} ON payments"
+        yield f"""CREATE OR REPLACE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql AS $$
             BEGIN
                 PERFORM pg_advisory_xact_lock({_LOCK_CLASS}, hashtext(NEW.payment));
                 IF {refused} THEN
@@ -84,5 +90,4 @@ def create_triggers(connection: Connection) -> None:
                 END IF;
                 RETURN NEW;
             END $$"""
-        )
-        execute(f"{trigger} EXECUTE FUNCTION {name}()")
+        yield f"{trigger} EXECUTE FUNCTION {name}()"

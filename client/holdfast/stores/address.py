@@ -6,21 +6,25 @@ Invariants:
   folder afterwards.
 * A password in an address is never shown.
 * Holdfast's own options are parameters of the address, for every store in the same way: `?fence_floor=41`, and for PostgreSQL
-  `?direct=host:port`. So they can be given wherever an address can (`--endpoints`, the settings of Celery and Django).
+  `?direct=host:port` and `?schema=name`. So they can be given wherever an address can (`--endpoints`, the settings of Celery and
+  Django).
 """
 
 from __future__ import annotations
 
 import importlib.util
 import re
+from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
-from urllib.parse import unquote
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote, unquote_plus
 
 from holdfast import wire
 from holdfast.extras import install_command
 from holdfast.stores import capabilities
 from holdfast.stores.store_address import (
+    SqlEngine,
+    SqlUrl,
     StoreAddress,
     UnpooledPostgresAddress,
     parse_memory_store_path,
@@ -37,6 +41,8 @@ CLUSTER_SCHEMES: Final = ("http", "https")
 ASYNCIO_DRIVERS: Final = ("aiosqlite", "asyncpg", "psycopg_async")
 """SQLAlchemy's asyncio drivers, which are rejected because Holdfast calls the database from its own threads."""
 POSTGRES_DRIVERS: Final = ("psycopg", "psycopg2")
+SCHEMA_BYTES_MAX: Final = 63
+"""The longest name that PostgreSQL does not truncate."""
 
 _PASSWORD: Final = re.compile(r"(?<=://)([^:/?@]*):(.*)@")
 _PASSWORD_IN_QUERY: Final = re.compile(r"(?<=[?&])((?:ssl)?password)=[^&]*")
@@ -44,18 +50,29 @@ _CREDENTIALS: Final = re.compile(r"(?<=://)([^:/?@]*):([^?]*)@")
 _DIRECT: Final = re.compile(
     r"(?P<host>\[[^\]]+\]|[^:/\[\]]+)(:(?P<port>\d{1,5}))?(/(?P<database>[^/]+))?"
 )
+_HOSTS: Final = re.compile(r"(?P<before>[^:]+://([^:/]*(:[^@]*)?@)?)(?P<hosts>[^/?]*)(?P<after>.*)")
+_HOST: Final = re.compile(r"(\[(?P<ipv6>[^\]]+)\]|(?P<name>[^:\[\]]+))(:(?P<port>[0-9]{1,5}))?")
 
 EXAMPLES: Final = "http://host:7601, memory://, sqlite:///locks.db, postgresql+psycopg://host/name, redis://host:6379/0"
 
 
-def parse_store_address(endpoints: str | Sequence[str]) -> StoreAddress | None:
+def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> StoreAddress | None:
     """Parse the endpoints given to `connect` as a store address, or return None if they name a cluster.
 
     Raises:
         ValueError: The scheme is unknown, or the address is invalid for its store.
+        TypeError: `endpoints` is not an address.
         ModuleNotFoundError: The store needs an extra that is not installed.
     """
-    if not isinstance(endpoints, str):
+    engine = None
+    if isinstance(endpoints, SqlUrl | SqlEngine):
+        endpoints, engine = unpack_sqlalchemy_object(endpoints)
+    elif not isinstance(endpoints, str):
+        given: object = endpoints
+        if not isinstance(given, Iterable):
+            raise TypeError(
+                f"endpoints must be an address as text, or a SQLAlchemy engine or URL, not {type(given).__name__}"
+            )
         parts = list(endpoints)
         if not any(_scheme(each) not in ("", *CLUSTER_SCHEMES) for each in parts):
             return None
@@ -71,6 +88,9 @@ def parse_store_address(endpoints: str | Sequence[str]) -> StoreAddress | None:
     url, floor = _pop_query_parameter(url, "fence_floor")
     url, direct = _pop_query_parameter(url, "direct")
     kind = scheme.partition("+")[0]
+    _refuse_redis_topologies(url)
+    if kind != "postgresql" and _pop_query_parameter(url, "schema")[1] is not None:
+        raise ValueError("schema= applies only to PostgreSQL; remove it from this address")
     if direct is not None and kind != "postgresql":
         raise ValueError(
             "direct= applies only to PostgreSQL behind a pooler; remove it from this address"
@@ -88,7 +108,7 @@ def parse_store_address(endpoints: str | Sequence[str]) -> StoreAddress | None:
             raise ValueError(
                 "sqlite:// needs a file, such as sqlite:///locks.db; for locks in memory use memory://"
             )
-        return StoreAddress(url, shown, capabilities.SQLITE, fence_floor)
+        return StoreAddress(url, shown, capabilities.SQLITE, fence_floor, engine=engine)
     if kind == "postgresql":
         url = normalize_sql_url(url)
         shown = mask_passwords(url)
@@ -99,14 +119,116 @@ def parse_store_address(endpoints: str | Sequence[str]) -> StoreAddress | None:
                 f"{scheme}:// is not supported: write postgresql://{_strip_scheme(shown)}"
             )
         _require_package(driver, "postgres", shown)
-        url = f"postgresql+{driver}://{_strip_scheme(url)}"
+        url, schema = split_postgres_url(f"postgresql+{driver}://{_strip_scheme(url)}")
         where = None if direct is None else _parse_pooler_bypass_address(direct)
-        return StoreAddress(url, shown, capabilities.POSTGRESQL, fence_floor, where)
+        return StoreAddress(url, shown, capabilities.POSTGRESQL, fence_floor, where, schema, engine)
     if kind in ("redis", "rediss", "unix"):
         shown = mask_passwords(url)
         _require_package("redis", "redis", shown)
         return StoreAddress(url, shown, capabilities.REDIS, fence_floor)
     raise ValueError(f"unknown store scheme {scheme}://; addresses look like {EXAMPLES}")
+
+
+def _refuse_redis_topologies(url: str) -> None:
+    """Refuse the addresses of Sentinel and Redis Cluster, and other spellings that the Redis driver does not know."""
+    scheme = _scheme(url)
+    kind, *variants = re.split(r"[+-]", scheme)
+    if kind not in ("redis", "rediss", "unix", "sentinel", "sentinels", "rediscluster"):
+        return
+    if "sentinel" in scheme:
+        raise ValueError(
+            f"{scheme}:// is not supported: Sentinel promotes replicas that may lack the last grants, so a lock could have "
+            "two holders. Give the address of one primary (redis://host:6379/0), or use a Holdfast cluster for failover"
+        )
+    hosts = _HOSTS.match(_escape_password(url))
+    if "cluster" in scheme or (hosts is not None and re.search("[,;]", hosts["hosts"])):
+        raise ValueError(
+            f"{mask_passwords(url)} is not supported: the locks and their token counter must be on one Redis server, so "
+            "Redis Cluster and lists of hosts cannot work. Give the address of one primary (redis://host:6379/0)"
+        )
+    if variants:
+        raise ValueError(
+            f"{scheme}:// is not supported: write redis://host:6379/0, rediss:// for TLS, or unix:///path for a socket"
+        )
+
+
+def unpack_sqlalchemy_object(given: SqlUrl | SqlEngine) -> tuple[str, Any]:
+    """Return the address of a SQLAlchemy URL or engine, with its password and a blocking driver, and the `Engine` or None.
+
+    Raises:
+        ValueError: Holdfast cannot open connections of its own as the engine does.
+    """
+    engine: Any = None if isinstance(given, SqlUrl) else getattr(given, "sync_engine", given)
+    url = (given if isinstance(given, SqlUrl) else given.url).render_as_string(hide_password=False)
+    kind, _, driver = _scheme(url).partition("+")
+    rest = _strip_scheme(url)
+    if kind == "sqlite":
+        rest = rest.replace("%3A", ":")  # of `:memory:` and `file:`
+        if engine is not None and (rest in ("", "/") or re.search(":memory:|mode=memory", rest)):
+            raise ValueError(
+                "this engine's URL names no SQLite file, and Holdfast's own connections cannot reach a database in its "
+                "memory; give the engine a file, or pass an address as text"
+            )
+    elif engine is not None and kind == "postgresql":
+        driver = engine.driver
+        if engine.dialect.is_async and driver != "psycopg":
+            raise ValueError(
+                f"Holdfast connects with psycopg, which cannot take over the connect_args and hooks of an engine for {driver}; "
+                "pass engine.url, or the address as text, with any TLS settings as libpq parameters (?sslmode=verify-full)"
+            )
+        schema = (engine.get_execution_options().get("schema_translate_map") or {}).get(None)
+        if schema is not None:
+            rest += f"{'&' if '?' in rest else '?'}schema={quote(schema, safe='')}"
+    if driver == "asyncpg":
+        rest = re.sub(r"(?<=[?&])ssl=", "sslmode=", rest)
+    scheme = kind if driver in ("", *ASYNCIO_DRIVERS) else f"{kind}+{driver}"
+    return f"{scheme}://{rest}", engine
+
+
+def split_postgres_url(url: str) -> tuple[str, str | None]:
+    """Return a normalized PostgreSQL address as SQLAlchemy reads it, without Holdfast's options, and the schema that it names.
+
+    Raises:
+        ValueError: The schema or the list of hosts is invalid.
+    """
+    for option in ("fence_floor", "direct"):
+        url = _pop_query_parameter(url, option)[0]
+    url, schema = _pop_query_parameter(url, "schema")
+    return _move_hosts_to_query(url), None if schema is None else check_schema_name(schema)
+
+
+def check_schema_name(name: str) -> str:
+    """Return `name` if a PostgreSQL schema of that name can hold tables, or raise `ValueError`."""
+    is_reserved = name.startswith("pg_") or "\0" in name or "$holdfast$" in name
+    if is_reserved or not 1 <= len(name.encode()) <= SCHEMA_BYTES_MAX:
+        raise ValueError(
+            f"the schema must be a name of 1 to {SCHEMA_BYTES_MAX} bytes that is not reserved (pg_...), not {name!r}"
+        )
+    return name
+
+
+def _move_hosts_to_query(url: str) -> str:
+    """Rewrite libpq's `host1:5432,host2:5433`, or its escaped socket folder, as `?host=...&port=...`."""
+    found = _HOSTS.fullmatch(url)
+    if found is None or not re.search("[,%]", found["hosts"]):
+        return url
+    url, default_port = _pop_query_parameter(found["before"] + found["after"], "port")
+    hosts, ports = [], []
+    for each in found["hosts"].split(","):
+        host = _HOST.fullmatch(each)
+        if host is None:
+            raise ValueError(
+                "the hosts of a PostgreSQL address must look like host1,host2 or host1:5432,host2:5433, and special "
+                "characters in a password must be percent-encoded"
+            )
+        hosts.append(host["ipv6"] or host["name"])
+        ports.append(host["port"] or default_port or "")
+    separator = "&" if "?" in url.removeprefix(found["before"]) else "?"
+    return f"{url}{separator}host={','.join(hosts)}&port={','.join(ports)}"
+
+
+def _escape_password(url: str) -> str:
+    return _CREDENTIALS.sub(lambda found: f"{found[1]}:{found[2].replace('@', '%40')}@", url)
 
 
 def normalize_sql_url(url: str) -> str:
@@ -126,7 +248,7 @@ def normalize_sql_url(url: str) -> str:
     if scheme == "postgresql" and importlib.util.find_spec("psycopg") is not None:
         url = f"postgresql+psycopg://{_strip_scheme(url)}"  # SQLAlchemy's default driver varies
     if kind != "sqlite":
-        return _CREDENTIALS.sub(lambda found: f"{found[1]}:{found[2].replace('@', '%40')}@", url)
+        return _escape_password(url)
     before, slashes, path = url.partition(":///")
     path, question, query = path.partition("?")
     is_uri = path.startswith("file:") and "uri=true" in query.lower()
@@ -162,7 +284,7 @@ def create_store_transport(
     return StoreTransport(SqlStore(address, clock, draw), clock)
 
 
-def capabilities_of(endpoints: str | Sequence[str]) -> Capabilities:
+def capabilities_of(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> Capabilities:
     """Return the guarantees of the store or cluster at an address, without connecting to it.
 
     Args:
@@ -201,7 +323,7 @@ def _pop_query_parameter(url: str, name: str) -> tuple[str, str | None]:
     if len(mine) > 1:
         raise ValueError(f"{name}= appears twice in the address; give it once")
     left = "&".join(each for each in parts if each not in mine)
-    return before + (f"?{left}" if left else ""), unquote(mine[0].partition("=")[2])
+    return before + (f"?{left}" if left else ""), unquote_plus(mine[0].partition("=")[2])
 
 
 def _parse_fence_floor(text: str) -> int:

@@ -197,7 +197,8 @@ POSTGRESQL: Final = Capabilities(
     calls=SupportedOperations.ONCE,
     notes={
         "calls": _SQL_RECORDS + " A failover to an asynchronous standby can lose the newest ones.",
-        "durability": "Needs `synchronous_commit`, which is on by default.",
+        "durability": "The client turns `synchronous_commit` on for its own transactions. The server needs `fsync=on`; "
+        "`require` logs a warning if it is off.",
         "fencing": "After a restart or a failover tokens continue above those that may be lost, up to 100,000 grants.",
         "failover": "An asynchronous standby that is promoted may lack the last grants. Their holders learn it at the next "
         "renewal; until then a key can have two holders.",
@@ -286,6 +287,12 @@ def check_requirements(capabilities: Capabilities, require: str | Sequence[str])
             )
 
 
+def is_disk_required(require: str | Sequence[str]) -> bool:
+    """Return whether the requirements ask that locks survive a power cut."""
+    least = parse_requirements(require).get("durability")
+    return least is not None and least.strength >= Durability.DISK.strength
+
+
 def build_comparison_rows(stores: Iterable[Capabilities]) -> list[list[str]]:
     """Return a comparison table with a header row of store names and one row per capability."""
     columns = list(stores)
@@ -353,7 +360,7 @@ and its results before and after at level INFO. |
 On PostgreSQL they get the schema and the grants of `holdfast_locks`. |
 | a role without DDL rights | Plain locks work. Without `holdfast_records`, `once` raises `Unsuitable`. \
 Without `holdfast_generations`, only `resolve(new_idempotency_key=True)` does. \
-Connect once with a role that may create tables, for example with `holdfast ls`. No restart is needed. |
+The owner adds them with [`holdfast sql-schema`](../operations/postgresql.md#roles-and-grants). No restart is needed. |
 | doubts of earlier releases | They have no owner, error or arguments. \
 Their age counts from when a current client first finds them. |
 | workers of earlier releases | Their `once` keeps working, but raises `PayloadMismatch` for a pending key, \

@@ -4,10 +4,27 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
     from holdfast.stores.capabilities import Capabilities
+
+
+@runtime_checkable
+class SqlUrl(Protocol):
+    """A SQLAlchemy `URL`, described without importing SQLAlchemy."""
+
+    def render_as_string(self, hide_password: bool = True) -> str:
+        """Return the URL as text."""
+
+
+@runtime_checkable
+class SqlEngine(Protocol):
+    """A SQLAlchemy `Engine` or `AsyncEngine`, described without importing SQLAlchemy."""
+
+    @property
+    def url(self) -> SqlUrl:
+        """The URL with which the engine was created."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +41,8 @@ class StoreAddress:
     """The parsed address and options of a store.
 
     `shown` is the address with passwords masked. All new fencing tokens exceed `fence_floor`. `direct` is where waiters listen
-    if `url` leads to a pooler.
+    if `url` leads to a pooler. `schema` is the PostgreSQL schema, if one was named. `engine` is the application's SQLAlchemy
+    engine, if it gave one. `requires_disk` says that the application has required `durability=disk`.
     """
 
     url: str = field(repr=False)
@@ -32,6 +50,9 @@ class StoreAddress:
     capabilities: Capabilities
     fence_floor: int = 0
     direct: UnpooledPostgresAddress | None = None
+    schema: str | None = None
+    engine: Any = field(default=None, repr=False)
+    requires_disk: bool = False
 
 
 def parse_memory_store_path(url: str) -> Path | None:

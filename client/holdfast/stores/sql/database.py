@@ -5,13 +5,15 @@ Invariants:
   conflict with another), refused as `overloaded` (locked, a deadlock), or `NotSent`. If the COMMIT fails, the outcome is unknown:
   `NoResponse`, except if the database reports a rollback.
 * The tables are checked whenever the store is at a new place: another file under the same path, a restarted server, or a server
-  after a failover. A new file has lost data, and the others may have (`losses.py`).
+  after a failover. A new file has lost data, and the others may have (`losses.py`). They are also checked when one is missing.
+* On PostgreSQL, work gets a connection whose `schema_translate_map` names the schema of the tables (`namespaces.py`).
 """
 
 from __future__ import annotations
 
 import logging
 import threading
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
 
 from sqlalchemy.engine import make_url
@@ -19,17 +21,20 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, SQLA
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from holdfast.connection.transport import NoResponse, NotSent
+from holdfast.errors import Unsuitable
 from holdfast.stores import base
 from holdfast.stores.base import Refusal
 from holdfast.stores.sql import (
+    borrowing,
     engines,
     migration,
+    namespaces,
     pipeline,
     poolers,
     records,
     schema,
 )
-from holdfast.stores.sql.engines import READ_ONLY_OPTION
+from holdfast.stores.sql.engines import READ_ONLY_OPTION, describe_driver_error
 from holdfast.stores.sql.losses import LossDetector
 from holdfast.stores.waiting import WaiterWakeups
 from holdfast.wire import Code
@@ -64,12 +69,20 @@ TRANSIENT_SQLSTATES: Final = frozenset({"40001", "40P01", "55P03", "57014"})
 """The retryable PostgreSQL SQLSTATEs: serialization failure, deadlock, lock not available and statement canceled."""
 
 
-class _SchemaNotChecked(Exception):
-    """The connection leads to a server or file whose schema has not been checked yet."""
+_PREPARED: Final = "holdfast_prepared"
 
-    def __init__(self, database_id: object) -> None:
-        super().__init__()
-        self.database_id = database_id
+
+class _TablesNotChecked(Exception):
+    """The connection leads to a server or file whose tables have not been checked yet, or a table is missing."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Prepared:
+    """The result of one check of the tables: where they are, and which of the added ones the role may use."""
+
+    database_id: object
+    placement: namespaces.Placement | None
+    access: dict[str, bool | None]
 
 
 class DiskFull(Refusal):
@@ -92,7 +105,12 @@ class Database:
         self.engine: Engine = (
             self._open_postgres(url, self._arguments) if is_postgres else self._open_sqlite(url)
         )
-        self._database_id: object = None
+        if address.engine is not None:
+            borrowing.connect_like(self.engine, address.engine)
+        self._prepared: _Prepared | None = None
+        self._placement: namespaces.Placement | None = None
+        """The latest choice of a schema, even if its preparation failed."""
+        self._may_have_written = False
         self._preparing = threading.Lock()
         self._losses = LossDetector(address.shown, address.fence_floor)
 
@@ -106,9 +124,9 @@ class Database:
         arguments = {**engine.dialect.create_connect_args(engine.url)[1], **self._arguments}
         if direct is not None:
             arguments["host"] = direct.host
-            arguments["port"] = direct.port or arguments.get("port")
+            arguments["port"] = direct.port or str(arguments.get("port", "")).partition(",")[0]
             arguments["dbname"] = direct.database or arguments.get("dbname")
-        return NotificationListener(arguments, wakes, clock)
+        return NotificationListener(arguments, wakes, clock, self._address.engine)
 
     # -- connections
 
@@ -147,51 +165,100 @@ class Database:
     ) -> T:
         """Run `work` in a transaction, retrying after an insert conflict or after preparing the schema."""
         for _ in range(TRANSACTION_ATTEMPTS_MAX):
+            prepared = self._prepared or self._prepare_once(None)
             try:
-                return self._run_transaction_once(lambda c: work(c, *args), read_only=read_only)
-            except _SchemaNotChecked as unchecked:
-                with self._preparing:
-                    if self._database_id != unchecked.database_id:
-                        self._database_id = self._run_transaction_once(
-                            self._prepare_database, prepares=True
-                        )
+                return self._run_transaction_once(
+                    lambda c: work(c, *args), prepared, read_only=read_only
+                )
+            except _TablesNotChecked:
+                self._prepare_once(prepared)
             except IntegrityError as error:
                 log.debug("retrying the transaction after a conflict: %s", error.orig)
         raise base.overloaded_refusal(
             f"the transaction conflicted with others {TRANSACTION_ATTEMPTS_MAX} times; retry"
         )
 
-    def _prepare_database(self, connection: Connection) -> object:
-        """Prepare the schema and token counter of a newly seen server or file, and return its identity."""
+    def _prepare_once(self, outdated: _Prepared | None) -> _Prepared:
+        """Prepare the database, unless another thread has done so since `outdated`."""
+        with self._preparing:
+            if self._prepared is None or self._prepared is outdated:
+                try:
+                    self._prepared, report = self._run_transaction_once(
+                        self._prepare_database, None
+                    )
+                except Unsuitable as error:
+                    raise self._build_lasting_error(str(error)) from None
+                if report is not None:
+                    report()
+            return self._prepared
+
+    def _prepare_database(
+        self, connection: Connection
+    ) -> tuple[_Prepared, Callable[[], object] | None]:
+        """Prepare the tables and the token counter. Also return what to call once that is committed."""
         database_id = self._identify_database(connection)
-        is_new = schema.prepare_database(connection)
-        migration.create_records_table(connection)
-        self._losses.check(connection, database_id, is_new=is_new)
+        placement = None
+        if connection.dialect.name == "postgresql":
+            earlier = self._prepared and self._prepared.placement
+            placement = self._placement = namespaces.choose_schema(
+                connection, schema.TABLE_SET, self._address.schema, earlier
+            )
+            namespaces.enter_schema(connection, placement)
+            self._warn_if_not_flushing(connection)
+        is_new, created = migration.prepare_tables(connection)
+        report = self._losses.check(connection, database_id, is_new=is_new, created=created)
         records.date_doubts_of_earlier_releases(connection)
-        return database_id
+        if placement is not None:
+            placement = replace(placement, exists=True)
+        return _Prepared(database_id, placement, migration.read_access(connection)), report
+
+    def _warn_if_not_flushing(self, connection: Connection) -> None:
+        is_required = self._address.requires_disk
+        if is_required and connection.exec_driver_sql("SHOW fsync").scalar_one() == "off":
+            log.warning(
+                "%s runs with fsync=off, which no client can override, so durability=disk does not hold if its machine "
+                "crashes; turn fsync on",
+                self._shown,
+            )
 
     def _run_transaction_once(
-        self, work: Callable[[Connection], T], *, read_only: bool = False, prepares: bool = False
+        self,
+        work: Callable[[Connection], T],
+        prepared: _Prepared | None,
+        *,
+        read_only: bool = False,
     ) -> T:
+        """Run `work` on the tables that `prepared` describes. None is for the work that prepares them."""
+        options: dict[str, Any] = {READ_ONLY_OPTION: read_only}
+        if prepared is not None and prepared.placement is not None:
+            options["schema_translate_map"] = {None: prepared.placement.schema}
         try:
-            connection = self.engine.connect().execution_options(**{READ_ONLY_OPTION: read_only})
+            connection = self.engine.connect().execution_options(**options)
         except (DBAPIError, PoolTimeoutError, InvalidRequestError, OSError) as error:
             reason = engines.diagnose_open_failure(self.engine.url)
             raise NotSent(
-                f"{self._shown} cannot be reached: {reason or _describe_driver_error(error)}",
+                f"{self._shown} cannot be reached: {reason or describe_driver_error(error)}",
                 is_lasting=reason is not None or engines.is_configuration_error(error),
             ) from error
         with connection:
             try:
                 transaction = connection.begin()
-                if not prepares and self._identify_database(connection) != self._database_id:
-                    raise _SchemaNotChecked(self._identify_database(connection))
+                if prepared is not None:
+                    self._require_checked_tables(connection, prepared)
                 outcome = work(connection)
                 commit_error = pipeline.send_commit(connection)
             except IntegrityError:
                 raise  # leaving the block rolls back
             except DBAPIError as error:
+                if prepared is not None and engines.is_table_missing(error):
+                    raise _TablesNotChecked from error
+                placement = self._placement if prepared is None else prepared.placement
+                if placement is not None and engines.get_sqlstate(error) in migration.DDL_DENIED:
+                    denial = placement.explain_denial(describe_driver_error(error))
+                    raise self._build_lasting_error(denial) from error
                 raise self._classify_error(error) from error
+            if prepared is not None and not read_only:
+                self._may_have_written = True
             try:
                 if commit_error is not None:
                     raise commit_error
@@ -200,30 +267,40 @@ class Database:
                 if isinstance(error, DBAPIError) and engines.is_commit_rolled_back(error):
                     raise self._classify_error(error) from error
                 raise NoResponse(
-                    f"{self._shown}, in the middle of COMMIT: {_describe_driver_error(error)}"
+                    f"{self._shown}, in the middle of COMMIT: {describe_driver_error(error)}"
                 ) from error
             return outcome
+
+    def _require_checked_tables(self, connection: Connection, prepared: _Prepared) -> None:
+        if self._identify_database(connection) != prepared.database_id:
+            raise _TablesNotChecked
+        # A table that was there at the check is taken for granted, so that its loss is an error and leads to the next check.
+        if connection.info.get(_PREPARED) is not prepared:
+            connection.info.update({**prepared.access, _PREPARED: prepared})
+
+    def _build_lasting_error(self, message: str) -> Exception:
+        """Build the error for a fault that only an operator can remedy, which is raised without retries.
+
+        `Unsuitable` says that the call had no effect. After a write, only the caller knows whether this is a retry of it.
+        """
+        if not self._may_have_written:
+            return Unsuitable(message)
+        return Refusal(Code.OVERLOADED, message, retry_after_ms=base.RETRY_AFTER_MS, lasting=True)
 
     def _classify_error(self, error: DBAPIError) -> Exception:
         """Convert the error of a rolled-back transaction to a `Refusal` or `NotSent`."""
         if engines.is_disk_full(error):
-            full = f"the disk of {self._shown} is full: {_describe_driver_error(error)}"
+            full = f"the disk of {self._shown} is full: {describe_driver_error(error)}"
             return DiskFull(Code.OVERLOADED, full, retry_after_ms=base.RETRY_AFTER_MS, lasting=True)
         if _is_transient(error):
-            return base.overloaded_refusal(_describe_driver_error(error))
+            return base.overloaded_refusal(describe_driver_error(error))
         reason = engines.diagnose_open_failure(self.engine.url)
         return NotSent(
-            f"{self._shown}: {reason or _describe_driver_error(error)}",
+            f"{self._shown}: {reason or describe_driver_error(error)}",
             is_lasting=reason is not None,
         )
 
 
 def _is_transient(error: DBAPIError) -> bool:
-    state = getattr(error.orig, "sqlstate", None)
+    state = engines.get_sqlstate(error)
     return state in TRANSIENT_SQLSTATES or "database is locked" in str(error.orig)
-
-
-def _describe_driver_error(error: Exception) -> str:
-    """Return the driver's error message on one line, without SQLAlchemy's additions."""
-    original = getattr(error, "orig", None) or error
-    return " ".join(str(original).split()) or type(original).__name__

@@ -90,7 +90,7 @@ def open_postgres(url: URL, arguments: dict[str, Any], **options: Any) -> Engine
 
 
 def _disconnect_if_read_only(context: ExceptionContext) -> None:
-    if getattr(context.original_exception, "sqlstate", None) == READ_ONLY_STATE:
+    if _get_driver_sqlstate(context.original_exception) == READ_ONLY_STATE:
         context.is_disconnect = True
 
 
@@ -226,7 +226,23 @@ def get_file_identity(connection: Connection) -> files.Identity:
 
 def get_sqlstate(error: DBAPIError) -> str:
     """Return the SQLSTATE of a database error, or an empty string if the driver gives none."""
-    return str(getattr(error.orig, "sqlstate", None) or getattr(error.orig, "pgcode", None) or "")
+    return _get_driver_sqlstate(error.orig)
+
+
+def _get_driver_sqlstate(error: BaseException | None) -> str:
+    return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")
+
+
+def is_table_missing(error: DBAPIError) -> bool:
+    """Return whether a statement failed because a table, a sequence or their schema does not exist."""
+    return get_sqlstate(error) in ("42P01", "3F000") or str(error.orig).startswith("no such table")
+
+
+def describe_driver_error(error: Exception) -> str:
+    """Return the driver's error message on one line, without SQLAlchemy's additions or the statement."""
+    original = getattr(error, "orig", None) or error
+    primary = getattr(getattr(original, "diag", None), "message_primary", None)
+    return " ".join(str(primary or original).split()) or type(original).__name__
 
 
 def is_commit_rolled_back(error: DBAPIError) -> bool:

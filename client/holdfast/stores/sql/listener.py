@@ -12,9 +12,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 
+from holdfast.stores.sql.borrowing import read_connection_parameters
 from holdfast.stores.sql.notify import CHANNEL
 
 if TYPE_CHECKING:
+    from sqlalchemy import Engine
+
     from holdfast.runtime.clock import Clock
     from holdfast.stores.waiting import WaiterWakeups
 
@@ -27,9 +30,16 @@ RECONNECT_SECONDS: Final = 1.0
 class NotificationListener:
     """A lazily started, reconnecting receiver of PostgreSQL wake-up notifications."""
 
-    def __init__(self, arguments: dict[str, Any], wakes: WaiterWakeups, clock: Clock) -> None:
-        """Prepare a listener that connects with the given `psycopg.connect` arguments."""
+    def __init__(
+        self,
+        arguments: dict[str, Any],
+        wakes: WaiterWakeups,
+        clock: Clock,
+        given: Engine | None = None,
+    ) -> None:
+        """Prepare a listener that connects with the given `psycopg.connect` arguments, or as the engine `given` does."""
         self._arguments = arguments
+        self._given = given
         self._wakes = wakes
         self._clock = clock
         self._task: asyncio.Task[None] | None = None
@@ -68,7 +78,10 @@ class NotificationListener:
 
     async def _listen(self) -> bool:
         """Deliver notifications until the connection breaks, or return False at once if it leads to a pooler."""
-        connection = await psycopg.AsyncConnection.connect(**self._arguments, autocommit=True)
+        arguments = self._arguments
+        if self._given is not None:
+            arguments = arguments | await asyncio.to_thread(read_connection_parameters, self._given)
+        connection = await psycopg.AsyncConnection.connect(**arguments, autocommit=True)
         async with connection:
             if not await _bypasses_pooler(connection):
                 return False

@@ -1,11 +1,11 @@
-"""The migration that adds the tables `holdfast_records` and `holdfast_generations`, and checks for access to them.
+"""The creation of the store's tables, including those that later releases added, and checks for access to the added ones.
 
 Invariants:
 * The migration only adds tables and leaves the schema version alone, so earlier releases can keep sharing the database. They
   neither read nor sweep a table that they do not know.
-* On PostgreSQL a table goes into the schema of `holdfast_locks` and gets the same grants. Otherwise two roles could share their
-  locks and keep separate records.
-* A role that cannot create a table gets everything that works without it, and starts to use the table as soon as it can.
+* On PostgreSQL a table that is added, or made again after it was dropped, gets the grants of the tables beside it. Otherwise
+  only the role that created it could go on working.
+* A role that cannot create an added table gets everything that works without it, and starts to use the table as soon as it can.
 """
 
 from __future__ import annotations
@@ -13,62 +13,117 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Final
 
-from sqlalchemy import MetaData, inspect, text
+from sqlalchemy import inspect, select, text
 from sqlalchemy.exc import DBAPIError
 
 from holdfast.errors import Unsuitable
+from holdfast.stores.sql import ddl, schema
 from holdfast.stores.sql.engines import get_sqlstate
-from holdfast.stores.sql.schema import generations, locks, records
+from holdfast.stores.sql.namespaces import DENIED_STATE, get_schema, quote
+from holdfast.stores.sql.schema import ADDED_TABLES, SEQUENCES, TABLES, generations, locks, records
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from sqlalchemy import Connection, Table
 
 log = logging.getLogger("holdfast")
 
-_DDL_DENIED: Final = ("42501", "P0001")
+DDL_DENIED: Final = (DENIED_STATE, "P0001")
 """The SQLSTATEs of denied DDL: insufficient privilege, or an exception from an event trigger."""
 
-_LOCKS_SCHEMA: Final = text(
-    "SELECT nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace"
-    " WHERE pg_class.oid = to_regclass(:locks)"
-).bindparams(locks=locks.name)
 _GRANTS: Final = text(
-    "SELECT format('GRANT %s ON %s TO %s', privilege_type, to_regclass(:added),"
-    " CASE grantee WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(grantee)) END)"
-    " FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))"
-    " WHERE oid = to_regclass(:locks) AND privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')"
-).bindparams(locks=locks.name)
+    "SELECT privilege_type, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(grantee)) END"
+    " FROM pg_catalog.pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))"
+    " WHERE oid = to_regclass(:model) AND privilege_type IN ('SELECT', 'INSERT', 'UPDATE', 'DELETE')"
+)
 _ACCESS: Final = text(
-    "SELECT added, bool_and(has_table_privilege(to_regclass(added), privilege))"
+    "SELECT added, bool_and(has_table_privilege(to_regclass(:prefix || added), privilege))"
     " FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege,"
-    " unnest(CAST(ARRAY[:records, :generations] AS text[])) AS added GROUP BY added"
-).bindparams(records=records.name, generations=generations.name)
+    " unnest(CAST(:added AS text[])) AS added GROUP BY added"
+).bindparams(added=[table.name for table in ADDED_TABLES])
+
+
+def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
+    """Create what is missing. Return whether the store is new, and the names of the tables and sequences that were made.
+
+    Empty tables that an owner has made for a new store, with `holdfast sql-schema`, count as made now.
+    """
+    before = _list_objects(connection)
+    is_new = schema.prepare_database(connection)
+    create_records_table(connection)
+    created = _list_objects(connection) - before
+    survivors = [table for table in TABLES if table.name in before]
+    if survivors and connection.dialect.name == "postgresql":
+        model = locks if locks.name in before else survivors[0]
+        for name in sorted(created):
+            _copy_grants(connection, model, name)
+    if is_new and schema.store.name in before:
+        others = (table for table in survivors if table is not schema.store)
+        if not any(connection.execute(select(table).limit(1)).first() for table in others):
+            created |= before
+    return is_new, created
 
 
 def create_records_table(connection: Connection) -> None:
-    """Create `holdfast_records` and its companion `holdfast_generations`, if they are missing and the role is allowed to.
+    """Create `holdfast_records` and the other added tables, if they are missing and the role is allowed to.
 
     Call this after `schema.prepare_database` in the same transaction, whose lock keeps concurrent clients out.
     """
-    for table in (records, generations):
-        if not inspect(connection).has_table(table.name):
+    for table in ADDED_TABLES:
+        if not inspect(connection).has_table(table.name, get_schema(connection)):
             _create_table(connection, table)
+
+
+def build_creation_script(where: str, roles: Sequence[str]) -> str:
+    """Return the SQL that creates the store's tables in the PostgreSQL schema `where`, and grants `roles` their use."""
+    return ddl.build_script(schema.TABLE_SET, where, roles, tables=TABLES, sequences=SEQUENCES)
+
+
+def _list_objects(connection: Connection) -> frozenset[str]:
+    inspector, where = inspect(connection), get_schema(connection)
+    names = set(inspector.get_table_names(where))
+    if connection.dialect.supports_sequences:
+        names.update(inspector.get_sequence_names(where))
+    return frozenset(each.name for each in (*TABLES, *SEQUENCES) if each.name in names)
 
 
 def _create_table(connection: Connection, table: Table) -> None:
     if connection.dialect.name == "sqlite":
         table.create(connection)
         return
-    schema = connection.execute(_LOCKS_SCHEMA).scalar_one()
     try:
         with connection.begin_nested():
-            table.to_metadata(MetaData(), schema=schema).create(connection)
-            for grant in connection.execute(_GRANTS, {"added": table.name}).scalars().all():
-                connection.exec_driver_sql(grant, execution_options={"no_parameters": True})
+            table.create(connection)
     except DBAPIError as error:
-        if get_sqlstate(error) not in _DDL_DENIED:
+        if get_sqlstate(error) not in DDL_DENIED:
             raise
         log.info("cannot create %s, so the calls that need it fail: %s", table.name, error.orig)
+
+
+def _copy_grants(connection: Connection, model: Table, name: str) -> None:
+    """Give each role its privileges on `model` for a new table, or their counterparts for a new sequence."""
+    prefix = _build_prefix(connection)
+    is_sequence = any(name == each.name for each in SEQUENCES)
+    counterparts = {"INSERT": "USAGE", "DELETE": "USAGE"} if is_sequence else {}
+    for privilege, role in connection.execute(_GRANTS, {"model": prefix + model.name}).all():
+        connection.exec_driver_sql(
+            f"GRANT {counterparts.get(privilege, privilege)} ON {prefix}{name} TO {role}",
+            execution_options={"no_parameters": True},
+        )
+
+
+def _build_prefix(connection: Connection) -> str:
+    where = get_schema(connection)
+    return "" if where is None else f"{quote(where)}."
+
+
+def read_access(connection: Connection) -> dict[str, bool | None]:
+    """Return whether the role may use each added table, or None for a missing one, as `connection.info` caches it."""
+    if connection.dialect.name == "sqlite":
+        return {}
+    rows = connection.execute(_ACCESS, {"prefix": _build_prefix(connection)})
+    return {row[0]: row[1] for row in rows}
 
 
 def can_use_records_table(connection: Connection) -> bool:
@@ -104,7 +159,7 @@ def _read_access(connection: Connection, table: Table) -> bool | None:
     if connection.dialect.name == "sqlite":
         return True
     if not connection.info.get(table.name):
-        connection.info.update({row[0]: row[1] for row in connection.execute(_ACCESS)})
+        connection.info.update(read_access(connection))
     access: bool | None = connection.info[table.name]
     return access
 
@@ -112,6 +167,6 @@ def _read_access(connection: Connection, table: Table) -> bool | None:
 def _build_access_error(need: str, table: Table) -> Unsuitable:
     return Unsuitable(
         f"{need} the table {table.name}, which this PostgreSQL role cannot "
-        "create or use; nothing was recorded. Run `holdfast ls` once as a role that may create tables, or, if the "
+        "create or use; nothing was recorded. Have the owner run the SQL that `holdfast sql-schema` prints, or, if the "
         f"table exists, GRANT SELECT, INSERT, UPDATE, DELETE ON {table.name} to this role."
     )

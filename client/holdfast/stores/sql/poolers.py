@@ -2,7 +2,7 @@
 
 A pooler reports a made-up backend process id, so each new connection compares that id with the real one. A direct connection
 applies its settings once. A pooled one applies them per transaction, so that they do not leak to other clients, and does not
-prepare statements. Settings from the address or the database are never overridden.
+prepare statements. Timeouts from the address or the database are never overridden; `synchronous_commit` is only ever raised.
 """
 
 from __future__ import annotations
@@ -19,8 +19,28 @@ if TYPE_CHECKING:
 
 _SERVER: Final = "holdfast_server"
 _POOLED: Final = "holdfast_pooled"
+_TRANSACTIONS: Final = "holdfast_transactions"
+
+TRANSACTIONS_PER_REVIEW: Final = 100
+"""How often a direct connection spends a statement on seeing whether a reload of the configuration has asked for `remote_apply`."""
 
 _STARTED: Final = "CAST(EXTRACT(EPOCH FROM pg_postmaster_start_time()) * 1000000 AS BIGINT)"
+# A session's own value hides the configured one, which `reset_val` still shows.
+_ADOPT_REMOTE_APPLY: Final = (
+    "SELECT set_config(name, reset_val, false) FROM pg_catalog.pg_settings"
+    " WHERE name = 'synchronous_commit' AND reset_val = 'remote_apply'"
+)
+
+
+def build_synchronous_commit(*, is_local: bool) -> str:
+    """Return a SQL expression that turns `synchronous_commit` on, or keeps `remote_apply`, the only stronger value.
+
+    It also sets a value that is already right, so that a reload of the server's configuration cannot lower it.
+    """
+    return (
+        "set_config('synchronous_commit', CASE current_setting('synchronous_commit')"
+        f" WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, {is_local})"
+    )
 
 
 def apply_connection_settings(engine: Engine, settings: Mapping[str, str]) -> None:
@@ -31,6 +51,7 @@ def apply_connection_settings(engine: Engine, settings: Mapping[str, str]) -> No
         return (
             f"(SELECT count(set_config(name, value, {is_local})) FROM (VALUES {values}) AS ours (name, value)"  # noqa: S608
             " WHERE current_setting(name) = '0')"
+            f" + length({build_synchronous_commit(is_local=is_local)})"
         )
 
     @event.listens_for(engine, "connect")
@@ -45,6 +66,7 @@ def apply_connection_settings(engine: Engine, settings: Mapping[str, str]) -> No
         cursor.close()
         connection.commit()
         entry.info[_POOLED] = not is_direct
+        entry.info[_TRANSACTIONS] = 0
         if not is_direct and hasattr(connection, "prepare_threshold"):
             connection.prepare_threshold = None
 
@@ -53,6 +75,17 @@ def apply_connection_settings(engine: Engine, settings: Mapping[str, str]) -> No
         if connection.info[_POOLED]:
             result = connection.exec_driver_sql(f"SELECT {_STARTED}, {set_all(True)}")
             connection.info[_SERVER] = result.one()[0]
+            return
+        connection.info[_TRANSACTIONS] += 1
+        if connection.info[_TRANSACTIONS] % TRANSACTIONS_PER_REVIEW == 0:
+            connection.exec_driver_sql(_ADOPT_REMOTE_APPLY)
+
+
+def is_pooled(connection: Connection) -> bool:
+    """Return whether a connection leads to a pooler, or False if its driver does not tell."""
+    info = getattr(connection.connection.driver_connection, "info", None)
+    actual_pid = connection.exec_driver_sql("SELECT pg_backend_pid()").scalar_one()
+    return bool(getattr(info, "backend_pid", actual_pid) != actual_pid)
 
 
 def get_server_start_time(connection: Connection) -> int:

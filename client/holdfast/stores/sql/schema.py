@@ -14,14 +14,13 @@ from sqlalchemy.sql.functions import FunctionElement
 
 from holdfast import wire
 from holdfast.stores.base import Refusal
+from holdfast.stores.sql.namespaces import CREATION_LOCK, TableSet
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
 
 VERSION: Final = 1
-CREATION_LOCK: Final = 0x686F6C64
-"""The id (ASCII "hold") of the PostgreSQL advisory transaction lock that serializes table creation."""
 
 metadata = sa.MetaData()
 
@@ -132,8 +131,39 @@ generations = sa.Table(
 """The table of keys that an operator has given a new provider idempotency key."""
 sa.Index("holdfast_generations_expiry", generations.c.expires_ms)
 
-tokens = sa.Sequence("holdfast_tokens", metadata=metadata, start=1)
-numbers = sa.Sequence("holdfast_numbers", metadata=metadata, start=1)
+
+class _next_value(sa.sql.functions.next_value):
+    """`nextval` for a schema of any name. SQLAlchemy puts the name between apostrophes, without escaping those in it."""
+
+    inherit_cache = True
+
+
+@compiles(_next_value, "postgresql")
+def _next_value_postgresql(element: _next_value, compiler: Any, **options: Any) -> str:
+    return f"nextval($holdfast${compiler.preparer.format_sequence(element.sequence)}$holdfast$)"
+
+
+class _Sequence(sa.Sequence):
+    def next_value(self) -> _next_value:
+        return _next_value(self)
+
+
+tokens = _Sequence("holdfast_tokens", metadata=metadata, start=1)
+numbers = _Sequence("holdfast_numbers", metadata=metadata, start=1)
+
+ADDED_TABLES: Final = (records, generations)
+"""The tables that later releases added. `migration.py` creates them, if the role may."""
+TABLES: Final = (*metadata.sorted_tables, *ADDED_TABLES)
+SEQUENCES: Final = (tokens, numbers)
+
+TABLE_SET: Final = TableSet(
+    title="lock tables",
+    markers={table.name: () for table in TABLES},
+    privileges={("TABLE", table.name): "SELECT, INSERT, UPDATE, DELETE" for table in TABLES}
+    # UPDATE allows `setval`, which raises the tokens after a restore.
+    | {("SEQUENCE", sequence.name): "USAGE, SELECT, UPDATE" for sequence in SEQUENCES},
+    command="holdfast sql-schema",
+)
 
 
 class now_ms(FunctionElement[int]):
