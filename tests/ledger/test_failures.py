@@ -82,7 +82,12 @@ def test_recording_a_fencing_token_can_be_retried_after_a_lost_commit_response(
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize(
     "word",
-    [b"INSERT INTO fences", b"INSERT INTO payments", b"INSERT INTO entries", b"lock_timeout"],
+    [
+        b"INSERT INTO public.fences",
+        b"INSERT INTO public.payments",
+        b"INSERT INTO public.entries",
+        b"lock_timeout",
+    ],
 )
 def test_disconnect_before_commit_is_retried_and_captures_once(
     behind: Ledger, line: LossyLine, word: bytes, when: Any
@@ -99,7 +104,7 @@ def test_disconnect_before_commit_is_retried_and_captures_once(
 def test_read_is_retried_after_disconnect(behind: Ledger, line: LossyLine, when: Any) -> None:
     """Also at its end: a COMMIT of a reading decides nothing, but the client cannot know that, and says what it knows."""
     behind.capture(KEY, **ORDER, fence=7)
-    line.break_once(b"SELECT payments", when)
+    line.break_once(b"SELECT public.payments", when)
     assert behind.payment("p-1") is not None
     assert line.breaks == 1
 
@@ -120,9 +125,9 @@ def test_unreachable_database_raises_after_bounded_retries_without_effect(
 
         @event.listens_for(ledger._database.engine, "before_cursor_execute")
         def cut_again(_connection: object, _cursor: object, statement: str, *_more: object) -> None:
-            if statement.startswith("INSERT INTO fences"):
+            if statement.startswith("INSERT INTO public.fences"):
                 attempts.append(statement)
-                line.break_once(b"INSERT INTO fences", "before")
+                line.break_once(b"INSERT INTO public.fences", "before")
 
         with pytest.raises(OperationalError):
             ledger.raise_floor(KEY, 7)

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, Final
@@ -36,7 +38,7 @@ def connect_like(engine: Engine, given: Engine) -> None:
 
     @event.listens_for(engine, "do_connect")
     def on_connecting(
-        dialect: Dialect, _entry: object, arguments: list[Any], _named: object
+        dialect: Dialect, _entry: object, arguments: list[Any], named: dict[str, Any]
     ) -> Any:
         nonlocal is_checked
         if dialect.name == "sqlite":
@@ -45,13 +47,38 @@ def connect_like(engine: Engine, given: Engine) -> None:
             is_checked = True
             return None
         if given.dialect.is_async:
-            return _open_blocking_twin(dialect, given)
-        connection = _open_detached(given)
-        if not is_checked:
-            _require_new_connections(given, connection)
-            is_checked = True
-        connection.commit()  # a hook may have left its SET in an open transaction
+            connection = _open_blocking_twin(dialect, given)
+        else:
+            connection = _open_detached(given)
+            if not is_checked:
+                _require_new_connections(given, connection)
+                is_checked = True
+            connection.commit()  # a hook may have left its SET in an open transaction
+        _apply_defaults(connection, named)
         return connection
+
+
+def _apply_defaults(connection: Any, named: dict[str, Any]) -> None:
+    """Apply those of Holdfast's own driver arguments that still can be applied to an open connection.
+
+    Without the TCP timeouts, a server that has vanished would block the renewals for many minutes.
+    """
+    if named.get("prepare_threshold", 0) is None:
+        connection.prepare_threshold = None
+    if sys.platform != "linux" or "tcp_user_timeout" not in named:
+        return
+    with socket.socket(fileno=os.dup(connection.fileno())) as line:
+        tcp = socket.IPPROTO_TCP
+        if line.family == socket.AF_UNIX or line.getsockopt(tcp, socket.TCP_USER_TIMEOUT):
+            return
+        for name, option in (
+            ("tcp_user_timeout", socket.TCP_USER_TIMEOUT),
+            ("keepalives_idle", socket.TCP_KEEPIDLE),
+            ("keepalives_interval", socket.TCP_KEEPINTVL),
+            ("keepalives_count", socket.TCP_KEEPCNT),
+        ):
+            if value := int(named[name]):
+                line.setsockopt(tcp, option, value)
 
 
 def read_connection_parameters(given: Engine) -> dict[str, Any]:
@@ -126,9 +153,10 @@ def _probe_async_engine(given: Engine) -> tuple[dict[str, Any], list[tuple[str, 
         try:
             async with copy.connect() as connection:
                 driver: Any = (await connection.get_raw_connection()).driver_connection
-                # Behind a pooler the session has the settings of other clients, which must not be passed on.
-                is_pooled = await connection.run_sync(poolers.is_pooled)
-                rows = [] if is_pooled else await connection.exec_driver_sql(_SESSION_SETTINGS)
+                if await connection.run_sync(poolers.is_pooled):
+                    # The session has the settings of other clients, which must not be passed on.
+                    return _get_parameters(driver), []
+                rows = await connection.exec_driver_sql(_SESSION_SETTINGS)
                 return _get_parameters(driver), [(name, value) for name, value in rows]
         finally:
             await copy.dispose()

@@ -199,7 +199,7 @@ class Database:
         database_id = self._identify_database(connection)
         placement = None
         if connection.dialect.name == "postgresql":
-            earlier = self._prepared and self._prepared.placement
+            earlier = None if self._prepared is None else self._prepared.placement
             placement = self._placement = namespaces.choose_schema(
                 connection, schema.TABLE_SET, self._address.schema, earlier
             )

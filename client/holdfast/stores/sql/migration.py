@@ -85,7 +85,7 @@ def _list_objects(connection: Connection) -> frozenset[str]:
     names = set(inspector.get_table_names(where))
     if connection.dialect.supports_sequences:
         names.update(inspector.get_sequence_names(where))
-    return frozenset(each.name for each in (*TABLES, *SEQUENCES) if each.name in names)
+    return frozenset(name for _, name in schema.TABLE_SET.privileges if name in names)
 
 
 def _create_table(connection: Connection, table: Table) -> None:

@@ -135,7 +135,7 @@ def choose_schema(
     elif earlier.schema in found or not (moved := found.keys() - earlier.others):
         schema = earlier.schema
     else:
-        schema = _choose_unnamed(connection, tables, moved)
+        schema = _choose_unnamed(connection, tables, {each: found[each] for each in moved})
     placement = Placement(tables, schema, role, schema in found, frozenset(found) - {schema})
     if found.get(schema) is False:
         raise Unsuitable(placement.explain_denial("it has no access to them"))
@@ -174,7 +174,7 @@ def read_search_path(connection: Connection) -> list[str]:
     return list(connection.execute(_SEARCH_PATH).scalars())
 
 
-def _choose_unnamed(connection: Connection, tables: TableSet, found: Collection[str]) -> str:
+def _choose_unnamed(connection: Connection, tables: TableSet, found: Mapping[str, bool]) -> str:
     path = read_search_path(connection)
     for schema in path:
         if schema in found:
@@ -185,13 +185,14 @@ def _choose_unnamed(connection: Connection, tables: TableSet, found: Collection[
             "name the right one in the address with ?schema="
         )
     if found:
-        (schema,) = found
-        log.warning(
-            "the database's %s are in the schema %s, which is not on the search path of this role; add ?schema= to the "
-            "address to confirm that they are to be shared, or to name a schema for separate ones",
-            tables.title,
-            quote(schema),
-        )
+        ((schema, is_usable),) = found.items()
+        if is_usable:
+            log.warning(
+                "the database's %s are in the schema %s, which is not on the search path of this role; add ?schema= to the "
+                "address to confirm that they are to be shared, or to name a schema for separate ones",
+                tables.title,
+                quote(schema),
+            )
         return schema
     if not path:
         raise Unsuitable(
