@@ -145,8 +145,8 @@ def _open_blocking_twin(dialect: Dialect, given: Engine) -> Any:
     return connection
 
 
-def _probe_async_engine(given: Engine) -> tuple[dict[str, Any], list[tuple[str, str]]]:
-    async def probe() -> tuple[dict[str, Any], list[tuple[str, str]]]:
+def _probe_async_engine(given: Engine) -> tuple[dict[str, Any], list[tuple[str, ...]]]:
+    async def probe() -> tuple[dict[str, Any], list[tuple[str, ...]]]:
         from sqlalchemy.ext.asyncio import AsyncEngine
 
         copy = AsyncEngine(Engine(given.pool.recreate(), given.dialect, given.url))
@@ -157,7 +157,7 @@ def _probe_async_engine(given: Engine) -> tuple[dict[str, Any], list[tuple[str, 
                     # The session has the settings of other clients, which must not be passed on.
                     return _get_parameters(driver), []
                 rows = await connection.exec_driver_sql(_SESSION_SETTINGS)
-                return _get_parameters(driver), [(name, value) for name, value in rows]
+                return _get_parameters(driver), [tuple(row) for row in rows]
         finally:
             await copy.dispose()
 

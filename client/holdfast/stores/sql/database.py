@@ -183,13 +183,12 @@ class Database:
         with self._preparing:
             if self._prepared is None or self._prepared is outdated:
                 try:
-                    self._prepared, report = self._run_transaction_once(
-                        self._prepare_database, None
-                    )
+                    prepared, report = self._run_transaction_once(self._prepare_database, None)
                 except Unsuitable as error:
                     raise self._build_lasting_error(str(error)) from None
                 if report is not None:
                     report()
+                self._prepared = prepared
             return self._prepared
 
     def _prepare_database(
