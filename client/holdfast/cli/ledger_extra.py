@@ -10,6 +10,7 @@ import importlib
 from holdfast.cli import exit_codes
 from holdfast.cli.errors import explain_missing_extras
 from holdfast.cli.output import fail
+from holdfast.errors import Unsuitable
 from holdfast.fencing import Stale
 
 
@@ -33,6 +34,6 @@ def raise_ledger_minimum_fence(url: str, key: str, floor: int) -> bool:
             ledger.raise_floor(key, floor)
     except Stale:
         return False
-    except (SQLAlchemyError, ImportError, NotImplementedError, ValueError) as error:
+    except (SQLAlchemyError, ImportError, NotImplementedError, ValueError, Unsuitable) as error:
         fail(f"the ledger was not updated: {error}", exit_codes.FAILED)
     return True

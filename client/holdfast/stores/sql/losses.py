@@ -7,9 +7,12 @@ from typing import TYPE_CHECKING, Final
 import sqlalchemy as sa
 
 from holdfast.stores.fence_recovery import fence_from_clock
+from holdfast.stores.sql.namespaces import get_schema, quote
 from holdfast.stores.sql.schema import locks, now_ms, store, tokens
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from sqlalchemy import Connection
 
 FENCES_LOST_MAX: Final = 100_000
@@ -23,7 +26,9 @@ class LossDetector:
         self._shown = shown
         self._fence_floor = fence_floor
 
-    def check(self, connection: Connection, database_id: object, *, is_new: bool) -> None:
+    def check(
+        self, connection: Connection, database_id: object, *, is_new: bool, created: frozenset[str]
+    ) -> Callable[[], object] | None:
         """Advance the token counter of a newly seen server or file above the floor, and above any tokens that it has lost."""
         fence_floor = self._fence_floor
         if is_new:
@@ -38,6 +43,7 @@ class LossDetector:
         elif fence_floor:
             below = store.c.token < fence_floor
             connection.execute(sa.update(store).where(below).values(token=fence_floor))
+        return None
 
 
 def _skip_lost_tokens(connection: Connection, *, was_known: bool, server: int) -> None:
@@ -46,8 +52,8 @@ def _skip_lost_tokens(connection: Connection, *, was_known: bool, server: int) -
     Unlike `setval`, repeated `nextval` needs no extra privilege and cannot race with other clients.
     """
     if was_known:
-        counted = f"SELECT max(nextval('{tokens.name}')) FROM generate_series(1, {FENCES_LOST_MAX})"  # noqa: S608
-        connection.execute(sa.text(counted))
+        many = sa.func.generate_series(1, FENCES_LOST_MAX)
+        connection.execute(sa.select(sa.func.max(tokens.next_value())).select_from(many))
     connection.execute(sa.update(store).values(token=server))
 
 
@@ -56,9 +62,13 @@ def _advance_token_sequence(connection: Connection, fence_floor: int) -> None:
 
     The table lock blocks grants between reading and setting the sequence, which could otherwise move it backwards.
     """
-    last = sa.text(f"SELECT last_value FROM {tokens.name}")  # noqa: S608 - a constant
-    if int(connection.execute(last).scalar_one()) >= fence_floor:
+    prefix = quote(str(get_schema(connection)))
+    raw = {"no_parameters": True}
+    last = f"SELECT last_value FROM {prefix}.{tokens.name}"  # noqa: S608 - a quoted name
+    if connection.exec_driver_sql(last, execution_options=raw).scalar_one() >= fence_floor:
         return
-    connection.execute(sa.text(f"LOCK TABLE {locks.name} IN SHARE ROW EXCLUSIVE MODE"))
-    if int(connection.execute(last).scalar_one()) < fence_floor:
-        connection.execute(sa.text(f"SELECT setval('{tokens.name}', {int(fence_floor)})"))
+    lock = f"LOCK TABLE {prefix}.{locks.name} IN SHARE ROW EXCLUSIVE MODE"
+    connection.exec_driver_sql(lock, execution_options=raw)
+    if connection.exec_driver_sql(last, execution_options=raw).scalar_one() < fence_floor:
+        setval = sa.text("SELECT setval(CAST(:name AS regclass), :floor)")
+        connection.execute(setval, {"name": f"{prefix}.{tokens.name}", "floor": fence_floor})
