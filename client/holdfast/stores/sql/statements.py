@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import and_, bindparam, case, func, select, update
+from sqlalchemy import and_, bindparam, case, func, or_, select, update
 from sqlalchemy.dialects import postgresql, sqlite
 
 from holdfast.stores.fence_recovery import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
@@ -109,7 +109,7 @@ COUNT_WAITERS_AHEAD: Final = COUNT_WAITERS.where(queue.c.number < bindparam("a_n
 
 @functools.lru_cache(2 * KEYS_PER_ACQUIRE_MAX)
 def build_lock_upsert(dialect: str, count: int) -> Executable:
-    """Build the upsert that creates or locks, until the transaction ends, the rows of the keys `key_0`, `key_1` and so on."""
+    """Build the upsert that creates or locks, until the transaction ends, the rows of the keys in its numbered parameters."""
     rows = [{"key": bindparam(f"key_{at}"), "token": 0, "ended": NEVER_HELD} for at in range(count)]
     statement = insert_into(dialect, locks).values(rows)
     return statement.on_conflict_do_update(
@@ -147,6 +147,16 @@ NEXT_COUNTER_VALUE: Final[dict[tuple[str, str], Any]] = {
     ("postgresql", "number"): select(numbers.next_value()),
 }
 """The statements that draw the next token or waiter number, by dialect and counter name."""
+
+DRAW_TOKEN_EARLY: Final = select(tokens.next_value()).where(
+    ~select(1)
+    .where(
+        locks.c.key.in_(bindparam("some_keys", expanding=True)),
+        or_(locks.c.ended.is_(None), locks.c.session.startswith(FLAG_SEPARATOR)),
+    )
+    .exists()
+)
+"""The query that draws a token on PostgreSQL if the locked rows `some_keys` look free. A wrong guess only skips a token."""
 
 
 def build_release_updates(which: ColumnElement[bool]) -> dict[bool, Update]:

@@ -36,6 +36,7 @@ from holdfast.stores.sql.session_calls import require_live_session
 from holdfast.stores.sql.statements import (
     COUNT_WAITERS,
     COUNT_WAITERS_AHEAD,
+    DRAW_TOKEN_EARLY,
     GRANT_KEYS,
     NEXT_COUNTER_VALUE,
     SELECT_REQUEST,
@@ -58,18 +59,16 @@ class _KeyReads:
     """The statements that lock the keys of an acquire, and then read all that may decide it. They share one round trip."""
 
     def __init__(self, connection: Connection, request: StoreAcquireRequest) -> None:
-        keys, dialect = request.keys, connection.dialect.name
+        keys = request.keys
         self.locked = key_rows.send_row_locks(connection, keys)
         self.records = records.send_records_query(connection, keys)
         self.waiters = send(connection, COUNT_WAITERS, {"some_keys": keys})
         self.generations: Rows = ()
         if request.attempt is not None:
             self.generations = generations.send_generation_query(connection, request.attempt.key)
-        # A sequence may skip the tokens of requests that are not granted. On SQLite, drawing one is a write.
-        is_sequence = dialect == "postgresql"
-        self.tokens = (
-            send(connection, NEXT_COUNTER_VALUE[dialect, "token"], {}) if is_sequence else ()
-        )
+        self.tokens: Rows = ()
+        if connection.dialect.name == "postgresql":
+            self.tokens = send(connection, DRAW_TOKEN_EARLY, {"some_keys": keys})
 
 
 def acquire(
