@@ -18,10 +18,12 @@ LEVEL: Final = 8
 
 
 def is_only_looking(hold: ModelRequest) -> bool:
-    """Return whether an attempt has declared itself a lookup, in its acquire or in a mark, and never announced its body."""
+    """Return whether an attempt is a lookup, by its acquire, a verification period or a mark, and never announced its body."""
     attempt = hold.terms.attempt
-    is_declared = attempt is not None and (attempt.lookup or "lookup" in hold.marks)
-    return is_declared and "body" not in hold.marks
+    if attempt is None:
+        return False
+    is_verifying = attempt.verify and hold.period is not None
+    return (attempt.lookup or is_verifying or "lookup" in hold.marks) and "body" not in hold.marks
 
 
 def may_have_acted(hold: ModelRequest, outcome: str | None) -> bool:
@@ -93,13 +95,14 @@ def build_doubt_view(closure: ModelClosure, now: int, *, recovering: bool) -> Do
     """Build the details that the API reports for a key that is delayed, in doubt or pending."""
     first, *later = closure.ends
     last = later[-1] if later else None
+    unknown = [] if closure.unknown_until is None else [closure.unknown_until]
     return DoubtView(
-        age_ms=min(now - each.at for each in closure.ends if each.has_acted),
+        age_ms=now - max([*unknown, *(each.at for each in closure.ends if each.has_acted)]),
         error=first.error,
         arguments=find_kept_arguments(closure),
         check_after_ms=None if closure.check_at is None else max(0, closure.check_at - now),
         later_attempts=len(later),
-        later_age_ms=None if last is None else now - last.at,
+        later_age_ms=None if last is None else now - max([*unknown, last.at]),
         later_wall_ms=None if last is None else last.wall,
         later_error=None if last is None else last.error or last.lost,
         recovering=recovering,

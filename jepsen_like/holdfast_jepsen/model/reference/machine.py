@@ -49,9 +49,18 @@ from holdfast.table.operations import (
     ReleaseWithError,
     ResolveWithNewGeneration,
     SetLimits,
+    SetVerification,
 )
-from holdfast.table.outcomes import Marked
-from holdfast_jepsen.model.reference import attempts, doubts, limits, redis_keys, resolve
+from holdfast.table.outcomes import Marked, VerificationChanged
+from holdfast_jepsen.model.reference import (
+    attempts,
+    doubts,
+    limits,
+    periods,
+    redis_keys,
+    resolve,
+    restores,
+)
 from holdfast_jepsen.model.reference.acquire import (
     acquire,
     find_exceeded_session_quota,
@@ -78,7 +87,7 @@ def required_format_level(op: Operation) -> int:
     attempt = op.terms.attempt if isinstance(op, Acquire) else None
     if attempt and attempt != Attempt(attempt.key, attempt.digest, attempt.recover):
         return doubts.LEVEL
-    if isinstance(op, MarkAttempt | ReleaseWithError | ResolveWithNewGeneration):
+    if isinstance(op, MarkAttempt | ReleaseWithError | ResolveWithNewGeneration | SetVerification):
         return doubts.LEVEL
     if isinstance(op, SetLimits):
         return STORE_LEVEL
@@ -122,6 +131,8 @@ class ReferenceModel(Table):
                 if closure.by != "done":
                     self.count(f"level rose {'over' if closure in self.closures else 'in'} a doubt")
                     closure.ends = (ModelHoldEnd(before),)
+            if self.was_restored:
+                restores.start_period(self, before)
         self.level = max(self.level, entry.level)
         live, newer = self.deduplicate(entry)
         first = [
@@ -272,6 +283,8 @@ class ReferenceModel(Table):
                 self.emit(origin, resolve.mark_done(self, operation))
             case Resolve():
                 self.emit(origin, resolve.reopen(self, operation))
+            case SetVerification():
+                self.emit(origin, self.set_verification(operation))
             case SetLease():
                 self.emit(origin, self.set_lease(operation))
             case ReplaceHold():
@@ -506,6 +519,14 @@ class ReferenceModel(Table):
         return self.grant(successor)
 
     # --- operators ----------------------------------------------------------------------------------------------------
+
+    def set_verification(self, op: SetVerification) -> Outcome:
+        """Start or shorten the verification period of the keys below a prefix."""
+        order = periods.read_request(op, self.token + 1, self.now)
+        if refusal := self.check_room_for_order(order):
+            return refusal
+        self.orders.append(order)
+        return VerificationChanged()
 
     def force_release(self, origin: Origin, op: ForceRelease) -> None:
         """Force-release the holds on a key, and allocate a new token with which the operator can fence off the old holders."""

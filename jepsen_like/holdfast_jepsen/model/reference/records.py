@@ -30,6 +30,7 @@ class ModelRedisKey:
 
     deadline: int | None
     changes: int = 0
+    ttl: int | None = None
 
 
 @dataclass(eq=False)
@@ -65,6 +66,8 @@ class ModelRequest:
     """The time for a lookup that the last `pending` mark asked for."""
     error: str | None = None
     """The class of the error with which the hold was released or completed."""
+    period: int | None = None
+    """The number of the verification period in which this attempt was granted as the first at its key."""
     redis: ModelRedisKey | None = None
     """Set if this is a key of the Redis port, which has no session."""
 
@@ -108,6 +111,8 @@ class ModelClosure:
     digest: str | None = None
     ends: tuple[ModelHoldEnd, ...] = ()
     """From format level 8 on: the hold that closed a key that is not done, and then every later attempt."""
+    unknown_until: int | None = None
+    """The last time at which an attempt that is missing from `ends` may have run: before a restore, or in another store."""
 
     @property
     def check_at(self) -> int | None:

@@ -51,7 +51,8 @@ def apply_transaction(table: Table, op: RedisTransaction) -> Outcome:
     """Apply all writes of a Redis transaction, or refuse it if a read is stale, a key is not writable or a limit is exceeded."""
     is_current = op.epoch == 0 and all(_is_current(table, each) for each in op.reads)
     if op.listing is not None:
-        changed = (key for each in table.event_log[op.listing.revision :] for key in each.keys)
+        events = table.events_after(op.listing.revision)
+        changed = (key for each in events for key in each.keys)
         is_current &= not any(key.encode().startswith(op.listing.prefix) for key in changed)
     writable = (_find(table, w.key) or version_of(table, w.key) == (0, 0) for w in op.writes)
     if not is_current or not all(writable):
@@ -100,7 +101,7 @@ def _find_exceeded_limit(table: Table, op: RedisTransaction) -> str | None:
 
 def _write(table: Table, write: RedisWrite, owner: str) -> None:
     request, text = _find(table, write.key), (write.value or b"").decode()
-    deadline = request.redis.deadline if request and request.redis else None
+    lease = request.redis if request and request.redis else ModelRedisKey(None)
     is_takeover = request is not None and (
         write.is_new or (request.context != text and write.kind != "hash")
     )
@@ -111,7 +112,7 @@ def _write(table: Table, write: RedisWrite, owner: str) -> None:
         table.delete_lapsed_record(write.key)
         request = ModelRequest(f"{SESSION_PREFIX}{table.token + 1}", None, None, (write.key,), "")
         request.owner, request.context, request.since = owner, text, table.now
-        request.redis = ModelRedisKey(deadline)
+        request.redis = replace(lease, changes=0)
         table.requests.append(request)
         table.grant(request)
     assert request.redis is not None
@@ -122,6 +123,7 @@ def _write(table: Table, write: RedisWrite, owner: str) -> None:
     request.redis.changes += 1
     if write.ttl_ms != 0:
         request.redis.deadline = None if write.ttl_ms is None else table.now + write.ttl_ms
+        request.redis.ttl = write.ttl_ms
 
 
 def migrate(table: Table) -> None:
@@ -131,9 +133,11 @@ def migrate(table: Table) -> None:
             session = table.session_of(request)
             table.sessions.remove(session)
             table.requests.remove(request)
-            deadline = None if session.ttl >= table.limits.ttl_ms_max else session.deadline
+            lease = ModelRedisKey(session.deadline, 0, session.ttl)
+            if session.ttl >= table.limits.ttl_ms_max:
+                lease = ModelRedisKey(None)
             name = f"{SESSION_PREFIX}{request.token}"
             table.requests += [
-                replace(request, session=name, keys=(key,), redis=ModelRedisKey(deadline))
+                replace(request, session=name, keys=(key,), redis=replace(lease))
                 for key in request.keys
             ]

@@ -102,7 +102,7 @@ def _log(
 ) -> None:
     """Log a `resolved` event. From format level 8 on, its `mode` has the stored results before and after."""
     has_results = table.level >= doubts.LEVEL and results != (None, None)
-    revision = len(table.event_log) + 1
+    revision = table.revision + 1
     table.event_log.append(
         EventRecord(
             revision,

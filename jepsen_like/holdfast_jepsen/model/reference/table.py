@@ -21,7 +21,7 @@ from holdfast.table import (
     StoredCheckpoint,
     Terms,
 )
-from holdfast_jepsen.model.reference import attempts, doubts
+from holdfast_jepsen.model.reference import attempts, doubts, periods
 from holdfast_jepsen.model.reference.records import (
     ModelClosure,
     ModelGeneration,
@@ -68,6 +68,14 @@ class Table:
     kept_bytes_min: int = 1 << 20
     kept_bytes_per_key: int = 256
     """Kept arguments may take this much for each key of `in_doubt_max`, and at least `kept_bytes_min`."""
+    orders: list[periods.Order] = field(default_factory=list)
+    """Every start and every shortening of a verification period, oldest first."""
+    period_ms: int = periods.DEFAULT_MS
+    """How long a restore or an import is followed by a verification period."""
+    periods_max: int = 100
+    was_restored: bool = False
+    revisions_skipped: int = 0
+    """The revision after which `event_log` begins."""
     notes: dict[str, StoredCheckpoint] = field(default_factory=dict)
     evictable: list[str] = field(default_factory=list)
     """Keys whose checkpoint a failed hold left, oldest first."""
@@ -84,6 +92,21 @@ class Table:
     """Requests in the next entry that skip deadlock detection, because the real table's bounded search may have given up."""
 
     # --- queries ------------------------------------------------------------------------------------------------------
+
+    @property
+    def revision(self) -> int:
+        """The revision of the newest event."""
+        return self.revisions_skipped + len(self.event_log)
+
+    def events_after(self, revision: int) -> list[EventRecord]:
+        """Return the events since the last restore that are newer than `revision`."""
+        return self.event_log[max(0, revision - self.revisions_skipped) :]
+
+    def check_room_for_order(self, order: periods.Order) -> Refused | None:
+        """Return a refusal if too many prefixes would have a verification period of their own after `order`."""
+        listed = periods.list_periods([*self.orders, order], self.now)
+        is_exceeded = len(listed.keys() - {""}) > self.periods_max
+        return refused("limit_reached", limit="verification_periods") if is_exceeded else None
 
     def emit(self, origin: Origin | None, outcome: Outcome) -> None:
         """Append an outcome to the output of the current log entry, addressed to the proposal with the id `origin`."""
@@ -168,9 +191,10 @@ class Table:
         """Return whether the passage of time can change the table, because it has something to expire or delete.
 
         That is any session, Redis key, key that is blocked until a deadline, or expired result that is not yet deleted. The age
-        of a doubt also needs the time.
+        of a doubt and a verification period also need the time.
         """
         timed = any(closure.deadline is not None or closure.ends for closure in self.closures)
+        timed |= bool(periods.list_periods(self.orders, self.now))
         return bool(self.sessions or self.lapsed) or timed or any(r.redis for r in self.held())
 
     def holder(self, r: ModelRequest) -> Holder:
@@ -327,6 +351,9 @@ class Table:
         request.doubt = self.closure(request.keys[0])
         if request.doubt is not None:
             self.closures.remove(request.doubt)
+        elif request.terms.attempt:
+            period = periods.period_of(self.orders, request.keys[0], self.now)
+            request.period = None if period is None else period.number
         opened = [next(iter(self.holding(key)), None) for key in request.keys]
         request.fences = tuple(
             self.token if first is None else first.fences[first.keys.index(key)]
@@ -369,12 +396,13 @@ class Table:
             None if doubt is None else doubt.age_ms,
             0 if doubt is None else doubt.later_attempts,
             None if doubt is None else doubt.check_after_ms,
+            r.period,
         )
 
     def log_event(self, kind: Any, r: ModelRequest, **more: Any) -> None:
         """Append an event about a hold to the event log."""
         what = (r.token, r.keys, r.owner, r.context, r.terms.mode, r.terms.limit)
-        revision = len(self.event_log) + 1
+        revision = self.revision + 1
         self.event_log.append(EventRecord(revision, kind, self.now, self.wall, *what, **more))
 
     # --- ending -------------------------------------------------------------------------------------------------------
@@ -459,7 +487,7 @@ class Table:
     def delete_done_record(self, closure: ModelClosure) -> None:
         """Delete the stored result of a completed key after its retention time has passed, and log a `forgotten` event."""
         self.lapsed.remove(closure)
-        revision, when = len(self.event_log) + 1, (self.now, self.wall)
+        revision, when = self.revision + 1, (self.now, self.wall)
         self.event_log.append(
             EventRecord(revision, "forgotten", *when, closure.token, (closure.key,))
         )

@@ -18,7 +18,7 @@ from holdfast.table import (
     ResolveDone,
     Terms,
 )
-from holdfast.table.operations import MarkAttempt
+from holdfast.table.operations import MarkAttempt, SetVerification
 
 if TYPE_CHECKING:
     from holdfast.table import Limits
@@ -61,6 +61,13 @@ def is_wellformed(op: Operation, limits: Limits) -> bool:
         case MarkAttempt():
             is_in_range = 0 < op.check_after_ms <= wire.CHECK_AFTER_MS_MAX
             return op.check_after_ms == 0 or (op.mark == "pending" and is_in_range)
+        case SetVerification():
+            return (
+                is_text(op.prefix, 0, wire.KEY_BYTES_MAX)
+                and 0 <= op.duration_ms <= wire.VERIFICATION_MS_MAX
+                and is_text(op.reason, 1, wire.REASON_BYTES_MAX)
+                and is_text(op.operator, 1, wire.OPERATOR_BYTES_MAX)
+            )
         case Cancel():
             return is_request_id(op.request_id)
     return True

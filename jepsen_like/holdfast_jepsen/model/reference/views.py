@@ -66,7 +66,7 @@ def compute_statistics(model: ReferenceModel) -> dict[str, int]:
         "wait_timeouts_total": totals.get("wait timeouts", 0),
         "forced_total": totals.get("forced", 0),
         "deadlocks_total": totals.get("deadlocks", 0),
-        "revision": len(model.event_log),
+        "revision": model.revision,
     }
 
 

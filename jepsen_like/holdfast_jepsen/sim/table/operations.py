@@ -237,7 +237,8 @@ def as_attempt(acquire: Acquire, pick: int) -> Acquire:
 def extend_attempt(attempt: Attempt, rng: random.Random) -> Attempt:
     """Return `attempt` with random values in the fields that format level 8 has added."""
     lookup, any_digest = rng.random() < 0.45, rng.random() < 0.15
-    return replace(attempt, arguments=rng.choice(ARGUMENTS), lookup=lookup, any_digest=any_digest)
+    attempt = replace(attempt, lookup=lookup, any_digest=any_digest, verify=rng.random() < 0.5)
+    return replace(attempt, arguments=rng.choice(ARGUMENTS))
 
 
 def as_extended_attempt(acquire: Acquire, pick: int) -> Acquire:

@@ -21,14 +21,19 @@ from holdfast.table import (
     Outcome,
     Refused,
     attempts,
+    begin_incarnation,
     check_invariants,
     decode_entry,
     done_records,
     encode_entry,
     generations,
+    incarnation_of,
+    verification,
 )
+from holdfast.table.records import VerificationPeriod
 from holdfast_jepsen.checker.reference_model import find_unverifiable_listings
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
+from holdfast_jepsen.model.reference import periods, restores
 from holdfast_jepsen.model.reference.machine import ReferenceModel
 from holdfast_jepsen.model.reference.views import (
     closed_keys,
@@ -76,6 +81,7 @@ def kinds_of(outcome: Outcome) -> list[str]:
         kinds += ["granted after a failure" for each in known if each.failed]
         kinds += ["granted to recover"] * (outcome.recovering is not None)
         kinds += ["granted with a generation"] * (outcome.generation is not None)
+        kinds += ["granted in a period"] * (outcome.verification is not None)
         kinds += ["granted after later attempts"] * (outcome.doubt_later_attempts > 0)
         kinds += ["granted while pending"] * bool(outcome.doubt_check_after_ms)
         kinds += ["granted when overdue"] * (outcome.doubt_check_after_ms == 0)
@@ -88,6 +94,13 @@ def kinds_of(outcome: Outcome) -> list[str]:
             if each.name in flags:
                 kinds.append(f"{kinds[0]} {each.name} {bool(getattr(outcome, each.name))}")
     return kinds
+
+
+def list_periods(machine: Machine) -> dict[str, VerificationPeriod | None]:
+    """Return the verification periods that a table lists, by prefix, with None for an exemption."""
+    now_ms = machine.cluster_time_ms
+    listed = verification.drop_needless_periods(machine.state.periods, now_ms)
+    return {prefix: each if each.deadline_ms > now_ms else None for prefix, each in listed.items()}
 
 
 class Pair:
@@ -111,6 +124,7 @@ class Pair:
             generation_ms=generations.RETAIN_MS,
             kept_bytes_min=attempts.KEPT_BYTES_MIN,
             kept_bytes_per_key=attempts.KEPT_BYTES_PER_KEY,
+            periods_max=verification.PERIODS_MAX,
         )
         self.built: MemoryRecordStore | None = None
         """A store that is built and not yet attached."""
@@ -174,6 +188,16 @@ class Pair:
         expect("the state hash after a snapshot", restored.state_hash(), self.machine.state_hash())
         self.machine, self.built = restored, None
 
+    def restore_from_backup(self, *, keep_holds: bool) -> None:
+        """Continue in the next incarnation, as a cluster that is restored from a backup of this moment."""
+        self.restore()
+        incarnation = incarnation_of(self.machine) + 1
+        for machine in (self.machine, self.twin):
+            begin_incarnation(machine, incarnation, keep_holds=keep_holds)
+        restores.begin_incarnation(self.model, incarnation, keep_holds=keep_holds)
+        self.sent = dict.fromkeys(self.sent, (1, 0))
+        self.read_up_to = self.model.revisions_skipped
+
     def build_store(self) -> None:
         """Build a new record store from the lock table's current store and its later changes, as a node does during a snapshot."""
         records = self.machine.state.records
@@ -220,13 +244,14 @@ class Pair:
         expect("the closed keys", machine.closures("", None, None, 10), (closed_keys(model), None))
         kept = [(key, *each) for key, each in machine.state.generations.items()]
         expect("the generations", kept, model.generations)
-        log, events = machine.event_log, model.event_log
-        expect("the last revision", log.last_revision, len(events))
+        expect("the periods", list_periods(machine), periods.list_periods(model.orders, model.now))
+        log = machine.event_log
+        expect("the last revision", log.last_revision, model.revision)
         after = self.read_up_to
         if self.may_drop_new_events:
             after = max(after, log.first_revision - 1)
-        expect("the new events", log.read(after, len(events)), events[after:])
-        self.read_up_to = len(events)
+        expect("the new events", log.read(after, len(model.event_log)), model.events_after(after))
+        self.read_up_to = model.revision
 
     def agree_on_reads(self) -> None:
         """Check that the lock table and the reference model return the same listings, key explanations and statistics.
@@ -248,7 +273,7 @@ class Pair:
             expect("a page of done keys", [each.key for each in page], rest[:1])
             expect("the cursor of that page", following, rest[0] if rest[1:] else None)
         log, dropped = machine.event_log, machine.event_log.first_revision - 1
-        events = model.event_log[dropped:]
+        events = model.events_after(dropped)
         expect("the events", log.read(dropped, len(model.event_log)), events)
         for key in KEYS:
             expect("an explanation", machine.explain(key), explanation(model, key))

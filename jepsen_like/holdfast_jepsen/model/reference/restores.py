@@ -1,0 +1,57 @@
+"""The reference model's rules for a restore from a backup, after which anything may have happened that the table does not know."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from holdfast.table.records import VerificationPeriod
+from holdfast_jepsen.model.reference import doubts, periods
+
+if TYPE_CHECKING:
+    from holdfast_jepsen.model.reference.machine import ReferenceModel
+
+TOKENS_PER_INCARNATION: Final = 2**40
+
+
+def begin_incarnation(model: ReferenceModel, incarnation: int, *, keep_holds: bool) -> None:
+    """Turn the model of a backup into that of the cluster which is restored from it."""
+    first = incarnation * TOKENS_PER_INCARNATION
+    model.wall = model.event_log[-1].wall_ms if model.event_log else 0
+    model.token = model.horizon = model.revisions_skipped = first
+    model.term, model.origins, model.event_log, model.was_restored = None, {}, [], True
+    for request in model.waiting():
+        model.withdraw(request)
+    model.last_ends = {key: end for key, end in model.last_ends.items() if model.is_unfinished(key)}
+    if keep_holds:
+        _keep_holds(model, first)
+    else:
+        _expire_holds(model)
+    if model.level >= doubts.LEVEL:
+        start_period(model, model.now)
+        for closure in [*model.closures, *model.doubts_in_recovery()]:
+            closure.unknown_until = model.now
+
+
+def start_period(model: ReferenceModel, now: int) -> None:
+    """Start the verification period that a restore calls for, on all keys."""
+    period = VerificationPeriod(model.token + 1, now, now + model.period_ms, "restore")
+    model.orders.append(periods.order_start("", period))
+    model.count("period after a restore")
+
+
+def _keep_holds(model: ReferenceModel, fence: int) -> None:
+    for session in model.sessions:
+        session.deadline = model.now + session.ttl
+    for hold in model.held():
+        if hold.terms.mode == "shared":
+            hold.fences = (fence,) * len(hold.keys)
+        if hold.redis is not None and hold.redis.ttl is not None:
+            hold.redis.deadline = model.now + hold.redis.ttl
+
+
+def _expire_holds(model: ReferenceModel) -> None:
+    for session in list(model.sessions):
+        model.count("sessions expired")
+        model.end_session(session, "expired")
+    for hold in model.held():
+        model.end(hold, "expired")
