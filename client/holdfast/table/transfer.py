@@ -83,7 +83,9 @@ def _decide_on_doubt(
 ) -> ImportDecision:
     details = cast("DoubtDetails", present.details)
     is_settled = closure is not None and closure.result is not None
-    if (is_settled or is_new_generation) and not details.is_imported:
+    # No attempt takes over the doubt of a plain lock, because `recover` knows nothing of its work. A digest would allow that.
+    gains_digest = closure is not None and closure.digest is not None and present.digest is None
+    if (is_settled or is_new_generation or gains_digest) and not details.is_imported:
         return ImportDecision("other_attempt")
     if closure is None:
         return ImportDecision("updated" if is_new_generation else "unchanged")
@@ -92,7 +94,7 @@ def _decide_on_doubt(
         return ImportDecision("updated", replace(closure, digest=digest))
     merged = replace(
         details,
-        arguments=details.arguments or offered.arguments,
+        arguments=details.arguments or offered.arguments or details.arguments,
         check_at_ms=offered.check_at_ms if details.check_at_ms is None else details.check_at_ms,
     )
     is_same = (merged, digest) == (details, present.digest) and not is_new_generation
@@ -111,7 +113,7 @@ def _build_closure(record: PortableRecord, token: int, now_ms: int) -> Closure |
     if doubt is None:
         return None
     closure = Closure(key, "in_doubt", token, doubt.ended, None, None, record.digest)
-    closure.details = DoubtDetails(
+    details = DoubtDetails(
         now_ms - doubt.age_ms,
         doubt.owner,
         doubt.context,
@@ -119,10 +121,16 @@ def _build_closure(record: PortableRecord, token: int, now_ms: int) -> Closure |
         doubt.error,
         doubt.arguments,
         None if doubt.check_after_ms is None else now_ms + doubt.check_after_ms,
-        doubt.later_attempts,
-        None if doubt.later_age_ms is None else now_ms - min(doubt.later_age_ms, doubt.age_ms),
-        doubt.later_wall_ms,
-        doubt.later_error,
         is_imported=True,
     )
+    if doubt.later_attempts:
+        later_age_ms = doubt.age_ms if doubt.later_age_ms is None else doubt.later_age_ms
+        details = replace(
+            details,
+            later_attempts=doubt.later_attempts,
+            later_ms=now_ms - min(later_age_ms, doubt.age_ms),
+            later_wall_ms=doubt.later_wall_ms,
+            later_error=doubt.later_error,
+        )
+    closure.details = details
     return closure

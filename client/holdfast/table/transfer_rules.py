@@ -52,7 +52,7 @@ def import_records(
 ) -> Steps | None:
     """Add the records of another store, raise the tokens above its floor, and start a verification period.
 
-    A batch that might not fit is refused as a whole.
+    A batch that does not fit is refused as a whole.
     """
     if (refusal := check_import(operation)) is not None:
         out.append((origin, refusal))
@@ -86,10 +86,13 @@ def _import_in_steps(
 
 
 def _find_token_above(last_token: int, floor: int) -> int:
-    """Return the next token above a floor. One in a later incarnation may be near its end, so that incarnation is skipped."""
-    if floor >> INCARNATION_BITS > last_token >> INCARNATION_BITS:
-        return ((floor >> INCARNATION_BITS) + 1 << INCARNATION_BITS) + 1
-    return max(last_token, floor) + 1
+    """Return the next token above a floor, which begins the following incarnation if the floor might leave few tokens."""
+    if floor <= last_token:
+        return last_token + 1
+    is_own_incarnation = floor >> INCARNATION_BITS == last_token >> INCARNATION_BITS
+    if is_own_incarnation and floor & INCARNATION_TOKENS_MAX <= INCARNATION_TOKENS_MAX // 2:
+        return floor + 1
+    return (floor | INCARNATION_TOKENS_MAX) + 2
 
 
 def _decide(state: State, record: PortableRecord, token: int) -> ImportDecision:
@@ -106,24 +109,28 @@ def _decide(state: State, record: PortableRecord, token: int) -> ImportDecision:
 def _check_room(
     state: State, operation: ImportRecords, decisions: list[ImportDecision]
 ) -> Refused | None:
+    """Refuse a batch that would increase a usage beyond its limit. What a record replaces, even an expired result, makes room."""
     records = size = doubts = kept = renewed = 0
     for record, (outcome, closure) in zip(operation.records, decisions, strict=True):
         if outcome not in transfer.CHANGES:
             continue
         renewed += record.generation is not None and record.key not in state.generations
-        if closure is not None:
-            present = state.closures.get(record.key)
-            records += present is None or present.digest is None
-            doubts += present is None and closure.result is None
-            size += len((closure.result or "").encode())
-            kept += closure.kept_bytes
+        if closure is None:
+            continue
+        present = state.closures.get(record.key) or state.records.find_done(record.key)
+        for each, sign in ((closure, 1), (present, -1)):
+            if each is not None:
+                records += sign * (each.result is not None or each.digest is not None)
+                doubts += sign * (each.result is None)
+                size += sign * len((each.result or "").encode())
+                kept += sign * each.kept_bytes
     count_max = state.limits.in_doubt_max
-    if doubts and len(state.closures) + doubts > count_max:
+    if doubts > 0 and len(state.closures) + doubts > count_max:
         return limit_reached("in_doubt_max", count_max, "keys in doubt or delayed")
     if renewed and len(state.generations) + renewed > count_max:
         return limit_reached("in_doubt_max", count_max, "keys with a new idempotency key")
-    refusal = check_room_for_kept_arguments(state) if kept else None
-    return refusal or check_result_capacity(state, records, size)
+    refusal = check_room_for_kept_arguments(state) if kept > 0 else None
+    return refusal or check_result_capacity(state, max(0, records), size)
 
 
 def _write(state: State, record: PortableRecord, decision: ImportDecision, operator: str) -> Steps:
@@ -133,9 +140,8 @@ def _write(state: State, record: PortableRecord, decision: ImportDecision, opera
         done_records.forget_if_expired(state, key)
         if (present := state.closures.get(key)) is not None:
             reopen_key(state, present)
-            if closure.result is not None:
-                state.history.resolve(key, present.token)
-                drop_checkpoint(state, key)
+        if closure.result is not None:
+            drop_checkpoint(state, key)
         yield from close_key(state, closure, {}, [])  # the key has no waiters
     if decision.outcome in transfer.CHANGES:
         is_done = record.result is not None

@@ -96,7 +96,8 @@ def start_for_import(
     period = find_period(periods, prefix, now_ms)
     if period is None or period.cause != "import":
         period = VerificationPeriod(number, now_ms, now_ms, "import", None, operator)
-    return start_period(periods, prefix, replace(period, deadline_ms=now_ms + wire.RETAIN_MS_MAX))
+    period = replace(period, deadline_ms=now_ms + wire.RETAIN_MS_MAX)
+    return drop_needless_periods(start_period(periods, prefix, period), now_ms)
 
 
 def drop_needless_periods(periods: Periods, now_ms: int) -> Periods:
