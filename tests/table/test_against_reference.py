@@ -28,6 +28,7 @@ from holdfast.table import (
     generations,
     scanning,
     stored_records,
+    verification,
 )
 from holdfast.table.levels import (
     ATTEMPTS_LEVEL,
@@ -35,10 +36,11 @@ from holdfast.table.levels import (
     HIGHEST_LEVEL,
     STORED_RECORDS_LEVEL,
 )
-from holdfast_jepsen.sim.table import life_cycle
+from holdfast_jepsen.sim.table import life_cycle, transfers
 from holdfast_jepsen.sim.table.operations import (
     FEW_BYTES,
     FEW_RECORDS,
+    KEYS,
     TIGHT,
     WIDE,
     Aimed,
@@ -82,6 +84,10 @@ class MachineAgainstModel(RuleBasedStateMachine):
         for _ in range(count):
             step = life_cycle.draw_next_step(rng, self.pair.model, "a")
             self.pair.step([("n1", "next", step)], rng.choice((0, 0, 40)), 1)
+
+    @rule(keep_holds=st.booleans())
+    def restore_from_backup(self, keep_holds: bool) -> None:
+        self.pair.restore_from_backup(keep_holds=keep_holds)
 
     @rule()
     def raise_level(self) -> None:
@@ -261,6 +267,59 @@ def walk_through_doubts(seed: int, limits: Limits) -> Counter[str]:
         pair.agree()
         pair.model.drop_finished_requests()
     pair.agree_on_reads()
+    return pair.met + Counter(pair.model.totals)
+
+
+MET_WITH_MISSING_RECORDS: Final = """
+imported added | imported updated | imported unchanged | imported already_done | imported held | imported other_arguments
+imported other_result | imported other_attempt | imported other_idempotency_key | import skipped an incarnation
+import beyond in_doubt_max | import beyond done_max | import beyond done_bytes_max | limit verification_periods
+VerificationChanged | granted in a period | period after a restore | lookup of a free key expired | granted while pending
+refused bad_request | lapsed record touched | store attached late | restored beside a store
+"""
+
+
+@pytest.mark.slow
+def test_verification_periods_restores_and_imports_match_the_reference_model(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The walks restore backups below and at level 8, import into every state of a key, and compare the export throughout."""
+    met: Counter[str] = Counter()
+    monkeypatch.setattr(attempts, "KEPT_BYTES_PER_KEY", 0)
+    monkeypatch.setattr(done_records, "EXPIRIES_PER_MS", 0)
+    monkeypatch.setattr(generations, "RETAIN_MS", 600)
+    for seed in range(12):
+        monkeypatch.setattr(attempts, "KEPT_BYTES_MIN", (6, 1 << 20)[seed % 2])
+        monkeypatch.setattr(done_records, "EXPIRIES_PER_ENTRY", (16, -1, -1)[seed % 3])
+        monkeypatch.setattr(scanning, "STORED_KEYS_PER_STEP", (1, 2, 256)[seed % 3])
+        monkeypatch.setattr(verification, "PERIODS_MAX", (1, 2, 100)[seed % 3])
+        limits = (WIDE, WIDE, FEW_BYTES, FEW_RECORDS, replace(WIDE, in_doubt_max=2))[seed % 5]
+        met += walk_with_missing_records(seed, limits)
+    assert cases_of(MET_WITH_MISSING_RECORDS) - set(met) == set()
+
+
+def walk_with_missing_records(seed: int, limits: Limits) -> Counter[str]:
+    """Mix the life cycle of keys with imports, verification requests and restores, and return the cases that they met."""
+    rng = random.Random(seed)  # noqa: S311 -- a reproducible walk
+    pair = Pair(limits, STORED_RECORDS_LEVEL)
+    pair.may_drop_new_events = True
+    for number in range(150):
+        if rng.random() < 0.15:
+            rng.choice((*STORE_ACTIONS, Pair.restore))(pair)
+        if number % 60 == 10 + seed % 3 * 15:
+            pair.restore_from_backup(keep_holds=rng.random() < 0.5)
+        if number == seed % 4 * 8:
+            pair.level = DOUBT_DETAILS_LEVEL
+        step: Operation = life_cycle.draw_next_step(rng, pair.model, rng.choice("aab"))
+        if (chance := rng.random()) < 0.25:
+            step = transfers.draw_import(rng, pair.model, KEYS)
+        elif chance < 0.4:
+            step = transfers.draw_verification_request(rng)
+        pair.step([("n1", "next", step)], rng.choice((*(0,) * 5, 1, 20, 200, 200)), 1)
+        pair.agree()
+        if number % 5 == 0:
+            pair.agree_on_reads()
+        pair.model.drop_finished_requests()
     return pair.met + Counter(pair.model.totals)
 
 

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.table import (
     Acquire,
     Attempt,
@@ -42,7 +43,13 @@ from holdfast.table.codec import (
     replace_undecodable_operation,
 )
 from holdfast.table.levels import HIGHEST_LEVEL
-from holdfast.table.operations import MarkAttempt, ReleaseWithError, ResolveWithNewGeneration
+from holdfast.table.operations import (
+    ImportRecords,
+    MarkAttempt,
+    ReleaseWithError,
+    ResolveWithNewGeneration,
+    SetVerification,
+)
 
 texts = st.text(st.characters(), max_size=8)
 integers = st.integers(-(2**53), 2**53)
@@ -56,11 +63,16 @@ terms = st.builds(
     integers,
     st.booleans(),
     st.none()
-    | st.builds(
-        Attempt, texts, texts, st.booleans(), st.none() | texts, st.booleans(), st.booleans()
-    ),
+    | st.builds(Attempt, texts, texts, st.booleans(), st.none() | texts, *[st.booleans()] * 3),
+)
+counts = st.integers(0, 2**53 - 1)
+doubts = st.builds(PortableDoubt, st.just("expired"), counts, later_attempts=counts)
+records = st.builds(
+    PortableRecord, texts, *[st.none() | each for each in (texts, texts, counts, doubts, counts)]
 )
 operations = st.one_of(
+    st.builds(SetVerification, st.sampled_from(("start", "end")), texts, integers, texts, texts),
+    st.builds(ImportRecords, st.lists(records, max_size=2).map(tuple), integers, texts, texts),
     st.builds(OpenSession, texts, integers, st.none() | texts),
     st.builds(RenewSession, texts),
     st.builds(CloseSession, texts),
@@ -117,13 +129,13 @@ def test_forwarded_operation_round_trips(operation: object) -> None:
     assert decode_operation(replace_undecodable_operation(encoded)) == operation
 
 
-@given(entries)
-def test_machine_keeps_invariants_for_any_well_typed_entry(entry: Entry) -> None:
+@given(entries, st.sampled_from((1, HIGHEST_LEVEL)))
+def test_machine_keeps_invariants_for_any_well_typed_entry(entry: Entry, level: int) -> None:
     """Whatever an entry of the right types says, apply answers, and its invariants hold."""
     machine = Machine()
     machine.apply(entry)
     live = tuple((Origin("n", 1, i + 1), op) for i, (_, op) in enumerate(entry.operations))
-    outcomes = machine.apply(Entry(1, 0, live))
+    outcomes = machine.apply(Entry(1, 0, live, level=level))
     assert {origin for origin, _ in live} <= {origin for origin, _ in outcomes}
     check_invariants(machine)
 
@@ -238,6 +250,21 @@ def test_malformed_operation_is_refused_without_affecting_the_rest_of_its_entry(
     assert refusal.code == "bad_request"
 
 
+@pytest.mark.parametrize(
+    "raw",
+    [
+        [28, "pause", "", 5, "why", "olga"],
+        [28, "start", None, 5, "why", "olga"],
+        [29, [None], 0, "", "ivan"],
+        [29, [{"key": "k", "token": 1}], 0, "", "ivan"],
+        [29, [{"key": "k", "doubt": {"ended": "completed"}}], 0, "", "ivan"],
+        [29, [{"key": "k", "doubt": {"ended": "expired", "age_ms": -1}}], 0, "", "ivan"],
+    ],
+)
+def test_verification_request_or_import_of_a_wrong_type_decodes_as_malformed(raw: object) -> None:
+    assert isinstance(decode_operation(msgpack.packb(raw)), Malformed)
+
+
 def test_entries_of_an_older_version_stay_readable() -> None:
     """Entries of four elements have no wall time, and acquires of eight fields ask for a plain exclusive lock."""
     acquire = [4, ["k"], "s", None, 5, 1, None, "owner", "context"]
@@ -280,6 +307,14 @@ def test_attempt_without_the_fields_of_format_level_8_is_encoded_as_at_level_5()
     assert bytes(encode_operation(acquire)) == msgpack.packb(
         [4, ["k"], "s", None, 0, None, None, None, None, terms]
     )
+
+
+@pytest.mark.parametrize(("verify", "rest"), [(False, []), (True, [True])])
+def test_verify_is_encoded_only_when_it_is_set(verify: bool, rest: list[bool]) -> None:
+    terms = Terms(attempt=Attempt("k", "d1", lookup=True, verify=verify))
+    fields = codec.encode_lock_options(terms)
+    assert fields[-1] == ["k", "d1", False, None, True, False, *rest]
+    assert codec.decode_lock_options(fields) == terms
 
 
 def test_a_new_lock_option_is_encoded_only_when_it_is_set() -> None:

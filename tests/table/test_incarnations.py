@@ -6,10 +6,13 @@ import random
 
 import pytest
 
+from holdfast import wire
 from holdfast.fencing import MemoryGuard, Stale
 from holdfast.table import (
     INCARNATION_MAX,
     Acquire,
+    Attempt,
+    Barrier,
     CloseSession,
     Complete,
     Entry,
@@ -31,6 +34,8 @@ from holdfast.table import (
     check_invariants,
     incarnation_of,
 )
+from holdfast.table.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.operations import ImportRecords, SetVerification
 
 BASE = 1 << 40
 WALL_MS = 1_700_000_000_000
@@ -52,11 +57,12 @@ class Cluster:
     def __init__(self, machine: Machine | None = None) -> None:
         self.machine = machine or Machine(LIMITS)
         self.sequence = 0
+        self.level = self.machine.state.level
 
     def do(self, operation: Operation, elapsed_ms: int = 0) -> Outcome:
         self.sequence += 1
         origin = Origin("n1", 1, self.sequence)
-        entry = Entry(1, elapsed_ms, ((origin, operation),), WALL_MS)
+        entry = Entry(1, elapsed_ms, ((origin, operation),), WALL_MS, self.level)
         outcomes = dict(self.machine.apply(entry))
         check_invariants(self.machine)
         return outcomes[origin]
@@ -68,7 +74,7 @@ class Cluster:
 
     def pass_time(self, milliseconds: int) -> None:
         while milliseconds > 0:
-            self.machine.apply(Entry(1, min(500, milliseconds)))
+            self.machine.apply(Entry(1, min(500, milliseconds), level=self.level))
             milliseconds -= 500
             check_invariants(self.machine)
 
@@ -280,6 +286,76 @@ def test_restore_is_deterministic(cluster: Cluster) -> None:
     backup = cluster.backup()
     assert restored(backup, keep_holds=True).backup() == restored(backup, keep_holds=True).backup()
     assert restored(backup, keep_holds=True).backup() != restored(backup, keep_holds=False).backup()
+
+
+def verify(cluster: Cluster, key: str) -> Granted:
+    """Begin a verifying attempt in a session of its own."""
+    terms = Terms(attempt=Attempt(key, "d1", recover=True, verify=True))
+    return cluster.grant(key, f"i{cluster.machine.last_token}", ttl_ms=5_000, terms=terms)
+
+
+@pytest.mark.parametrize("keep_holds", [True, False])
+@pytest.mark.parametrize("level_of_backup", [1, DOUBT_DETAILS_LEVEL - 1, DOUBT_DETAILS_LEVEL])
+def test_first_verifying_attempt_after_a_restore_is_a_lookup_that_leaves_no_doubt(
+    cluster: Cluster, level_of_backup: int, keep_holds: bool
+) -> None:
+    cluster.level = level_of_backup
+    cluster.do(Barrier())
+    new = restored(cluster.backup(), keep_holds=keep_holds)
+    new.pass_time(2_000)
+    new.level = DOUBT_DETAILS_LEVEL
+    granted = verify(new, "paid after the backup")
+    assert granted.verification == BASE + 1
+    period = new.machine.state.periods[""]
+    assert (period.cause, period.deadline_ms - period.started_ms) == ("restore", wire.RETAIN_MS_MAX)
+    new.do(Release(granted.session, granted.token))
+    assert new.machine.counts().in_doubt == 0
+
+
+def test_cluster_that_was_never_restored_starts_no_period_at_format_level_8(
+    cluster: Cluster,
+) -> None:
+    cluster.level = DOUBT_DETAILS_LEVEL
+    granted = verify(cluster, "k")
+    assert granted.verification is None
+    cluster.do(Release(granted.session, granted.token))
+    assert cluster.machine.counts().in_doubt == 1
+
+
+def test_restore_ends_the_exemptions_of_the_backup_and_shortens_no_period(cluster: Cluster) -> None:
+    cluster.level, long_ms = DOUBT_DETAILS_LEVEL, 2 * wire.RETAIN_MS_MAX
+    cluster.do(SetVerification("start", "pay/", long_ms, "moved", "olga"))
+    cluster.do(SetVerification("end", "pay/test/", 0, "harmless", "olga"))
+    assert verify(cluster, "pay/test/1").verification is None
+    new = restored(cluster.backup(), keep_holds=False)
+    assert verify(new, "pay/test/2").verification == BASE + 1
+    assert new.machine.state.periods["pay/"].deadline_ms == long_ms
+
+
+@pytest.mark.parametrize("is_recovering", [True, False])
+def test_doubt_ages_anew_after_a_restore(cluster: Cluster, is_recovering: bool) -> None:
+    """Its body may have run again after the backup, so a lookup must not trust the old age."""
+    cluster.level = DOUBT_DETAILS_LEVEL
+    granted = verify(cluster, "k")
+    cluster.do(Release(granted.session, granted.token))
+    cluster.pass_time(3_000)
+    if is_recovering:
+        assert verify(cluster, "k").doubt_age_ms == 3_000
+    doubt = restored(cluster.backup(), keep_holds=True).machine.closure("k").doubt
+    assert doubt is not None
+    assert (doubt.age_ms, doubt.recovering) == (0, is_recovering)
+
+
+def test_restore_needs_an_incarnation_above_the_one_that_an_import_has_entered(
+    cluster: Cluster,
+) -> None:
+    cluster.level = DOUBT_DETAILS_LEVEL
+    cluster.do(ImportRecords((), 16 * BASE + 5, "", "ivan"))
+    with pytest.raises(ValueError, match="must be above 17"):
+        restored(cluster.backup(), keep_holds=True, incarnation=17)
+    assert (
+        verify(restored(cluster.backup(), keep_holds=True, incarnation=18), "k").token > 18 * BASE
+    )
 
 
 @pytest.mark.slow

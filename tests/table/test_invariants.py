@@ -29,7 +29,7 @@ from holdfast.table import (
 )
 from holdfast.table.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.operations import MarkAttempt
-from holdfast.table.records import Closure, DoubtDetails, Hold, SharedHoldGroup
+from holdfast.table.records import Closure, DoubtDetails, Hold, SharedHoldGroup, VerificationPeriod
 from holdfast.table.state import State
 from holdfast.table.swept_heap import LazyDeletionHeap
 
@@ -308,7 +308,21 @@ def doubt_of_an_ended_hold(state):
     the_request(state).hold.doubt = replace(the_doubt(state))
 
 
+def set_periods(*prefixes, number=1, started_ms=0):
+    period = VerificationPeriod(number, started_ms, 9, "operator")
+    return set_fields(lambda state: state, periods=dict.fromkeys(prefixes, period))
+
+
+VERIFYING = Terms(attempt=Attempt("plain", "d1", verify=True))
 BROKEN_DOUBTS = [
+    (set_periods("b", "a"), "periods are out of prefix order"),
+    (set_periods("", number=6), "a period has a future start or number"),
+    (set_periods("", started_ms=1), "a period has a future start"),
+    (set_periods(*map(str, range(100, 201))), "too many periods"),
+    (set_fields(lambda state: state.holds[3], verification=1), "is no first attempt in it"),
+    (set_fields(lambda state: state.holds[4], verification=1, terms=VERIFYING), "must verify"),
+    (set_fields(the_doubt, token=99), "a closed key has a future token"),
+    (set_fields(the_doubt, details=DoubtDetails(0, later_ms=0)), "do not match their time"),
     (set_fields(the_doubt, details=None), "details do not match kind"),
     (set_fields(lambda state: state.recoveries["debit"], details=None), "details do not match"),
     (set_fields(the_doubt, details=DoubtDetails(1)), "the times of a doubt are out of order"),
@@ -330,4 +344,11 @@ def test_invariant_check_names_each_corruption_of_a_doubt(spoil, sentence):
     machine = build_table_with_doubts()
     spoil(machine.state)
     with pytest.raises(InvariantViolation, match=sentence):
+        check_invariants(machine)
+
+
+def test_invariant_check_finds_a_period_below_its_format_level():
+    machine = sound()
+    set_periods("")(machine.state)
+    with pytest.raises(InvariantViolation, match="a period predates its format level"):
         check_invariants(machine)

@@ -6,6 +6,7 @@
     burst COUNT +A +B ...       so many entries with nothing but these elapsed times, in turn
     show KEY                    who holds it, who waits, what closes it, what was noted
     closed [BY]                 the list of closed keys, with the details of each doubt
+    periods                     the verification periods
     event log [after=REVISION]      what happened
     quota prefix=P|owner=O ...  before anything else: what this tenant may use (sessions=, holds=, waiters=)
 
@@ -27,6 +28,8 @@ import pytest
 from msgspec.structs import asdict
 
 from holdfast import wire
+from holdfast.portable import PortableDoubt, PortableRecord
+from holdfast.protocol.transfer import build_periods_view
 from holdfast.table import (
     Acquire,
     Attempt,
@@ -61,7 +64,13 @@ from holdfast.table import (
     decode_entry,
     encode_entry,
 )
-from holdfast.table.operations import MarkAttempt, ReleaseWithError, ResolveWithNewGeneration
+from holdfast.table.operations import (
+    ImportRecords,
+    MarkAttempt,
+    ReleaseWithError,
+    ResolveWithNewGeneration,
+    SetVerification,
+)
 from holdfast.table.outcomes import DoubtView
 
 STORIES = sorted((Path(__file__).parent.parent / "transcripts").glob("*.txt"))
@@ -130,6 +139,12 @@ def read_operation(words: list[str]) -> Operation:
             return ReleaseWithOutcome(plain[0], int(named["token"]), cast("Any", named["outcome"]))
         case "release":
             return Release(plain[0], int(named["token"]))
+        case "verification":
+            action, prefix = cast("Any", plain[0]), named.get("prefix", "")
+            return SetVerification(action, prefix, int(named["for"]), named["why"], named["by"])
+        case "import":
+            records = tuple(read_record(*word.split(":")) for word in plain)
+            return ImportRecords(records, int(named["floor"]), "", "ivan")
         case "cancel":
             return Cancel(plain[0], request_id(named["as"]))
         case "withdraw":
@@ -141,18 +156,26 @@ def read_operation(words: list[str]) -> Operation:
     raise ValueError(f"no such operation: {words}")
 
 
+def read_record(key: str, digest: str, result: str | None = None) -> PortableRecord:
+    """`KEY:DIGEST:RESULT` is a result, and `KEY:DIGEST` a doubt."""
+    if result is None:
+        return PortableRecord(key, digest, doubt=PortableDoubt("expired"))
+    return PortableRecord(key, digest, result, 9_000)
+
+
 def read_terms(named: dict[str, str], plain: list[str]) -> Terms:
     """`shared`, `limit=N`, `unclean=grant|refuse|delay:MS`, `clean`, `attempt=DIGEST` and its options."""
     key = plain[1].split(",")[0]
     policy, _, delay_ms = named.get("unclean", "grant").partition(":")
     options = ("recover" in plain, named.get("keep"), "lookup" in plain, "any-digest" in plain)
+    verify = "verify" in plain
     return Terms(
         mode=cast("Any", named.get("mode", "exclusive")),
         limit=int(named["limit"]) if "limit" in named else None,
         on_unclean=cast("Any", policy),
         delay_ms=int(delay_ms or "0"),
         require_clean="clean" in plain,
-        attempt=Attempt(key, named["attempt"], *options) if "attempt" in named else None,
+        attempt=Attempt(key, named["attempt"], *options, verify) if "attempt" in named else None,
     )
 
 
@@ -291,6 +314,12 @@ class Player:
             case "closed":
                 page, _ = self.machine.closures("", cast("Any", rest[0]) if rest else None, None, 9)
                 return [write_listed_key(each) for each in page] or ["none"]
+            case "periods":
+                view = build_periods_view(self.machine.state.periods, self.machine.cluster_time_ms)
+                return [
+                    f"{each.prefix}* number={each.number} {each.cause} for {each.remaining_ms}"
+                    for each in view.periods
+                ] or ["none"]
             case "trail":
                 after = int(rest[0].removeprefix("after=")) if rest else 0
                 return [write_record(each) for each in self.machine.event_log.read(after, 1_000)]

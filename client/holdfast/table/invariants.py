@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from holdfast.table import attempts, quotas, record_store
+from holdfast.table import attempts, quotas, record_store, verification
 from holdfast.table.deadlines import CLOSURE, REDIS_KEY, SESSION, WAIT
 from holdfast.table.event_log import compute_block_hash
 from holdfast.table.levels import DOUBT_DETAILS_LEVEL
@@ -45,6 +45,7 @@ def check_invariants(machine: Machine, *, reads_store: bool = True) -> None:
     _check_redis_keys(state)
     _check_closed_keys(state)
     _check_doubts(state)
+    _check_verification(state)
     _check_waiters(state)
     _check_no_grantable_waiter(state)
     for session in state.sessions.values():
@@ -173,6 +174,7 @@ def _check_doubts(state: State) -> None:
     has_details = state.level >= DOUBT_DETAILS_LEVEL
     for closure in (*state.closures.values(), *state.recoveries.values()):
         details = closure.details
+        _assert_invariant(closure.token <= state.last_token, "a closed key has a future token (G2)")
         _assert_invariant(
             (details is not None) == (has_details and closure.result is None),
             "closed key: details do not match kind and format level",
@@ -183,6 +185,10 @@ def _check_doubts(state: State) -> None:
         _assert_invariant(
             details.body_ended_ms <= last_ms <= state.cluster_time_ms,
             "the times of a doubt are out of order",
+        )
+        _assert_invariant(
+            (details.later_attempts > 0) == (details.later_ms is not None),
+            "the later attempts of a doubt do not match their time",
         )
         has_attempts = details.later_attempts or closure.is_pending or closure.kept_bytes
         _assert_invariant(
@@ -204,6 +210,27 @@ def _check_doubts(state: State) -> None:
         _assert_invariant(is_issued, "a generation is a future token or predates its format level")
         _assert_invariant(before_ms <= deadline_ms, "generations are out of deadline order")
         before_ms = deadline_ms
+
+
+def _check_verification(state: State) -> None:
+    """Check the verification periods, and the attempts that were granted in one."""
+    periods = state.periods
+    _assert_invariant(
+        not periods or state.level >= DOUBT_DETAILS_LEVEL, "a period predates its format level"
+    )
+    _assert_invariant(list(periods) == sorted(periods), "periods are out of prefix order")
+    for period in periods.values():
+        is_begun = period.started_ms <= state.cluster_time_ms
+        is_numbered = 0 < period.number <= state.last_token + 1
+        _assert_invariant(is_begun and is_numbered, "a period has a future start or number")
+    _assert_invariant(verification.check_period_count(periods) is None, "too many periods")
+    for token, hold in state.holds.items():
+        if hold.verification is not None:
+            attempt = hold.terms.attempt
+            is_first = attempt is not None and hold.doubt is None and hold.verification <= token
+            _assert_invariant(is_first, f"hold {token} has a period but is no first attempt in it")
+            is_staged = hold.stage is not None or not (attempt and attempt.verify)
+            _assert_invariant(is_staged, f"hold {token} must verify but began as a body (G15)")
 
 
 def _check_stored_records(state: State) -> None:

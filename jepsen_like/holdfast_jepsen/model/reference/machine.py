@@ -44,6 +44,7 @@ from holdfast.table import (
     Withdrawn,
 )
 from holdfast.table.operations import (
+    ImportRecords,
     MarkAttempt,
     RedisTransaction,
     ReleaseWithError,
@@ -60,6 +61,7 @@ from holdfast_jepsen.model.reference import (
     redis_keys,
     resolve,
     restores,
+    transfer,
 )
 from holdfast_jepsen.model.reference.acquire import (
     acquire,
@@ -87,7 +89,9 @@ def required_format_level(op: Operation) -> int:
     attempt = op.terms.attempt if isinstance(op, Acquire) else None
     if attempt and attempt != Attempt(attempt.key, attempt.digest, attempt.recover):
         return doubts.LEVEL
-    if isinstance(op, MarkAttempt | ReleaseWithError | ResolveWithNewGeneration | SetVerification):
+    if isinstance(op, MarkAttempt | ReleaseWithError | ResolveWithNewGeneration):
+        return doubts.LEVEL
+    if isinstance(op, SetVerification | ImportRecords):
         return doubts.LEVEL
     if isinstance(op, SetLimits):
         return STORE_LEVEL
@@ -285,6 +289,8 @@ class ReferenceModel(Table):
                 self.emit(origin, resolve.reopen(self, operation))
             case SetVerification():
                 self.emit(origin, self.set_verification(operation))
+            case ImportRecords():
+                self.emit(origin, transfer.import_records(self, operation))
             case SetLease():
                 self.emit(origin, self.set_lease(operation))
             case ReplaceHold():

@@ -92,6 +92,7 @@ class ModelHoldEnd(NamedTuple):
     lost: str | None = None
     arguments: str | None = None
     check_at: int | None = None
+    is_imported: bool = False
 
 
 @dataclass(eq=False)

@@ -277,6 +277,14 @@ class Table:
             return refused("limit_reached", limit="done_bytes_max")
         return None
 
+    def kept_bytes(self) -> int:
+        """Return the size of the arguments that closed keys keep."""
+        return sum(len((doubts.find_kept_arguments(each) or "").encode()) for each in self.closures)
+
+    def room_for_kept_arguments(self) -> int:
+        """Return the size of kept arguments from which no further ones are accepted."""
+        return max(self.kept_bytes_min, self.kept_bytes_per_key * self.limits.in_doubt_max)
+
     def is_unfinished(self, key: str) -> bool:
         """Return whether the last hold on `key` failed, expired or was force-released."""
         return key in self.last_ends and (
@@ -299,10 +307,8 @@ class Table:
         if self.level >= STORE_LEVEL and may_close and is_full and not is_recovery:
             return refused("limit_reached", limit="in_doubt_max")
         if request.terms.attempt:
-            kept = "".join(doubts.find_kept_arguments(each) or "" for each in self.closures)
-            room = max(self.kept_bytes_min, self.kept_bytes_per_key * self.limits.in_doubt_max)
             adds_arguments = request.terms.attempt.arguments is not None and not is_recovery
-            if adds_arguments and len(kept.encode()) >= room:
+            if adds_arguments and self.kept_bytes() >= self.room_for_kept_arguments():
                 self.count("no room for arguments")
                 return refused("limit_reached", limit="in_doubt_max")
             return self.check_done_limits(request.work_keys, wire.RESULT_BYTES_MAX)
@@ -552,17 +558,22 @@ class Table:
         """From format level 8 on, leave an attempt's key in doubt if this or an earlier attempt may have had an effect."""
         if hold.ended == "completed":
             return
-        doubt, has_acted = hold.doubt, doubts.may_have_acted(hold, outcome)
         kind = "lookup" if doubts.is_only_looking(hold) else "body"
         kind = "pending" if "pending" in hold.marks else kind
-        self.count(f"{kind} {'in doubt' if doubt else 'of a free key'} {outcome or hold.ended}")
+        where = "in doubt" if hold.doubt else "of a free key"
+        self.count(f"{kind} {where} {outcome or hold.ended}")
+        if (doubt := self.find_doubt_after(hold, outcome)) is not None:
+            self.close(doubt)
+
+    def find_doubt_after(self, hold: ModelRequest, outcome: str | None) -> ModelClosure | None:
+        """Return the doubt that an attempt leaves when it has ended without a result, or None."""
+        doubt, has_acted = hold.doubt, doubts.may_have_acted(hold, outcome)
         ends = (*(doubt.ends if doubt else ()), self.describe_end(hold, has_acted=has_acted))
         if has_acted:
             key, how, digest = hold.keys[0], str(hold.ended), attempts.digest_of_hold(hold)
-            self.close(ModelClosure(key, "in_doubt", hold.token, how, None, None, digest, ends))
-        elif doubt is not None:
-            has_news = outcome != "unused" or "pending" in hold.marks
-            self.close(replace(doubt, ends=ends) if has_news else doubt)
+            return ModelClosure(key, "in_doubt", hold.token, how, None, None, digest, ends)
+        has_news = outcome != "unused" or "pending" in hold.marks
+        return replace(doubt, ends=ends) if doubt and has_news else doubt
 
     def describe_end(self, hold: ModelRequest, *, has_acted: bool = True) -> ModelHoldEnd:
         """Describe a hold that has just ended. A later attempt that accepts any digest cannot replace the kept arguments."""

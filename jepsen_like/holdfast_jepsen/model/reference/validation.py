@@ -6,6 +6,7 @@ import unicodedata
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
+from holdfast.portable import RECORDS_PER_IMPORT_MAX, PortableDoubt, PortableRecord
 from holdfast.table import (
     Acquire,
     Cancel,
@@ -18,7 +19,7 @@ from holdfast.table import (
     ResolveDone,
     Terms,
 )
-from holdfast.table.operations import MarkAttempt, SetVerification
+from holdfast.table.operations import ImportRecords, MarkAttempt, SetVerification
 
 if TYPE_CHECKING:
     from holdfast.table import Limits
@@ -68,9 +69,47 @@ def is_wellformed(op: Operation, limits: Limits) -> bool:
                 and is_text(op.reason, 1, wire.REASON_BYTES_MAX)
                 and is_text(op.operator, 1, wire.OPERATOR_BYTES_MAX)
             )
+        case ImportRecords():
+            return (
+                len({each.key for each in op.records}) == len(op.records) <= RECORDS_PER_IMPORT_MAX
+                and all(is_record(each) and each.key.startswith(op.prefix) for each in op.records)
+                and 0 <= op.floor <= wire.IMPORTED_FLOOR_MAX
+                and is_text(op.prefix, 0, wire.KEY_BYTES_MAX)
+                and is_text(op.operator, 1, wire.OPERATOR_BYTES_MAX)
+            )
         case Cancel():
             return is_request_id(op.request_id)
     return True
+
+
+def is_record(record: PortableRecord) -> bool:
+    """Return whether a store could have exported a record: a result with its retention, a doubt, or only a generation."""
+    fields = ("digest", "result", "retain_ms", "doubt", "generation")
+    given = {name for name in fields if getattr(record, name) is not None}
+    kinds = ({"result", "retain_ms"}, {"doubt"})
+    return (
+        (given - {"digest", "generation"} in kinds or given == {"generation"})
+        and is_text(record.key, 1, wire.KEY_BYTES_MAX)
+        and (record.digest is None or is_text(record.digest, 1, wire.DIGEST_BYTES_MAX))
+        and is_value(record.result or "", wire.RESULT_BYTES_MAX)
+        and (record.retain_ms is None or 0 < record.retain_ms <= wire.RETAIN_MS_MAX)
+        and (record.generation is None or 0 < record.generation <= wire.IMPORTED_FLOOR_MAX)
+        and (record.doubt is None or is_doubt(record.doubt, record.digest))
+    )
+
+
+def is_doubt(doubt: PortableDoubt, digest: str | None) -> bool:
+    """Return whether the details of a doubt are within their ranges. Only an attempt has arguments, retries or pending work."""
+    of_attempt = doubt.arguments or doubt.later_attempts or doubt.check_after_ms is not None
+    errors = (doubt.error or "", doubt.later_error or "")
+    return (
+        (digest is not None or not of_attempt)
+        and (doubt.check_after_ms or 0) <= wire.CHECK_AFTER_MS_MAX
+        and is_owner(doubt.owner)
+        and is_text(doubt.context or "", 0, wire.CONTEXT_BYTES_MAX)
+        and all(is_text(each, 0, wire.ERROR_BYTES_MAX) for each in errors)
+        and is_value(doubt.arguments or "", wire.ARGUMENTS_BYTES_MAX)
+    )
 
 
 def is_result_valid(op: Complete | ResolveDone) -> bool:

@@ -43,6 +43,7 @@ from holdfast.table.operations import (
 )
 from holdfast_jepsen.model.reference.machine import ReferenceModel
 from holdfast_jepsen.model.reference.records import ModelRequest
+from holdfast_jepsen.sim.table import transfers
 
 KEYS: Final = ("a", "b", "c", "d")
 SESSIONS: Final = ("s1", "s2", "s3")
@@ -198,6 +199,8 @@ LEVEL_8_ACTS: Final = (
     *("renew closed",) * 2,
     "renew ended",
     "decline",
+    "set verification",
+    *("import",) * 2,
 )
 ARGUMENTS: Final = (
     *(None, None, None, "<kept>", "<kept é€>") * 4,
@@ -282,6 +285,10 @@ def aim(model: ReferenceModel, aimed: Aimed) -> Operation:
     act, pick = aimed.act, aimed.pick
     if act == "set limits":
         return _set_limits(model, pick)
+    if act == "set verification":
+        return transfers.draw_verification_request(random.Random(pick))
+    if act == "import":
+        return transfers.draw_import(random.Random(pick), model, KEYS)
     if act == "keep":
         name = SESSIONS[pick % len(SESSIONS)]
         living = model.session(name) is not None

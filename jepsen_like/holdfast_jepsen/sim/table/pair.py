@@ -8,6 +8,7 @@ from typing import get_args
 
 import msgspec
 
+from holdfast.portable import PortableRecord
 from holdfast.table import (
     ClosedBy,
     Completed,
@@ -30,10 +31,12 @@ from holdfast.table import (
     incarnation_of,
     verification,
 )
+from holdfast.table.outcomes import Imported
 from holdfast.table.records import VerificationPeriod
+from holdfast.table.transfer_rules import WITH_RECORD, read_portable_record
 from holdfast_jepsen.checker.reference_model import find_unverifiable_listings
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
-from holdfast_jepsen.model.reference import periods, restores
+from holdfast_jepsen.model.reference import periods, restores, transfer
 from holdfast_jepsen.model.reference.machine import ReferenceModel
 from holdfast_jepsen.model.reference.views import (
     closed_keys,
@@ -86,6 +89,8 @@ def kinds_of(outcome: Outcome) -> list[str]:
         kinds += ["granted while pending"] * bool(outcome.doubt_check_after_ms)
         kinds += ["granted when overdue"] * (outcome.doubt_check_after_ms == 0)
         kinds += ["granted past the horizon"] * (outcome.previous_horizon > 0)
+    elif isinstance(outcome, Imported):
+        kinds += [f"imported {each}" for each in outcome.outcomes]
     elif isinstance(outcome, Completed) and outcome.remaining_ms == 0:
         kinds.append("completed, and forgotten")
     else:
@@ -101,6 +106,15 @@ def list_periods(machine: Machine) -> dict[str, VerificationPeriod | None]:
     now_ms = machine.cluster_time_ms
     listed = verification.drop_needless_periods(machine.state.periods, now_ms)
     return {prefix: each if each.deadline_ms > now_ms else None for prefix, each in listed.items()}
+
+
+def export_records(machine: Machine, limit: int) -> list[PortableRecord | None]:
+    """Return all records of a table, which are read in pages of `limit`."""
+    keys, after = machine.list_keys(WITH_RECORD, "", None, limit)
+    while after is not None:
+        page, after = machine.list_keys(WITH_RECORD, "", after, limit)
+        keys += page
+    return [read_portable_record(machine.state, key) for key in keys]
 
 
 class Pair:
@@ -187,6 +201,7 @@ class Pair:
         restored = Machine.restore(self.machine.snapshot(), self.limits)
         expect("the state hash after a snapshot", restored.state_hash(), self.machine.state_hash())
         self.machine, self.built = restored, None
+        self.model.wall = 0  # a snapshot has no wall time
 
     def restore_from_backup(self, *, keep_holds: bool) -> None:
         """Continue in the next incarnation, as a cluster that is restored from a backup of this moment."""
@@ -220,6 +235,7 @@ class Pair:
             self.met["restored beside a store"] += 1
             self.machine = Machine.restore(self.machine.snapshot_beside_store(), self.limits)
             self.machine.attach_store(records.store)
+            self.model.wall = 0
 
     def agree(self) -> None:
         """Check the lock table's invariants, and that its limits, usage, keys and new events equal those of the reference model."""
@@ -272,6 +288,7 @@ class Pair:
             page, following = machine.closures("", "done", after, 1)
             expect("a page of done keys", [each.key for each in page], rest[:1])
             expect("the cursor of that page", following, rest[0] if rest[1:] else None)
+        expect("the export", export_records(machine, 2), transfer.export_records(model))
         log, dropped = machine.event_log, machine.event_log.first_revision - 1
         events = model.events_after(dropped)
         expect("the events", log.read(dropped, len(model.event_log)), events)

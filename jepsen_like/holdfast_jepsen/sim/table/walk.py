@@ -20,7 +20,7 @@ from holdfast.table.levels import (
 from holdfast.table.limits import ELAPSED_MS_MAX
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import sizes
-from holdfast_jepsen.sim.table import boundaries, life_cycle, operations
+from holdfast_jepsen.sim.table import boundaries, life_cycle, operations, transfers
 from holdfast_jepsen.sim.table.operations import Aimed
 from holdfast_jepsen.sim.table.pair import Pair
 
@@ -45,6 +45,10 @@ WEIGHTS: Final[dict[Focus, dict[str, int]]] = {
     "redis": {"life": 4, "general": 4, "favourite": 1, "edge": 1, "limits": 1, "redis": 8},
 }
 """For each focus, how often each generator is used on average."""
+TRANSFER_SHARES: Final = (0, 0, 0.03, 0.2)
+"""The shares of imports and verification requests among the operations, of which each walk draws one."""
+BACKUP_SHARE: Final = 0.005
+"""The share of the entries after which the table is restored from a backup."""
 LIMIT_PREFIXES: Final[dict[Focus, tuple[str, ...]]] = {
     "attempts": ("done", "done", "checkpoint", "in_doubt", "unclean"),
     "limits": ("", "", "", "done", "ttl", "wait", "request"),
@@ -106,6 +110,7 @@ class _Walk:
         self._hot_keys = operations.KEYS[: rng.choice((1, 2, 2, 3))]
         self._tempo = rng.choice((0.1, 0.3, 1.0))
         """The share of the entries that may advance the time."""
+        self._transfer_share = rng.choice(TRANSFER_SHARES)
         self._limit_prefix = rng.choice(LIMIT_PREFIXES[focus])
         acts = {*operations.ACTS, *operations.ATTEMPT_ACTS, *operations.LEVEL_8_ACTS}
         self._favourites = rng.sample(sorted(acts), 5)
@@ -139,6 +144,8 @@ class _Walk:
             if rng.random() < 0.15:
                 stores = (pair.build_store, pair.attach_store) * 2
                 rng.choice((*stores, pair.restore_beside_store, pair.restore))()
+            if rng.random() < BACKUP_SHARE:
+                pair.restore_from_backup(keep_holds=rng.random() < 0.5)
         pair.agree()
         pair.agree_on_reads()
 
@@ -150,6 +157,10 @@ class _Walk:
 
     def _draw_operation(self, pair: Pair) -> Operation | Aimed:
         rng, model = self._rng, pair.model
+        if rng.random() < self._transfer_share:
+            if rng.random() < 0.4:
+                return transfers.draw_verification_request(rng)
+            return transfers.draw_import(rng, model, self._hot_keys)
         match rng.choices(list(self._weights), list(self._weights.values()))[0]:
             case "life":
                 return life_cycle.draw_next_step(rng, model, rng.choice(self._hot_keys))

@@ -6,8 +6,9 @@ responses and its effects on the lock table.
 
 from __future__ import annotations
 
+import random
 from collections import deque
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 from holdfast.table.operations import (
     DEFAULT_TERMS,
@@ -21,6 +22,7 @@ from holdfast.table.operations import (
     CompleteKeys,
     ForceRelease,
     ForceReleaseWithin,
+    ImportRecords,
     MarkAttempt,
     OpenSession,
     RedisRead,
@@ -35,10 +37,12 @@ from holdfast.table.operations import (
     ResolveDone,
     ResolveWithNewGeneration,
     SetLease,
+    SetVerification,
     Terms,
 )
 from holdfast.table.outcomes import Granted, Refused, SessionOpened
 from holdfast.wire import AttemptMark, Code, build_error_result
+from holdfast_jepsen.sim.table.transfers import draw_record
 from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
@@ -82,6 +86,8 @@ MARKS: Final[tuple[AttemptMark, ...]] = ("lookup", "lookup", "body", "body", "pe
 ERRORS: Final = ("Timeout", "psp.RateLimit", "")
 REDIS_TRANSACTION_SHARE: Final = 0.1
 """The share of the requests that are Redis transactions on this workload's keys."""
+TRANSFER_SHARE: Final = 0.05
+"""The share of the other requests that import records or change a verification period."""
 HOLD_OPERATIONS: Final = (
     *("release",) * 4,
     *("release with outcome",) * 3,
@@ -169,6 +175,8 @@ class RandomOperationsWorkload:
         rng = self._rng
         if self._redis_rng.chance(REDIS_TRANSACTION_SHARE):
             return self._redis_transaction()
+        if rng.chance(TRANSFER_SHARE):
+            return self._import() if rng.chance(0.5) else self._set_verification()
         which = rng.below(20)
         session = rng.choice(tuple(self._sessions))
         if which < 6:
@@ -193,6 +201,19 @@ class RandomOperationsWorkload:
         ]
         reads = [RedisRead(key, (0, 0)) for key in rng.sample(KEYS, rng.between(0, 1))]
         return RedisTransaction(tuple(writes), tuple(reads), "Redis stranger")
+
+    def _import(self) -> ImportRecords:
+        rng = self._rng
+        keys = rng.sample(KEYS, rng.between(0, 2))
+        records = tuple(draw_record(random.Random(rng.bits()), key) for key in keys)
+        floor = self._holds[-1].token + rng.below(20) if self._holds else 0
+        return ImportRecords(records, floor, PREFIX, "ivan")
+
+    def _set_verification(self) -> SetVerification:
+        rng = self._rng
+        prefix, duration_ms = rng.choice((PREFIX, *KEYS)), rng.choice((0, 300, 5_000)) * self._pace
+        action: Literal["start", "end"] = "start" if rng.chance(0.5) else "end"
+        return SetVerification(action, prefix, duration_ms, "restored", "olga")
 
     def _open_or_renew(self, session: str) -> Operation:
         if self._sessions[session]:
@@ -229,7 +250,8 @@ class RandomOperationsWorkload:
         head = (key, rng.choice(DIGESTS), rng.chance(0.7))
         if not rng.chance(EXTENDED_SHARE):
             return Attempt(*head)
-        return Attempt(*head, rng.choice(ARGUMENTS), rng.chance(0.5), rng.chance(0.2))
+        flags = rng.chance(0.5), rng.chance(0.2), rng.chance(0.5)
+        return Attempt(*head, rng.choice(ARGUMENTS), *flags)
 
     def _scale_delay(self, terms: Terms) -> Terms:
         if not terms.delay_ms:
