@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
+from zlib import crc32
 
 from holdfast.table.records import VerificationPeriod
+from holdfast.table.redis_keys import BUCKETS
 from holdfast_jepsen.model.reference import doubts, periods
 
 if TYPE_CHECKING:
@@ -53,5 +55,6 @@ def _expire_holds(model: ReferenceModel) -> None:
     for session in list(model.sessions):
         model.count("sessions expired")
         model.end_session(session, "expired")
-    for hold in model.held():
+    # Only Redis keys are left. They end in the order of a SCAN.
+    for hold in sorted(model.held(), key=lambda each: crc32(each.keys[0].encode()) % BUCKETS):
         model.end(hold, "expired")
