@@ -206,6 +206,8 @@ class Pair:
     def restore_from_backup(self, *, keep_holds: bool) -> None:
         """Continue in the next incarnation, as a cluster that is restored from a backup of this moment."""
         self.restore()
+        if self.machine.event_log.last_revision < self.machine.event_log.first_revision:
+            self.model.event_log.clear()  # the backup has no event to take a wall time from
         incarnation = incarnation_of(self.machine) + 1
         for machine in (self.machine, self.twin):
             begin_incarnation(machine, incarnation, keep_holds=keep_holds)
