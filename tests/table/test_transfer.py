@@ -287,3 +287,9 @@ def test_paged_export_lists_each_lasting_record_once_while_keys_and_the_store_ch
             break
     assert listed == sorted(set(listed))
     assert [key for key in listed if not key.endswith("+")] == lasting
+
+
+@pytest.mark.parametrize("field", ["age_ms", "ended_wall_ms", "later_wall_ms", "later_attempts"])
+def test_doubt_with_a_number_that_would_break_listings_and_exports_is_refused(field):
+    refusal = Store().load(in_doubt("a", **{field: wire.INTEGER_MAX}))
+    assert (refusal.field, refusal.detail.split()[0]) == ("records[0]", field)

@@ -218,12 +218,16 @@ def check_portable_record(record: PortableRecord, prefix: str) -> Refused | None
     return bad_request("result", "a record has a result, or a doubt, or only a generation")
 
 
+IMPORTED_TIME_MS_MAX: Final = 2**47
+"""The bound on the times and counts of an imported doubt. It is in the year 6429, so that listings can still convert them."""
+
+
 def _check_portable_doubt(doubt: PortableDoubt, *, has_digest: bool) -> Refused | None:
     is_attempt = doubt.arguments or doubt.later_attempts or doubt.check_after_ms is not None
     if is_attempt and not has_digest:
         return bad_request("digest", "the doubt of an attempt needs a digest")
     for field in ("age_ms", "ended_wall_ms", "later_attempts", "later_age_ms", "later_wall_ms"):
-        if refusal := _check_range(field, getattr(doubt, field) or 0, 0, wire.INTEGER_MAX):
+        if refusal := _check_range(field, getattr(doubt, field) or 0, 0, IMPORTED_TIME_MS_MAX):
             return refusal
     return (
         _check_range("check_after_ms", doubt.check_after_ms or 0, 0, wire.CHECK_AFTER_MS_MAX)

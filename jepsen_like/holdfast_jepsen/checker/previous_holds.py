@@ -27,6 +27,13 @@ class PreviousHoldChecker:
         self._unfinished: dict[tuple[str, int], int] = {}
         """The token of the failed or unclean hold that a grant reported, by the grant's key and token."""
         self._first_responses: dict[int, tuple[Any, ...]] = {}
+        self._first_keys: dict[int, str] = {}
+
+    def record_lookup(self, token: int) -> None:
+        """Record that an attempt has become a lookup after its grant, and so may leave the last hold of its first key as it was."""
+        if (key := self._first_keys.get(token)) is not None:
+            previous = self._first_responses[token][0][0]
+            self._unfinished[key, token] = 0 if previous is None else previous.token
 
     def record_redis_grant(self, key: str, token: int) -> None:
         """Record a lock granted over the Redis protocol as the key's latest hold. Redis replies name no previous hold to check."""
@@ -45,6 +52,7 @@ class PreviousHoldChecker:
         before = self._first_responses.setdefault(grant.token, reported)
         if before != reported:
             return f"token {grant.token} was granted with {before}, and again with {reported}"
+        self._first_keys[grant.token] = grant.keys[0]
         violation = None
         for key, previous in zip(grant.keys, grant.previous, strict=True):
             last = self._last.get(key, 0)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast.table import EventRecord, check_invariants, record_store
 from holdfast.table.event_log import compute_block_hash
-from holdfast.table.outcomes import Applied, Granted
+from holdfast.table.outcomes import Applied, Granted, Marked
 from holdfast_coordinator.raft.ports import UNFINISHED, PartlyAppliedMarker
 
 if TYPE_CHECKING:
@@ -111,12 +111,18 @@ class ObservedHost:
             if isinstance(outcome, Granted):
                 self._report_redis_grants(redis_grants, outcome.token)
                 self._invariants.on_grant(outcome, is_lookup=self._may_be_lookup(outcome.token))
+            elif isinstance(outcome, Marked):
+                hold = self._node.machine.state.holds.get(outcome.token)
+                if hold is None or hold.stage == "lookup":
+                    self._invariants.previous_holds.record_lookup(outcome.token)
         self._report_redis_grants(redis_grants, math.inf)
 
     def _may_be_lookup(self, token: int) -> bool:
         """Return whether the current entry has granted `token` to a lookup, or has already ended that hold."""
         hold = self._node.machine.state.holds.get(token)
-        return hold is None or (hold.terms.attempt is not None and hold.terms.attempt.lookup)
+        if hold is None or (attempt := hold.terms.attempt) is None:
+            return hold is None
+        return attempt.lookup or (attempt.verify and hold.verification is not None)
 
     def _new_redis_grants(
         self, outcomes: Sequence[tuple[Origin, Outcome]], after: int
