@@ -1,0 +1,173 @@
+"""The SQL transactions for the export and import of records. `table/transfer.py` has the rules.
+
+Invariants:
+* An import locks the rows of its keys as an acquire does, so it sees every attempt that was granted before it.
+* The number of statements does not depend on the number of new records.
+* Every imported record has a token of its own, and no row in `holdfast_locks` unless its key had one.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, Final
+
+import sqlalchemy as sa
+from sqlalchemy.dialects.postgresql import ARRAY
+
+from holdfast.errors import Unsuitable
+from holdfast.protocol.transfer import RecordPageView
+from holdfast.stores.sql import attempts, generations, periods, records, schema, token_counter
+from holdfast.stores.sql.migration import has_generations_table, require_records_table
+from holdfast.stores.sql.reads import read_clock_ms
+from holdfast.stores.sql.record_rows import DatabaseMoment, encode_doubt
+from holdfast.stores.sql.schema import locks, now_ms, queue, sessions
+from holdfast.stores.sql.statements import NEVER_HELD, insert_into, session_is_alive
+from holdfast.table import transfer, verification
+from holdfast.table.outcomes import Imported
+from holdfast.table.transfer import ImportDecision
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sqlalchemy import Connection, Table
+
+    from holdfast.protocol.transfer import RecordsQuery
+    from holdfast.table.operations import ImportRecords
+    from holdfast.table.records import Closure
+
+
+def _build_key_locking(dialect: str) -> sa.Executable:
+    """Build the upsert that locks the rows of the keys in the JSON array `some_keys`, in that order."""
+    listed = sa.bindparam("some_keys", type_=sa.Text)
+    each = (
+        sa.func.json_each(listed)
+        if dialect == "sqlite"
+        else sa.func.json_array_elements_text(sa.cast(listed, sa.JSON))
+    ).table_valued("value")
+    # Without WHERE, SQLite takes ON CONFLICT for the condition of a join.
+    rows = sa.select(each.c.value, sa.literal(0), sa.literal(NEVER_HELD)).where(sa.true())
+    statement = insert_into(dialect, locks).from_select(["key", "token", "ended"], rows)
+    return statement.on_conflict_do_update(
+        index_elements=[locks.c.key], set_={"key": statement.excluded.key}
+    ).returning(*locks.c)
+
+
+def _build_record_upsert(dialect: str) -> sa.Executable:
+    """Build the upsert of many records. PostgreSQL takes an array for each column, and SQLite a list of rows."""
+    table = schema.records
+    statement = insert_into(dialect, table)
+    if dialect == "postgresql":
+        types = {each.name: sa.Text() if each.name == "key" else each.type for each in table.c}
+        arrays = [sa.bindparam(f"all_{name}", type_=ARRAY(kind)) for name, kind in types.items()]
+        statement = statement.from_select(list(types), sa.select(*map(sa.func.unnest, arrays)))
+    values = {each.name: each for each in statement.excluded if each.name != "key"}
+    return statement.on_conflict_do_update(index_elements=[table.c.key], set_=values)
+
+
+_LOCK_KEYS: Final = {each: _build_key_locking(each) for each in ("sqlite", "postgresql")}
+_UPSERT: Final = {each: _build_record_upsert(each) for each in ("sqlite", "postgresql")}
+_AWAITED_KEYS: Final = (
+    sa.select(queue.c.key)
+    .join(sessions, sessions.c.id == queue.c.session)
+    .where(queue.c.key.between(sa.bindparam("first"), sa.bindparam("last")))
+    .where(queue.c.deadline_ms > now_ms(), session_is_alive())
+)
+_DELETE_KEY_ROWS: Final = sa.delete(locks).where(
+    locks.c.key.in_(sa.bindparam("some_keys", expanding=True))
+)
+_BLANK: Final = dict.fromkeys(schema.records.c.keys())
+
+
+def export_records(connection: Connection, query: RecordsQuery) -> RecordPageView:
+    """Return one page of an export. Rows with nothing to move count towards its limit, which bounds the work."""
+    require_records_table(connection)
+    renewed = []
+    if has_generations_table(connection):
+        renewed = _list_keys(connection, schema.generations, query)
+    listed = sorted({*_list_keys(connection, schema.records, query), *renewed})
+    keys = listed[: query.limit]
+    found = records.read_records(connection, keys) if keys else {}
+    generation_by_key = generations.read_generations(connection, renewed) if renewed else {}
+    page = []
+    for key in keys:
+        record = found.get(key)
+        moment = DatabaseMoment(0 if record is None else record.now_ms)
+        own = None if record is None else record.hold or record.closure
+        if exported := transfer.export_record(moment, key, own, generation_by_key.get(key)):
+            page.append(exported)
+    following = keys[-1] if len(listed) > query.limit else None
+    return RecordPageView(page, following, token_counter.read_last_token(connection))
+
+
+def _list_keys(connection: Connection, table: Table, query: RecordsQuery) -> list[str]:
+    """Return the keys of a page in one table, and the next one."""
+    prefix, after, limit = query
+    start = table.c.key >= prefix if after is None or after < prefix else table.c.key > after
+    listing = sa.select(table.c.key).where(start).order_by(table.c.key).limit(limit + 1)
+    return [key for key in connection.execute(listing).scalars().all() if key.startswith(prefix)]
+
+
+def import_records(connection: Connection, operation: ImportRecords) -> Imported:
+    """Raise the tokens above the floor of another store, add its records, and start a verification period."""
+    require_records_table(connection)
+    floor = max([operation.floor, *[each.generation or 0 for each in operation.records]])
+    if not token_counter.raise_token_floor(connection, floor):
+        denied = token_counter.describe_denied_floor(connection, floor)
+        raise Unsuitable(f"nothing was imported: {denied}")
+    decisions = _import_batch(connection, operation) if operation.records else []
+    token = periods.change_periods(
+        connection,
+        lambda present, number, now: verification.start_for_import(
+            present, operation.prefix, operation.operator, number, now
+        ),
+    )
+    return Imported(tuple([each.outcome for each in decisions]), token)
+
+
+def _import_batch(connection: Connection, operation: ImportRecords) -> list[ImportDecision]:
+    keys = sorted(each.key for each in operation.records)
+    locked = connection.execute(
+        _LOCK_KEYS[connection.dialect.name], {"some_keys": json.dumps(keys, ensure_ascii=False)}
+    )
+    rows = {each.key: each for each in locked.all()}
+    _, free, found = attempts.read_locked_keys(connection, rows)
+    awaited = set(connection.scalars(_AWAITED_KEYS, {"first": keys[0], "last": keys[-1]}))
+    generation_by_key = generations.read_generations(connection, keys)
+    drawn, now = token_counter.draw_tokens(connection, len(keys)), read_clock_ms(connection)
+    decisions = []
+    for record, token in zip(operation.records, drawn, strict=True):
+        key = record.key
+        if key in awaited or key not in free:
+            decisions.append(ImportDecision("held"))
+            continue
+        present = found[key].closure if key in found else None
+        decision = transfer.decide_import(record, present, generation_by_key.get(key), token, now)
+        if record.generation is not None and decision.outcome in transfer.CHANGES:
+            generations.start_generation(connection, key, record.generation)
+        decisions.append(decision)
+    if closures := [each.closure for each in decisions if each.closure is not None]:
+        _write_closures(connection, closures)
+    if unused := [key for key, row in rows.items() if row.ended == NEVER_HELD]:
+        connection.execute(_DELETE_KEY_ROWS, {"some_keys": unused})
+    return decisions
+
+
+def _write_closures(connection: Connection, closures: Sequence[Closure]) -> None:
+    rows = [{**_BLANK, "key": each.key, **_encode_closure(each)} for each in closures]
+    dialect = connection.dialect.name
+    if dialect == "sqlite":
+        connection.execute(_UPSERT[dialect], rows)
+    else:
+        columns = {f"all_{name}": [row[name] for row in rows] for name in _BLANK}
+        connection.execute(_UPSERT[dialect], columns)
+
+
+def _encode_closure(closure: Closure) -> dict[str, Any]:
+    if closure.result is None:
+        return encode_doubt(closure)
+    return {
+        "token": closure.token,
+        "digest": closure.digest,
+        "result": closure.result.encode(),
+        "expires_ms": closure.deadline_ms,
+    }
