@@ -23,7 +23,6 @@ from holdfast.results.granted import GrantBody
 from holdfast.stores.base import (
     DoneResult,
     OnceResultStore,
-    RecordTransferStore,
     Refusal,
     Store,
     StoreAcquireRequest,
@@ -205,11 +204,8 @@ class StoreTransport:
             )
         return self._records
 
-    def _require_transfer_store(self) -> RecordTransferStore:
-        store = self._require_result_store("it has no records to move or to verify")
-        if not isinstance(store, RecordTransferStore):
-            self._raise_unsupported("has no verification periods")
-        return store
+    def _require_transfer_store(self) -> OnceResultStore:
+        return self._require_result_store("it has no records to move or to verify")
 
     def _raise_unsupported(self, limitation: str) -> NoReturn:
         raise Unsuitable(f"{self._store.name} {limitation}. {FULL_STORES_HINT}.")

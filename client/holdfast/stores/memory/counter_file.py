@@ -59,7 +59,7 @@ class CounterFile:
         reserved = needed + self._batch_size
         self._batch_size = min(2 * self._batch_size, TOKEN_BATCH_MAX)
         _write_counter(self._file, reserved)
-        _sync_directory(self._path)
+        sync_directory(self._path)
         self._reserved = reserved
         return reserved
 
@@ -108,7 +108,7 @@ class CounterFile:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             _write_counter(file, self._reserved)
             os.link(temporary, self._path)
-            _sync_directory(self._path)
+            sync_directory(self._path)
         except BaseException:
             os.close(file)
             raise
@@ -125,7 +125,7 @@ def _write_counter(file: int, number: int) -> None:
     os.fsync(file)
 
 
-def _sync_directory(path: Path) -> None:
+def sync_directory(path: Path) -> None:
     """Sync the parent directory, so that a newly created file survives a crash."""
     folder = os.open(path.parent, os.O_RDONLY)
     try:

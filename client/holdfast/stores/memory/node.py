@@ -34,6 +34,7 @@ from holdfast.table import (
 )
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast.table.limits import with_former_defaults
+from holdfast.table.outcomes import Imported
 from holdfast.wire import INTEGER_MAX, MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -212,18 +213,23 @@ class MemoryNode:
     def _submit(self, operation: Operation) -> Outcome | QueuedAcquire:
         state = self._machine.state
         # Reserve a token for this operation and for each waiter, so that later grants cannot fail.
-        needed = state.last_token + len(state.waiters) + 2
-        if needed > self._tokens.end:
-            self._tokens.end = self._tokens.more(needed)
+        self._reserve_tokens(len(state.waiters) + 2)
         self._sequence = sequence = self._sequence + 1
         self._advance_time()
         outcome = self._apply_entry(0, operation)
         if outcome is None:
             raise AssertionError("the lock table returned no outcome for a submitted operation")
+        if type(outcome) is Imported:  # its floor must outlast the process
+            self._reserve_tokens(len(state.waiters) + 1)
         if type(outcome) is not Queued:
             return outcome
         waiting = self._waiting[sequence] = QueuedAcquire(sequence, operation)
         return waiting
+
+    def _reserve_tokens(self, count: int) -> None:
+        needed = self._machine.state.last_token + count
+        if needed > self._tokens.end:
+            self._tokens.end = self._tokens.more(needed)
 
     def _apply_entry(self, elapsed_ms: int, operation: Operation | None = None) -> Outcome | None:
         """Apply one log entry with the elapsed time and an optional operation, and return that operation's outcome."""

@@ -1,7 +1,4 @@
-"""The verification periods of a SQL store. `table/verification.py` has the rules.
-
-They are JSON in a reserved row of `holdfast_requests`. That needs no DDL, and earlier releases reach the rows of that table only
-through a session, so they neither list nor sweep it.
+"""The verification periods of a SQL store, which are JSON in a reserved row (`markers.py`). `table/verification.py` has the rules.
 
 Invariant: a transaction locks this row after all its key rows, so that there is no deadlock.
 """
@@ -12,52 +9,67 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 import msgspec
-from sqlalchemy import and_, literal_column, select, update
+from sqlalchemy import Text, func, literal_column, select, update
 
 from holdfast.protocol.transfer import PeriodsView, build_periods_view
 from holdfast.stores.base import convert_table_refusal
+from holdfast.stores.sql import markers
+from holdfast.stores.sql.markers import MARKER, MARKER_ROW, PERIODS_ROW, is_reserved_row
 from holdfast.stores.sql.schema import now_ms, requests
-from holdfast.stores.sql.statements import NEXT_COUNTER_VALUE, insert_into
+from holdfast.stores.sql.statements import NEXT_COUNTER_VALUE
 from holdfast.table import verification
 from holdfast.table.records import VerificationPeriod
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sqlalchemy import Connection
+    from sqlalchemy import ColumnElement, Connection, Select
 
     from holdfast.table.operations import SetVerification
     from holdfast.table.verification import Periods
 
-RESERVED_SESSION: Final = "!store"
-"""The `session` of the reserved rows. No session can have this id."""
 
-_IS_ROW: Final = and_(
-    requests.c.session == literal_column(f"'{RESERVED_SESSION}'"),
-    requests.c.request_id == literal_column("1"),
+def _or_default(query: Select[str], default: str) -> ColumnElement[str]:
+    found = query.correlate(None).scalar_subquery()
+    return func.coalesce(found, literal_column(f"'{default}'"), type_=Text)
+
+
+_IS_ROW: Final = is_reserved_row(requests, PERIODS_ROW)
+_STAMP: Final = select(markers.current_stamp()).where(is_reserved_row(MARKER, MARKER_ROW))
+
+STORED_PERIODS: Final = _or_default(_STAMP, " ") + _or_default(
+    select(requests.c.outcome).where(_IS_ROW), "{}"
 )
-_ROW: Final = {"session": RESERVED_SESSION, "request_id": 1, "names": "[]", "state": "periods"}
+"""A scalar expression without parameters, for `decode_periods`. Every grant reads it in a statement that it runs anyway."""
 
-STORED_PERIODS: Final = select(requests.c.outcome).where(_IS_ROW).correlate(None).scalar_subquery()
-"""A scalar subquery without parameters, whose value `decode_periods` takes."""
 
-_decode: Final = msgspec.json.Decoder(dict[str, VerificationPeriod]).decode
+def decode_periods(connection: Connection, stored: str) -> Periods:
+    """Decode the value of `STORED_PERIODS`. Raise `LossSuspected` if the store must be checked before the periods count."""
+    stamp, _, periods = stored.partition(" ")
+    if stamp != connection.info.get(markers.CHECKED_STAMP, stamp):
+        raise markers.LossSuspected
+    return _decode(periods)
 
 
 @lru_cache(maxsize=16)
-def decode_periods(stored: str | None) -> Periods:
-    """Decode the value of `STORED_PERIODS`."""
-    return _decode(stored or "{}")
+def _decode(periods: str) -> Periods:
+    return msgspec.json.decode(periods, type=dict[str, VerificationPeriod])
 
 
 def list_periods(connection: Connection) -> PeriodsView:
     """Return the periods that still matter."""
     stored, now = connection.execute(select(STORED_PERIODS, now_ms())).one()
-    return build_periods_view(decode_periods(stored), now)
+    return build_periods_view(decode_periods(connection, stored), now)
+
+
+def require_checked_store(connection: Connection) -> None:
+    """Raise `LossSuspected` if the store has changed since the client checked it."""
+    decode_periods(connection, connection.execute(select(STORED_PERIODS)).scalar_one())
 
 
 def set_verification(connection: Connection, operation: SetVerification) -> None:
     """Start or shorten the period of the keys below a prefix."""
+    require_checked_store(connection)
     change_periods(
         connection,
         lambda periods, number, now: verification.apply_operator_request(
@@ -69,15 +81,10 @@ def set_verification(connection: Connection, operation: SetVerification) -> None
 def change_periods(connection: Connection, change: Callable[[Periods, int, int], Periods]) -> int:
     """Replace the periods by `change(periods, number, now_ms)`, and return `number`, which is a new token."""
     dialect = connection.dialect.name
-    locking = (
-        insert_into(dialect, requests)
-        .values(_ROW)
-        .on_conflict_do_update(index_elements=requests.primary_key, set_={"state": _ROW["state"]})
-        .returning(requests.c.outcome, now_ms())
-    )
-    stored, now = connection.execute(locking).one()
+    locking = markers.build_reserved_upsert(dialect, PERIODS_ROW)
+    stored, now = connection.execute(locking.returning(requests.c.outcome, now_ms())).one()
     number = int(connection.execute(NEXT_COUNTER_VALUE[dialect, "token"]).scalar_one())
-    periods = change(decode_periods(stored), number, now)
+    periods = change(_decode(stored or "{}"), number, now)
     if refused := verification.check_period_count(periods):
         raise convert_table_refusal(refused, limit=refused.limit)
     encoded = msgspec.json.encode(periods).decode()

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 
+from holdfast.stores.sql.namespaces import get_schema, quote
 from holdfast.stores.sql.schema import locks, store, tokens
 
 if TYPE_CHECKING:
@@ -22,10 +23,8 @@ DRAWN_MAX: Final = 1_000_000
 
 def qualify_name(connection: Connection, name: str) -> str:
     """Return the name of a table or sequence of the store, for use in the text of a statement."""
-    schema = (connection.get_execution_options().get("schema_translate_map") or {}).get(None)
-    if schema is None:
-        return name
-    return '"{}".{}'.format(schema.replace('"', '""'), name)
+    schema = get_schema(connection)
+    return name if schema is None else f"{quote(schema)}.{name}"
 
 
 def read_last_token(connection: Connection) -> int:

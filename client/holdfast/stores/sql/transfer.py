@@ -81,6 +81,7 @@ _BLANK: Final = dict.fromkeys(schema.records.c.keys())
 def export_records(connection: Connection, query: RecordsQuery) -> RecordPageView:
     """Return one page of an export. Rows with nothing to move count towards its limit, which bounds the work."""
     require_records_table(connection)
+    periods.require_checked_store(connection)  # or the floor could be too low
     renewed = []
     if has_generations_table(connection):
         renewed = _list_keys(connection, schema.generations, query)

@@ -1,0 +1,147 @@
+"""The marker: a reserved row in which a SQL store notes where it is, so that a copy can tell that it is one (`losses.py`).
+
+Reserved rows are in `holdfast_requests`. That needs no DDL, and earlier releases reach the rows of that table only through a
+session, so they neither list nor sweep them.
+
+On PostgreSQL, the marker's stamp is the id of the transaction that wrote its row, with the file of `holdfast_records`. It changes
+if the row is copied or replaced, and if that table is emptied, dropped or rewritten. Every grant compares it with the stamp that
+its client has checked.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+import sqlalchemy as sa
+from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.sql.functions import FunctionElement
+
+from holdfast.stores.sql.schema import requests
+from holdfast.stores.sql.statements import insert_into
+
+if TYPE_CHECKING:
+    from sqlalchemy import ColumnElement, Connection, FromClause, Insert
+
+RESERVED_SESSION: Final = "!store"
+"""The `session` of the reserved rows. No session can have this id."""
+MARKER_ROW: Final = 0
+PERIODS_ROW: Final = 1
+CHECKED_STAMP: Final = "holdfast_stamp"
+"""The key in `Connection.info` of the stamp that the client has checked."""
+
+
+class LossSuspected(Exception):
+    """The store is not as the client last checked it. Roll back, prepare the database again, and repeat the transaction."""
+
+
+class Server(msgspec.Struct, frozen=True):
+    """One run of a PostgreSQL server. `system` and `timeline` are None if the server does not tell them."""
+
+    started_us: int
+    system: int | None = None
+    timeline: str | None = None
+
+
+class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a store knew of itself at its last check.
+
+    Attributes:
+        id: A random name of the store.
+        loss_token: The token that was drawn when a loss was last found, or 0.
+        records: The oid of `holdfast_records`, if that table exists. On SQLite it is 1.
+        records_file: The number of that table's file (PostgreSQL).
+        writer: The transaction that wrote the marker (PostgreSQL).
+        server: The server (PostgreSQL).
+        skipped: The tokens above the first number, up to the second, were skipped when that server began.
+        has_witness_file: Whether a witness file was put beside the database (SQLite).
+    """
+
+    id: str
+    loss_token: int = 0
+    records: int | None = None
+    records_file: int | None = None
+    writer: str | None = None
+    server: Server | None = None
+    skipped: tuple[int, int] = (0, 0)
+    has_witness_file: bool = False
+
+    @property
+    def stamp(self) -> str:
+        """The value of `current_stamp` for as long as nothing has changed."""
+        return f"{self.writer}/{self.records_file or ''}"
+
+
+class StoredMarker(NamedTuple):
+    """A marker as it was read. `is_copy` tells that another transaction than its writer has put the row there."""
+
+    marker: Marker
+    is_copy: bool
+
+
+class current_stamp(FunctionElement[str]):
+    """A SQL expression for the stamp of the row `MARKER`, followed by a space."""
+
+    type = sa.Text()
+    inherit_cache = True
+
+
+@compiles(current_stamp, "postgresql")
+def _stamp_postgresql(element: object, compiler: object, **options: Any) -> str:
+    return "concat(marker.xmin, '/', pg_relation_filenode(CAST(marker.token AS oid)), ' ')"
+
+
+@compiles(current_stamp, "sqlite")
+def _stamp_sqlite(element: object, compiler: object, **options: Any) -> str:
+    return "' '"
+
+
+MARKER: Final = requests.alias("marker")
+
+
+def is_reserved_row(table: FromClause, number: int) -> ColumnElement[bool]:
+    """Return the condition for a reserved row. It has no parameters."""
+    return sa.and_(
+        table.c.session == sa.literal_column(f"'{RESERVED_SESSION}'"),
+        table.c.request_id == sa.literal_column(str(number)),
+    )
+
+
+def build_reserved_upsert(dialect: str, number: int, **values: object) -> Insert:
+    """Build the statement that creates or locks a reserved row, and sets the given columns."""
+    values = {"state": "reserved", **values}
+    return (
+        insert_into(dialect, requests)
+        .values(session=RESERVED_SESSION, request_id=number, names="[]", **values)
+        .on_conflict_do_update(index_elements=requests.primary_key, set_=values)
+    )
+
+
+def read_marker(connection: Connection) -> StoredMarker | None:
+    """Return the marker, or None if the store has none."""
+    writer = sa.null() if connection.dialect.name == "sqlite" else _WRITER
+    query = sa.select(requests.c.outcome, writer).where(is_reserved_row(requests, MARKER_ROW))
+    row = connection.execute(query).first()
+    if row is None:
+        return None
+    marker = msgspec.json.decode(row[0], type=Marker)
+    return StoredMarker(marker, is_copy=row[1] != marker.writer)
+
+
+def write_marker(connection: Connection, marker: Marker) -> Marker:
+    """Store a marker, and return it with its writer."""
+    dialect = connection.dialect.name
+    if dialect == "postgresql":
+        locking = build_reserved_upsert(dialect, MARKER_ROW).returning(_WRITER)
+        marker = msgspec.structs.replace(marker, writer=connection.execute(locking).scalar_one())
+    values = {"token": marker.records, "outcome": encode_marker(marker)}
+    connection.execute(build_reserved_upsert(dialect, MARKER_ROW, **values))
+    return marker
+
+
+def encode_marker(marker: Marker) -> str:
+    """Return the stored form of a marker."""
+    return msgspec.json.encode(marker).decode()
+
+
+_WRITER: Final = sa.literal_column("CAST(xmin AS text)", sa.Text)

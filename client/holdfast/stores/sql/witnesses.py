@@ -1,0 +1,102 @@
+"""Witnesses: what is known outside a database of how far its store has come, so that a step back can be noticed.
+
+Invariant: a witness is told of a token only after its commit. So no witness is ahead of a store that has lost nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import stat
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from holdfast.stores.memory.counter_file import sync_directory
+
+log = logging.getLogger("holdfast")
+
+SUFFIX: Final = "-holdfast"
+"""What the name of a witness file adds to that of its SQLite database."""
+_LINE_BYTES: Final = 64
+
+
+class Witness(NamedTuple):
+    """The store with the marker `id` has issued `token`."""
+
+    id: str
+    token: int
+
+
+class WitnessFile:
+    """The witness of a SQLite database, in a file beside it, which outlasts its clients.
+
+    The file is one line of fixed length, overwritten in place. Only its creation is synced, because an outdated witness is still true.
+    """
+
+    def __init__(self, database: str) -> None:
+        self._database = Path(database)
+        self.path: Final = Path(database + SUFFIX)
+        self._has_warned = False
+
+    def read(self) -> Witness | None:
+        """Return the witness, or None if the file is missing, damaged or cannot be read."""
+        try:
+            with self.path.open("rb", buffering=0) as file:
+                name, token = file.read(_LINE_BYTES).split()
+            return Witness(name.decode(), int(token))
+        except (FileNotFoundError, ValueError):
+            return None
+        except OSError as error:
+            self._warn(error)
+            return None
+
+    def create(self, name: str) -> bool:
+        """Durably create a file that claims no token, unless there is one. Return whether the file is there now."""
+        if self.path.exists():
+            return True
+        try:
+            like = self._database.stat()
+            with self.path.open("xb", buffering=0) as file:
+                # As SQLite does for its own files, so that all users of the database can write this one.
+                os.fchmod(file.fileno(), stat.S_IMODE(like.st_mode))
+                with contextlib.suppress(PermissionError):
+                    os.fchown(file.fileno(), like.st_uid if os.geteuid() == 0 else -1, like.st_gid)
+                file.write(_encode(Witness(name, 0)))
+                os.fsync(file.fileno())
+            sync_directory(self.path)
+        except OSError as error:
+            self._warn(error)
+        return self.path.exists()
+
+    def write(self, witness: Witness) -> None:
+        """Overwrite the witness, unless the file has a later one. No lock is taken, since a stopped process must block nobody."""
+        found = self.read()
+        if found is not None and found.id == witness.id and found.token >= witness.token:
+            return
+        try:
+            with self.path.open("r+b", buffering=0) as file:
+                file.write(_encode(witness))
+        except OSError as error:
+            self._warn(error)
+
+    def read_database_version(self) -> tuple[int, int] | None:
+        """Return values that change whenever the database file itself is written, or None if it is missing."""
+        try:
+            found = self._database.stat()
+        except FileNotFoundError:
+            return None
+        return found.st_ctime_ns, found.st_size
+
+    def _warn(self, error: OSError) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "%s cannot be used (%s), so a replaced database may go unnoticed; let this user read and write it",
+                self.path,
+                error.strerror,
+            )
+
+
+def _encode(witness: Witness) -> bytes:
+    return f"{witness.id} {witness.token}".ljust(_LINE_BYTES - 1).encode() + b"\n"

@@ -1,0 +1,384 @@
+"""A SQL store starts one verification period after each loss of records, before its next attempt, and none without a loss.
+
+The provider has no idempotency keys, so its books show every repeat. On PostgreSQL the workers have an ordinary role.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import sqlite3
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from signal import SIGINT
+
+import pytest
+from sqlalchemy import NullPool, create_engine, make_url
+
+import holdfast
+from holdfast.stores.sql import schema
+from holdfast_jepsen.servers.postgres import PostgresServer
+from kit.pgbouncer import PgBouncer
+from kit.postgres import Standby
+
+from .payments import Provider
+
+pytestmark = pytest.mark.timeout(120)
+
+OPERATOR = {"operator": "on-call", "reason": "checked"}
+FAST = ("fsync=off",)
+TABLES = [each.name for each in schema.TABLES]
+DROP_ALL = [f"DROP TABLE {name}" for name in TABLES]
+
+
+class Shop(contextlib.ExitStack):
+    """Workers that pay at one provider, and the highest fence that they have seen."""
+
+    def __init__(self, caplog):
+        super().__init__()
+        self.provider, self.fence, self._caplog = Provider(), 0, caplog
+
+    def connect(self, url):
+        return self.enter_context(holdfast.connect_sync(url, timeout=30.0, ttl=60.0))
+
+    def pay(self, client, *payments):
+        for payment in payments:
+            self.provider.handler(client)(payment)
+        with client.lock("customer") as grant:
+            assert grant.fence > self.fence
+            self.fence = grant.fence
+
+    def assert_one_period(self, client, url, cause):
+        """Assert that no payment is repeated, and that no client starts the period again once it has been ended."""
+        paid = self.provider.charges.copy()
+        self.pay(client, *reversed(paid), "new")
+        assert self.provider.charges == [*paid, "new"]
+        assert [(each.prefix, each.cause) for each in client.verification_periods()] == [
+            ("", cause)
+        ]
+        client.end_verification(**OPERATOR)
+        assert self.connect(url).verification_periods() == client.verification_periods() == []
+        assert self._caplog.text.count("may have lost records") == 1
+
+    def assert_no_period(self, client):
+        self.pay(client, *self.provider.charges, f"new {len(self.provider.charges)}")
+        assert (client.verification_periods(), self.provider.searches) == ([], [])
+
+
+@pytest.fixture
+def shop(caplog):
+    with Shop(caplog) as made:
+        yield made
+
+
+def execute(url, *statements):
+    engine = create_engine(url, poolclass=NullPool, isolation_level="AUTOCOMMIT")
+    with engine.connect() as connection:
+        for statement in statements:
+            connection.exec_driver_sql(statement)
+
+
+def lose(shop, url, back_up, harm, *, is_live):
+    """Pay before and after a backup, do harm, and return the same client or a new one."""
+    client = shop.connect(url)
+    shop.pay(client, "first")
+    back_up()
+    shop.pay(client, "second")
+    if not is_live:
+        client.close()
+    harm()
+    return client if is_live else shop.connect(url)
+
+
+EITHER_CLIENT = pytest.mark.parametrize("is_live", [True, False], ids=["live", "new"])
+
+# -- SQLite
+
+
+def copy_by_backup_api(source, target):
+    with contextlib.closing(sqlite3.connect(source)) as one:
+        with contextlib.closing(sqlite3.connect(target)) as other:
+            one.backup(other)
+
+
+def remove(file, suffixes=("", "-wal", "-shm")):
+    for suffix in suffixes:
+        file.with_name(file.name + suffix).unlink(missing_ok=True)
+
+
+def move_over(backup, file):
+    remove(file)
+    backup.rename(file)
+
+
+def copy_in_place(backup, file):
+    execute(f"sqlite:///{file}", "PRAGMA wal_checkpoint(TRUNCATE)")
+    # Closing the file in this process would drop the locks of its connections.
+    subprocess.run([shutil.which("cp"), backup, file], check=True)
+
+
+def copy_to_empty_folder(backup, file):
+    remove(file, ["-holdfast"])
+    move_over(backup, file)
+
+
+def replace_by_another_store(backup, file):
+    remove(backup)
+    with holdfast.connect_sync(f"sqlite:///{backup}") as other, other.lock("k"):
+        pass
+    copy_by_backup_api(backup, file)
+
+
+def drop_and_create_records(_backup, file):
+    engine = create_engine(f"sqlite:///{file}", poolclass=NullPool)
+    schema.records.drop(engine)
+    schema.records.create(engine)
+
+
+SQLITE_HARMS = {
+    "backup_api": (copy_by_backup_api, "restore"),
+    "moved_over": (move_over, "restore"),
+    "copied_in_place": (copy_in_place, "restore"),
+    "empty_folder": (copy_to_empty_folder, "restore"),
+    "another_store": (replace_by_another_store, "restore"),
+    "deleted": (lambda _, file: remove(file), "missing_tables"),
+    "all_dropped": (lambda _, file: execute(f"sqlite:///{file}", *DROP_ALL), "missing_tables"),
+    "records_made_again": (drop_and_create_records, "missing_tables"),
+}
+
+
+@pytest.mark.slow
+@EITHER_CLIENT
+@pytest.mark.parametrize("name", SQLITE_HARMS)
+def test_sqlite_store_starts_one_period_after_a_loss(shop, tmp_path, name, is_live):
+    file, backup = tmp_path / "locks.db", tmp_path / "backup.db"
+    url, (harm, cause) = f"sqlite:///{file}", SQLITE_HARMS[name]
+    steps = lambda: copy_by_backup_api(file, backup), lambda: harm(backup, file)
+    shop.assert_one_period(lose(shop, url, *steps, is_live=is_live), url, cause)
+
+
+def test_sqlite_store_that_is_vacuumed_and_moved_with_its_folder_starts_no_period(shop, tmp_path):
+    (tmp_path / "old").mkdir()
+    with shop.connect(url := f"sqlite:///{tmp_path}/old/locks.db") as client:
+        shop.assert_no_period(client)
+        execute(url, "VACUUM")
+        shop.assert_no_period(client)
+    shutil.copytree(tmp_path / "old", tmp_path / "new")
+    shop.assert_no_period(shop.connect(f"sqlite:///{tmp_path}/new/locks.db"))
+
+
+def test_no_attempt_is_granted_while_the_period_cannot_be_recorded(shop, tmp_path):
+    url = f"sqlite:///{tmp_path}/locks.db"
+    with shop.connect(url) as client:
+        shop.pay(client, "first")
+    refuse = (
+        "BEFORE INSERT ON holdfast_requests WHEN new.session = '!store' BEGIN SELECT json('{'); END"
+    )
+    execute(url, "DROP TABLE holdfast_records", f"CREATE TRIGGER refuse {refuse}")
+    with holdfast.connect_sync(url, timeout=0.2) as client, pytest.raises(holdfast.HoldfastError):
+        shop.pay(client, "first")
+    execute(url, "DROP TRIGGER refuse")
+    shop.assert_one_period(shop.connect(url), url, "missing_tables")
+
+
+# -- PostgreSQL
+
+
+def as_worker(url):
+    """Return the address of a database for an ordinary role, which may create tables."""
+    role = "DO $$ BEGIN CREATE ROLE loss_worker LOGIN; EXCEPTION WHEN duplicate_object THEN END $$"
+    execute(url, role, "GRANT ALL ON SCHEMA public TO loss_worker")
+    return make_url(url).set(username="loss_worker").render_as_string()
+
+
+def run_tool(server, program, url, *arguments):
+    command = [server._binaries / program, "--dbname", url.replace("+psycopg", ""), *arguments]
+    subprocess.run(command, check=True, capture_output=True)
+
+
+TRUNCATE_ALL = f"TRUNCATE {', '.join(TABLES)}"
+POSTGRES_HARMS = {
+    "clean": ([], ["--clean"], "restore"),
+    "data_only": ([TRUNCATE_ALL], ["--data-only"], "restore"),
+    "only_records_restored": (
+        ["TRUNCATE holdfast_records"],
+        ["--data-only", "--table=holdfast_records"],
+        "missing_tables",
+    ),
+    "all_dropped": (DROP_ALL, None, "missing_tables"),
+    "records_dropped": (["DROP TABLE holdfast_records"], None, "missing_tables"),
+    "all_truncated": ([TRUNCATE_ALL], None, "missing_tables"),
+    "records_truncated": (
+        ["TRUNCATE holdfast_records", "ANALYZE holdfast_records"],
+        None,
+        "missing_tables",
+    ),
+}
+
+
+@EITHER_CLIENT
+@pytest.mark.parametrize("name", POSTGRES_HARMS)
+def test_postgres_store_starts_one_period_after_a_loss(
+    shop, postgres_server, postgres_url, tmp_path, name, is_live
+):
+    url, dump = as_worker(postgres_url), tmp_path / "dump"
+    statements, options, cause = POSTGRES_HARMS[name]
+
+    def back_up():
+        if options:
+            run_tool(postgres_server, "pg_dump", url, "--format=custom", "--file", dump)
+
+    def harm():
+        execute(url, *statements)
+        if options:
+            run_tool(postgres_server, "pg_restore", url, *options, dump)
+
+    shop.assert_one_period(lose(shop, url, back_up, harm, is_live=is_live), url, cause)
+
+
+def test_clients_that_notice_a_loss_together_start_one_period(shop, postgres_url):
+    url = as_worker(postgres_url)
+    clients = [shop.connect(url) for _ in range(3)]
+    for number, client in enumerate(clients):
+        shop.pay(client, str(number))
+    execute(url, *DROP_ALL)
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda each: shop.provider.handler(each)("0"), clients))
+    shop.assert_one_period(clients[0], url, "missing_tables")
+
+
+def test_live_client_reports_the_loss_of_a_store_that_a_new_client_took_for_new(shop, postgres_url):
+    url = as_worker(postgres_url)
+    shop.pay(live := shop.connect(url), "first")
+    execute(url, *DROP_ALL, "DROP SEQUENCE holdfast_tokens, holdfast_numbers")
+    assert shop.connect(url).verification_periods() == []
+    shop.assert_one_period(live, url, "restore")
+
+
+def test_role_that_may_not_set_the_sequence_gets_a_period_and_higher_fences_and_a_warning(
+    shop, postgres_url, caplog
+):
+    """The owner has made empty tables. An import cannot raise the tokens far, and says so."""
+    url = as_worker(postgres_url)
+    shop.assert_no_period(shop.connect(postgres_url))
+    execute(
+        postgres_url,
+        "REVOKE CREATE ON SCHEMA public FROM loss_worker",
+        "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO loss_worker",
+        "GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO loss_worker",
+        "SELECT setval('holdfast_tokens', nextval('holdfast_tokens') - 10000000)",
+    )
+    shop.fence = 0
+    client = shop.connect(url)
+    shop.assert_no_period(client)
+    execute(
+        postgres_url,
+        "TRUNCATE holdfast_records",
+        f"SELECT setval('holdfast_tokens', {shop.fence - 3})",
+    )
+    shop.assert_one_period(client, url, "missing_tables")
+    assert "GRANT UPDATE ON SEQUENCE" in caplog.text
+    with pytest.raises(holdfast.Unsuitable, match="GRANT UPDATE ON SEQUENCE"):
+        client.import_records([], floor=2 * shop.fence, operator="on-call")
+
+
+def test_tables_made_by_hand_and_rewritten_by_vacuum_full_start_no_period(shop, postgres_url):
+    url = as_worker(postgres_url)
+    engine = create_engine(url, poolclass=NullPool)
+    for each in (schema.metadata, schema.records.metadata, schema.generations.metadata):
+        each.create_all(engine)
+    client = shop.connect(url)
+    assert client.verification_periods() == []
+    for _ in ("empty", "with records"):
+        execute(url, f"VACUUM (FULL, FREEZE) {', '.join(TABLES)}")
+        shop.assert_no_period(client)
+
+
+@pytest.fixture(scope="module")
+def primary(external_programs):
+    with PostgresServer(FAST) as server:
+        yield server
+
+
+def on_server(url, server):
+    return make_url(url).set(port=server.port).render_as_string()
+
+
+def stop_cleanly(server):
+    server._process.send_signal(SIGINT)
+    server._process.wait()
+
+
+@pytest.mark.parametrize("verify", [True, False], ids=["verify", "control"])
+def test_failover_to_a_lagging_replica_charges_twice_only_without_verify(shop, primary, verify):
+    """The worker's address names both servers. It is not restarted, and gets every order again."""
+    orders = [f"orders/{number}" for number in range(6)]
+    url = as_worker(primary.new_database())
+    with Standby(primary, FAST) as standby:
+        both = url.replace(f":{primary.port}/", f":{primary.port},127.0.0.1:{standby.port}/")
+        with shop.connect(both) as client:
+            pay = shop.provider.handler(client, verify=verify)
+            receipts = [pay(order) for order in orders[:3]]
+            standby.catch_up()
+            standby.fall_behind()
+            receipts += [pay(order) for order in orders[3:]]
+            primary.crash()
+            standby.take_over()
+            repeats = [pay(order) for order in orders]
+            assert [each.cause for each in client.verification_periods()] == ["failover"]
+    primary.start()
+    assert shop.provider.charges == (orders if verify else orders + orders[3:])
+    assert (repeats == receipts) == verify
+
+
+def test_standby_that_is_promoted_under_open_pooler_connections_starts_one_period(shop, primary):
+    url = primary.new_database()
+    shop.pay(client := shop.connect(url), "first")
+    with Standby(primary, FAST) as standby, PgBouncer(standby) as bouncer:
+        standby.catch_up()
+        standby.fall_behind()
+        shop.pay(client, "second")
+        pooled = f"{on_server(url, bouncer)}?target_session_attrs=any"
+        with holdfast.connect_sync(pooled, timeout=1.0) as early:
+            with pytest.raises(holdfast.HoldfastError):
+                early.verification_periods()
+            standby.take_over()
+            shop.assert_one_period(early, pooled, "failover")
+            shop.close()
+
+
+class BaseBackup(Standby):
+    """A copy by pg_basebackup that is started as a server of its own."""
+
+    def _initialise(self):
+        super()._initialise()
+        (self._directory / "data" / "standby.signal").unlink()
+
+
+def test_base_backup_that_is_started_as_a_server_starts_one_period(shop, primary):
+    url = as_worker(primary.new_database())
+    shop.pay(client := shop.connect(url), "first")
+    with BaseBackup(primary, FAST) as copy:
+        shop.pay(client, "second")
+        shop.assert_one_period(shop.connect(on_server(url, copy)), on_server(url, copy), "restore")
+        shop.close()
+
+
+def test_restart_and_crash_start_no_period_but_an_older_data_folder_does(shop, primary):
+    """Only the live client can know, and it does although a new one has moved the sequence first."""
+    url, data = as_worker(primary.new_database()), primary._directory / "data"
+    shop.assert_no_period(client := shop.connect(url))
+    primary.crash()
+    primary.start()
+    shop.assert_no_period(client)
+    stop_cleanly(primary)
+    subprocess.run([shutil.which("cp"), "-a", data, data.with_name("older")], check=True)
+    primary.start()
+    shop.assert_no_period(client)
+    stop_cleanly(primary)
+    shutil.rmtree(data)
+    data.with_name("older").rename(data)
+    primary.start()
+    with shop.connect(url).lock("other") as grant:
+        assert grant.fence > shop.fence
+    shop.assert_one_period(client, url, "restore")
