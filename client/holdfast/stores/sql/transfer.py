@@ -78,10 +78,17 @@ _DELETE_KEY_ROWS: Final = sa.delete(locks).where(
 _BLANK: Final = dict.fromkeys(schema.records.c.keys())
 
 
+def _begin_transfer(connection: Connection) -> None:
+    require_records_table(connection)
+    periods.require_checked_store(connection)  # or the tokens could be too low
+    if connection.dialect.name == "postgresql":
+        # A plan that was kept from the first batches would scan the whole table, which grows faster than it is analyzed.
+        connection.exec_driver_sql("SET LOCAL plan_cache_mode = force_custom_plan")
+
+
 def export_records(connection: Connection, query: RecordsQuery) -> RecordPageView:
     """Return one page of an export. Rows with nothing to move count towards its limit, which bounds the work."""
-    require_records_table(connection)
-    periods.require_checked_store(connection)  # or the floor could be too low
+    _begin_transfer(connection)
     renewed = []
     if has_generations_table(connection):
         renewed = _list_keys(connection, schema.generations, query)
@@ -110,7 +117,7 @@ def _list_keys(connection: Connection, table: Table, query: RecordsQuery) -> lis
 
 def import_records(connection: Connection, operation: ImportRecords) -> Imported:
     """Raise the tokens above the floor of another store, add its records, and start a verification period."""
-    require_records_table(connection)
+    _begin_transfer(connection)
     floor = max([operation.floor, *[each.generation or 0 for each in operation.records]])
     if not token_counter.raise_token_floor(connection, floor):
         denied = token_counter.describe_denied_floor(connection, floor)
