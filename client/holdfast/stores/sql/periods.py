@@ -40,7 +40,13 @@ _STAMP: Final = select(markers.current_stamp()).where(is_reserved_row(MARKER, MA
 STORED_PERIODS: Final = _or_default(_STAMP, " ") + _or_default(
     select(requests.c.outcome).where(_IS_ROW), "{}"
 )
-"""A scalar expression without parameters, for `decode_periods`. Every grant reads it in a statement that it runs anyway."""
+"""A scalar expression without parameters, for `decode_periods`."""
+
+DRAW_TOKEN_AND_READ_PERIODS: Final = {
+    "postgresql": NEXT_COUNTER_VALUE["postgresql", "token"].add_columns(STORED_PERIODS),
+    "sqlite": NEXT_COUNTER_VALUE["sqlite", "token"].returning(STORED_PERIODS),
+}
+"""The statement of a grant, by dialect. It must follow the read of the records, whose lock keeps them from being truncated."""
 
 
 def decode_periods(connection: Connection, stored: str) -> Periods:
