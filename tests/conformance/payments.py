@@ -26,5 +26,5 @@ class Provider:
             raise self.search_errors.pop(0)
         return self.charges.index(payment) + 1 if payment in self.charges else holdfast.NOT_DONE
 
-    def handler(self, client: holdfast.SyncClient, *, verify: bool = True) -> Any:
+    def handler(self, client: Any, *, verify: bool = True) -> Any:
         return client.once("{payment}", recover=self.find, verify=verify)(self.charge)

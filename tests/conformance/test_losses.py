@@ -20,6 +20,7 @@ from holdfast.stores.sql import schema
 from holdfast_jepsen.servers.postgres import PostgresServer
 from kit.pgbouncer import PgBouncer
 from kit.postgres import Standby
+from kit.waiting import block_until
 
 from .payments import Provider
 
@@ -78,6 +79,10 @@ def execute(url, *statements):
             connection.exec_driver_sql(statement)
 
 
+def run(*command):
+    subprocess.run(command, check=True, capture_output=True)  # noqa: S603 - on the test's own files and servers
+
+
 def lose(shop, url, back_up, harm, *, is_live):
     """Pay before and after a backup, do harm, and return the same client or a new one."""
     client = shop.connect(url)
@@ -96,9 +101,11 @@ EITHER_CLIENT = pytest.mark.parametrize("is_live", [True, False], ids=["live", "
 
 
 def copy_by_backup_api(source, target):
-    with contextlib.closing(sqlite3.connect(source)) as one:
-        with contextlib.closing(sqlite3.connect(target)) as other:
-            one.backup(other)
+    with (
+        contextlib.closing(sqlite3.connect(source)) as one,
+        contextlib.closing(sqlite3.connect(target)) as other,
+    ):
+        one.backup(other)
 
 
 def remove(file, suffixes=("", "-wal", "-shm")):
@@ -114,7 +121,7 @@ def move_over(backup, file):
 def copy_in_place(backup, file):
     execute(f"sqlite:///{file}", "PRAGMA wal_checkpoint(TRUNCATE)")
     # Closing the file in this process would drop the locks of its connections.
-    subprocess.run([shutil.which("cp"), backup, file], check=True)
+    run("cp", backup, file)
 
 
 def copy_to_empty_folder(backup, file):
@@ -143,6 +150,10 @@ SQLITE_HARMS = {
     "another_store": (replace_by_another_store, "restore"),
     "deleted": (lambda _, file: remove(file), "missing_tables"),
     "all_dropped": (lambda _, file: execute(f"sqlite:///{file}", *DROP_ALL), "missing_tables"),
+    "records_dropped": (
+        lambda _, file: execute(f"sqlite:///{file}", "DROP TABLE holdfast_records"),
+        "missing_tables",
+    ),
     "records_made_again": (drop_and_create_records, "missing_tables"),
 }
 
@@ -192,8 +203,7 @@ def as_worker(url):
 
 
 def run_tool(server, program, url, *arguments):
-    command = [server._binaries / program, "--dbname", url.replace("+psycopg", ""), *arguments]
-    subprocess.run(command, check=True, capture_output=True)
+    run(server._binaries / program, "--dbname", url.replace("+psycopg", ""), *arguments)
 
 
 TRUNCATE_ALL = f"TRUNCATE {', '.join(TABLES)}"
@@ -219,7 +229,7 @@ POSTGRES_HARMS = {
 @EITHER_CLIENT
 @pytest.mark.parametrize("name", POSTGRES_HARMS)
 def test_postgres_store_starts_one_period_after_a_loss(
-    shop, postgres_server, postgres_url, tmp_path, name, is_live
+    postgres_server, postgres_url, shop, tmp_path, name, is_live
 ):
     url, dump = as_worker(postgres_url), tmp_path / "dump"
     statements, options, cause = POSTGRES_HARMS[name]
@@ -236,7 +246,7 @@ def test_postgres_store_starts_one_period_after_a_loss(
     shop.assert_one_period(lose(shop, url, back_up, harm, is_live=is_live), url, cause)
 
 
-def test_clients_that_notice_a_loss_together_start_one_period(shop, postgres_url):
+def test_clients_that_notice_a_loss_together_start_one_period(postgres_url, shop):
     url = as_worker(postgres_url)
     clients = [shop.connect(url) for _ in range(3)]
     for number, client in enumerate(clients):
@@ -247,7 +257,7 @@ def test_clients_that_notice_a_loss_together_start_one_period(shop, postgres_url
     shop.assert_one_period(clients[0], url, "missing_tables")
 
 
-def test_live_client_reports_the_loss_of_a_store_that_a_new_client_took_for_new(shop, postgres_url):
+def test_live_client_reports_the_loss_of_a_store_that_a_new_client_took_for_new(postgres_url, shop):
     url = as_worker(postgres_url)
     shop.pay(live := shop.connect(url), "first")
     execute(url, *DROP_ALL, "DROP SEQUENCE holdfast_tokens, holdfast_numbers")
@@ -256,7 +266,7 @@ def test_live_client_reports_the_loss_of_a_store_that_a_new_client_took_for_new(
 
 
 def test_role_that_may_not_set_the_sequence_gets_a_period_and_higher_fences_and_a_warning(
-    shop, postgres_url, caplog
+    postgres_url, shop, caplog
 ):
     """The owner has made empty tables. An import cannot raise the tokens far, and says so."""
     url = as_worker(postgres_url)
@@ -282,7 +292,7 @@ def test_role_that_may_not_set_the_sequence_gets_a_period_and_higher_fences_and_
         client.import_records([], floor=2 * shop.fence, operator="on-call")
 
 
-def test_tables_made_by_hand_and_rewritten_by_vacuum_full_start_no_period(shop, postgres_url):
+def test_tables_made_by_hand_and_rewritten_by_vacuum_full_start_no_period(postgres_url, shop):
     url = as_worker(postgres_url)
     engine = create_engine(url, poolclass=NullPool)
     for each in (schema.metadata, schema.records.metadata, schema.generations.metadata):
@@ -296,7 +306,7 @@ def test_tables_made_by_hand_and_rewritten_by_vacuum_full_start_no_period(shop, 
 
 @pytest.fixture(scope="module")
 def primary(external_programs):
-    with PostgresServer(FAST) as server:
+    with PostgresServer((*FAST, "wal_level=logical", "wal_retrieve_retry_interval=10ms")) as server:
         yield server
 
 
@@ -344,7 +354,7 @@ def test_standby_that_is_promoted_under_open_pooler_connections_starts_one_perio
                 early.verification_periods()
             standby.take_over()
             shop.assert_one_period(early, pooled, "failover")
-            shop.close()
+        shop.close()
 
 
 class BaseBackup(Standby):
@@ -364,6 +374,25 @@ def test_base_backup_that_is_started_as_a_server_starts_one_period(shop, primary
         shop.close()
 
 
+def test_logical_replica_starts_one_period_although_it_lacks_the_sequence(shop, primary, tmp_path):
+    source, replica, dump = primary.new_database(), primary.new_database(), tmp_path / "dump"
+    shop.pay(client := shop.connect(source), "first")
+    run_tool(primary, "pg_dump", source, "--schema-only", "--format=custom", "--file", dump)
+    run_tool(primary, "pg_restore", replica, dump)
+    slot = "SELECT pg_create_logical_replication_slot('replica', 'pgoutput')"
+    execute(source, "CREATE PUBLICATION everything FOR ALL TABLES", slot)
+    where = f"CONNECTION '{source.replace('+psycopg', '')}' PUBLICATION everything"
+    execute(replica, f"CREATE SUBSCRIPTION replica {where} WITH (create_slot = false)")
+    copying = "SELECT count(*) FROM pg_subscription_rel WHERE srsubstate NOT IN ('s', 'r')"
+    with create_engine(
+        replica, poolclass=NullPool, isolation_level="AUTOCOMMIT"
+    ).connect() as looker:
+        block_until(lambda: not looker.exec_driver_sql(copying).scalar())
+    execute(replica, "DROP SUBSCRIPTION replica")
+    shop.pay(client, "second")
+    shop.assert_one_period(shop.connect(replica), replica, "restore")
+
+
 def test_restart_and_crash_start_no_period_but_an_older_data_folder_does(shop, primary):
     """Only the live client can know, and it does although a new one has moved the sequence first."""
     url, data = as_worker(primary.new_database()), primary._directory / "data"
@@ -372,7 +401,7 @@ def test_restart_and_crash_start_no_period_but_an_older_data_folder_does(shop, p
     primary.start()
     shop.assert_no_period(client)
     stop_cleanly(primary)
-    subprocess.run([shutil.which("cp"), "-a", data, data.with_name("older")], check=True)
+    run("cp", "-a", data, data.with_name("older"))
     primary.start()
     shop.assert_no_period(client)
     stop_cleanly(primary)

@@ -85,7 +85,7 @@ class LossDetector:
     # -- in every transaction
 
     def watch(self, connection: Connection) -> None:
-        """Begin a transaction under the last check. On SQLite, where a statement is no round trip, raise `LossSuspected` at once."""
+        """Begin a transaction under the last check. SQLite has no round trips, so a change raises `LossSuspected` here."""
         checked, file = self._checked, self._file
         if checked is None:
             raise LossSuspected

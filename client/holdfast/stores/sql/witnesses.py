@@ -9,6 +9,7 @@ import contextlib
 import logging
 import os
 import stat
+import zlib
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -31,7 +32,8 @@ class Witness(NamedTuple):
 class WitnessFile:
     """The witness of a SQLite database, in a file beside it, which outlasts its clients.
 
-    The file is one line of fixed length, overwritten in place. Only its creation is synced, because an outdated witness is still true.
+    The file is one line of fixed length, which is overwritten in place and has a checksum. Only its creation is synced, because
+    an outdated witness is still true.
     """
 
     def __init__(self, database: str) -> None:
@@ -43,13 +45,15 @@ class WitnessFile:
         """Return the witness, or None if the file is missing, damaged or cannot be read."""
         try:
             with self.path.open("rb", buffering=0) as file:
-                name, token = file.read(_LINE_BYTES).split()
-            return Witness(name.decode(), int(token))
+                line = file.read(_LINE_BYTES)
+            name, token, _ = line.split()
+            witness = Witness(name.decode(), int(token))
         except (FileNotFoundError, ValueError):
             return None
         except OSError as error:
             self._warn(error)
             return None
+        return witness if _encode(witness) == line else None
 
     def create(self, name: str) -> bool:
         """Durably create a file that claims no token, unless there is one. Return whether the file is there now."""
@@ -99,4 +103,5 @@ class WitnessFile:
 
 
 def _encode(witness: Witness) -> bytes:
-    return f"{witness.id} {witness.token}".ljust(_LINE_BYTES - 1).encode() + b"\n"
+    text = f"{witness.id} {witness.token}"
+    return f"{text} {zlib.crc32(text.encode())}".ljust(_LINE_BYTES - 1).encode() + b"\n"
