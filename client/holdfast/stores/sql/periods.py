@@ -36,10 +36,9 @@ def _or_default(query: Select[str], default: str) -> ColumnElement[str]:
 
 _IS_ROW: Final = is_reserved_row(requests, PERIODS_ROW)
 _STAMP: Final = select(markers.current_stamp()).where(is_reserved_row(MARKER, MARKER_ROW))
+_JSON: Final = select(requests.c.outcome).where(_IS_ROW)
 
-STORED_PERIODS: Final = _or_default(_STAMP, " ") + _or_default(
-    select(requests.c.outcome).where(_IS_ROW), "{}"
-)
+STORED_PERIODS: Final = (_or_default(_STAMP, " ") + _or_default(_JSON, "{}")).label("periods")
 """A scalar expression without parameters, for `decode_periods`."""
 
 DRAW_TOKEN_AND_READ_PERIODS: Final = {
