@@ -110,6 +110,7 @@ async def test_held_locks_survive_sql_schema_migration(
         }
         assert [each.queue_length for each in page.locks] == [0, 1, 0]
         assert not await client.acquire_lock("held")
+        assert await client.verification_periods() == []
         async with client.lock("often") as grant:
             assert grant.fence > max(tokens.values())
             assert (grant.fence == 8) == (release.name == "first")

@@ -265,7 +265,7 @@ class Store(Protocol):
 
 @runtime_checkable
 class OnceResultStore(Protocol):
-    """The additional operations of a store that supports `once` attempts and stored results."""
+    """The additional operations of a store that supports `once`: attempts, results, verification periods and transfers."""
 
     async def mark_attempt(self, operation: MarkAttempt) -> None:
         """Record what the holder of an attempt reports. Idempotent."""
@@ -288,11 +288,6 @@ class OnceResultStore(Protocol):
     ) -> list[ClosedView]:
         """Return up to `limit` closed keys, sorted by key."""
         ...
-
-
-@runtime_checkable
-class RecordTransferStore(Protocol):
-    """The operations for verification periods, exports and imports."""
 
     async def list_periods(self) -> PeriodsView:
         """Return the verification periods."""

@@ -14,7 +14,7 @@ from holdfast.stores.sql.notify import notify_all_waiters
 from holdfast.stores.sql.pipeline import Rows
 from holdfast.stores.sql.record_rows import DatabaseMoment, encode_attempt, encode_doubt
 from holdfast.stores.sql.statements import FAILED_FLAG
-from holdfast.table import doubts
+from holdfast.table import doubts, verification
 from holdfast.table.attempts import describe_inheritance
 from holdfast.table.operations import Terms
 from holdfast.table.records import Hold
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from holdfast.table.operations import Attempt, MarkAttempt, ReleaseOutcome
     from holdfast.table.outcomes import Granted, Previous
     from holdfast.table.records import Closure
+    from holdfast.table.verification import Periods
 
 
 class HeldAttempt(NamedTuple):
@@ -72,12 +73,14 @@ def begin_attempt(
     record: KeyRecord | None,
     now_ms: int,
     generation: int | None,
+    periods: Periods,
 ) -> Granted:
     """Write a granted attempt over the key's record, and return the grant with the inherited doubt and `generation`."""
     doubt, now_ms = (None, now_ms) if record is None else (record.closure, record.now_ms)
     terms = Terms(attempt=attempt)
     hold = Hold(granted.token, request.session, request.keys, owner, terms, request.context, now_ms)
-    hold.doubt, hold.stage = doubt, "lookup" if attempt.lookup else None
+    hold.doubt = doubt
+    verification.set_first_stage(hold, periods, now_ms)
     records.replace_records(connection, [attempt.key], **encode_attempt(hold, granted.previous[0]))
     return describe_inheritance(DatabaseMoment(now_ms), hold, generation, granted)
 

@@ -36,6 +36,7 @@ from holdfast.stores.sql import (
 )
 from holdfast.stores.sql.engines import READ_ONLY_OPTION, describe_driver_error
 from holdfast.stores.sql.losses import LossDetector
+from holdfast.stores.sql.markers import LossSuspected
 from holdfast.stores.waiting import WaiterWakeups
 from holdfast.wire import Code
 
@@ -170,7 +171,7 @@ class Database:
                 return self._run_transaction_once(
                     lambda c: work(c, *args), prepared, read_only=read_only
                 )
-            except _TablesNotChecked:
+            except (_TablesNotChecked, LossSuspected):
                 self._prepare_once(prepared)
             except IntegrityError as error:
                 log.debug("retrying the transaction after a conflict: %s", error.orig)
@@ -268,6 +269,7 @@ class Database:
                 raise NoResponse(
                     f"{self._shown}, in the middle of COMMIT: {describe_driver_error(error)}"
                 ) from error
+            self._losses.note_outcome(outcome)
             return outcome
 
     def _require_checked_tables(self, connection: Connection, prepared: _Prepared) -> None:
@@ -276,6 +278,7 @@ class Database:
         # A table that was there at the check is taken for granted, so that its loss is an error and leads to the next check.
         if connection.info.get(_PREPARED) is not prepared:
             connection.info.update({**prepared.access, _PREPARED: prepared})
+        self._losses.watch(connection)
 
     def _build_lasting_error(self, message: str) -> Exception:
         """Build the error for a fault that only an operator can remedy, which is raised without retries.

@@ -86,6 +86,7 @@ class _RunningAttempt(msgspec.Struct, omit_defaults=True):
     stage: Literal["lookup", "body"] | None = None
     check_at_ms: int | None = None
     found: Previous | None = None
+    verification: int | None = None
 
 
 class _Details(msgspec.Struct, omit_defaults=True):
@@ -121,6 +122,7 @@ def decode_record(row: Row[Any], *, is_held: bool) -> KeyRecord:
     attempt = Attempt(key, running.digest, True, running.arguments, False, running.any_digest)
     head = (row.token, row.session, (key,), running.owner, Terms(attempt=attempt), running.context)
     hold = Hold(*head, running.granted_ms, None, doubt, running.stage, running.check_at_ms)
+    hold.verification = running.verification
     if is_held:
         return KeyRecord(key, now_ms, None, hold, running.found)
     end = DatabaseMoment(min(now_ms, row.lease_end_ms or running.granted_ms))
@@ -147,6 +149,7 @@ def encode_attempt(hold: Hold, found: Previous | None) -> dict[str, object]:
         hold.stage,
         hold.check_at_ms,
         found,
+        hold.verification,
     )
     is_pending = hold.check_at_ms is not None or (doubt is not None and doubt.is_pending)
     digest = doubts.read_attempt_digest(hold) if is_pending or doubts.claims_digest(hold) else None

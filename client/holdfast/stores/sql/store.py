@@ -21,11 +21,13 @@ from holdfast.stores.base import DoneResult, Refusal, Resolution, StoreAcquireRe
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.sql import (
     endings,
+    periods,
     reads,
     records,
     session_calls,
     sweeping,
     transactions,
+    transfer,
 )
 from holdfast.stores.sql.database import Database, DiskFull
 from holdfast.stores.sql.direct_calls import DirectCalls
@@ -38,11 +40,17 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
+    from holdfast.protocol.transfer import PeriodsView, RecordPageView, RecordsQuery
     from holdfast.protocol.views import LockState
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
-    from holdfast.table.operations import MarkAttempt, ReleaseOutcome
-    from holdfast.table.outcomes import ClosedBy, ClosedView, Granted
+    from holdfast.table.operations import (
+        ImportRecords,
+        MarkAttempt,
+        ReleaseOutcome,
+        SetVerification,
+    )
+    from holdfast.table.outcomes import ClosedBy, ClosedView, Granted, Imported
 
 log = logging.getLogger("holdfast")
 
@@ -180,6 +188,22 @@ class SqlStore:
             except sweeping.FAILURES as error:
                 log.info("could not date the doubts of earlier releases: %s", error)
         return page
+
+    async def list_periods(self) -> PeriodsView:
+        """Return the verification periods."""
+        return await self._read_txn(periods.list_periods)
+
+    async def set_verification(self, operation: SetVerification) -> None:
+        """Start or shorten a verification period."""
+        await self._write_txn(periods.set_verification, operation)
+
+    async def read_records(self, query: RecordsQuery) -> RecordPageView:
+        """Return one page of an export."""
+        return await self._read_txn(transfer.export_records, query)
+
+    async def import_records(self, operation: ImportRecords) -> Imported:
+        """Import one batch of records."""
+        return await self._write_txn(transfer.import_records, operation)
 
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         """Cancel an acquire, and return the token if a hold was released."""

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import and_, delete, func, insert, select, update
 
@@ -30,6 +30,7 @@ from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal, StoreAcquireR
 from holdfast.stores.sql import attempts, endings, generations, key_rows, outcomes, records
 from holdfast.stores.sql.migration import require_records_table
 from holdfast.stores.sql.notify import notify_first_waiters
+from holdfast.stores.sql.periods import DRAW_TOKEN_AND_READ_PERIODS, STORED_PERIODS, decode_periods
 from holdfast.stores.sql.pipeline import Rows, first_row, first_value, send
 from holdfast.stores.sql.schema import locks, now_ms, queue, requests, sessions
 from holdfast.stores.sql.session_calls import require_live_session
@@ -52,6 +53,8 @@ if TYPE_CHECKING:
     from holdfast.stores.sql.record_rows import KeyRecord
     from holdfast.table.outcomes import Granted, Previous
 
+_DRAW_EARLY: Final = DRAW_TOKEN_EARLY.add_columns(STORED_PERIODS)
+
 # -- acquire
 
 
@@ -68,7 +71,7 @@ class _KeyReads:
             self.generations = generations.send_generation_query(connection, request.attempt.key)
         self.tokens: Rows = ()
         if connection.dialect.name == "postgresql":
-            self.tokens = send(connection, DRAW_TOKEN_EARLY, {"some_keys": keys})
+            self.tokens = send(connection, _DRAW_EARLY, {"some_keys": keys})
 
 
 def acquire(
@@ -179,7 +182,9 @@ def _grant_acquire(
     session: Row[Any],
     reads: _KeyReads,
 ) -> Granted:
-    token = first_value(reads.tokens) or _next_counter_value(connection, "token")
+    draw = DRAW_TOKEN_AND_READ_PERIODS[connection.dialect.name]
+    drawn = first_row(reads.tokens) or connection.execute(draw).one()
+    token, periods = int(drawn[0]), decode_periods(connection, drawn.periods)
     holder = {"a_session": request.session, "an_owner": owner, "a_token": token}
     send(connection, GRANT_KEYS, {"some_keys": request.keys, **holder})
     previous = tuple(free[key] for key in request.keys)
@@ -189,7 +194,7 @@ def _grant_acquire(
     if (attempt := request.attempt) is not None:
         record, generation = found.get(attempt.key), first_value(reads.generations)
         granted = attempts.begin_attempt(
-            connection, request, attempt, owner, granted, record, session.now, generation
+            connection, request, attempt, owner, granted, record, session.now, generation, periods
         )
     outcome = outcomes.encode_grant(granted)
     _store_outcome(connection, request, number, "granted", token=token, outcome=outcome)
@@ -218,7 +223,7 @@ def _store_outcome(
 
 
 def _enqueue_waiter(connection: Connection, request: StoreAcquireRequest, owner: str | None) -> int:
-    number = _next_counter_value(connection, "number")
+    number = int(connection.scalars(NEXT_COUNTER_VALUE[connection.dialect.name, "number"]).one())
     names = json.dumps(request.keys, ensure_ascii=False)
     common = {"number": number, "session": request.session, "owner": owner, "names": names}
     rows = [
@@ -245,11 +250,6 @@ def _extend_or_time_out_wait(
     if left_ms is not None and left_ms > 0:
         return replace(waits, wait_left_ms=int(left_ms))
     return _save_refusal(connection, request, waits.number, base.wait_timeout_refusal())
-
-
-def _next_counter_value(connection: Connection, name: str) -> int:
-    """Draw the next value of the token or waiter number counter."""
-    return int(connection.execute(NEXT_COUNTER_VALUE[connection.dialect.name, name]).scalar_one())
 
 
 # -- cancel
