@@ -72,6 +72,34 @@ class SecondsRange(FloatRange):
         return float(super().convert(seconds, param, ctx))
 
 
+class DurationType(click.ParamType[float]):
+    """A duration argument within a range: seconds, or numbers with units such as `7d` or `1h30m`."""
+
+    name = "duration"
+
+    def __init__(self, seconds_min: int, seconds_max: int) -> None:
+        self._seconds_min, self._seconds_max = seconds_min, seconds_max
+
+    def convert(
+        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        """Parse the argument into seconds, or raise a usage error."""
+        text = normalize_text(str(value)).lower()
+        text += "s" if text.replace(".", "", 1).isdecimal() else ""
+        if text.endswith("ago") or not _DURATION.fullmatch(text):
+            self.fail(f"{value!r} is not a duration, such as 90m, 12h or 7d", param, ctx)
+        seconds = _sum_duration(text)
+        if not self._seconds_min <= seconds <= self._seconds_max:
+            days_max = self._seconds_max // _UNIT_SECONDS["d"]
+            self.fail(f"{value!r} is not between {self._seconds_min}s and {days_max}d", param, ctx)
+        return seconds
+
+
+def _sum_duration(text: str) -> float:
+    parts = re.findall(_DURATION_PART, text)
+    return sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts)
+
+
 class TimestampType(click.ParamType[datetime]):
     """A time argument: ISO 8601 (UTC unless it names a zone), Unix seconds or milliseconds, or a duration before now."""
 
@@ -100,10 +128,8 @@ def _parse_timestamp(text: str) -> datetime | None:
     whole = text.partition(".")[0]
     try:
         if _DURATION.fullmatch(text):
-            parts = re.findall(_DURATION_PART, text)
-            seconds = sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts)
             now = datetime.now(UTC).timestamp()
-            return datetime.fromtimestamp(max(0.0, now - seconds), UTC)
+            return datetime.fromtimestamp(max(0.0, now - _sum_duration(text)), UTC)
         if text.replace(".", "", 1).isdecimal() and len(whole) != DATE_DIGITS:
             if len(whole) == MILLISECOND_DIGITS:
                 return datetime.fromtimestamp(int(text) / 1000, UTC)
@@ -123,6 +149,7 @@ class DefaultCommandGroup(click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, inserting the default subcommand if needed."""
-        if args and args[0] not in {*self.commands, *ctx.help_option_names}:
+        is_named = args[0] in {*self.commands, *ctx.help_option_names} if args else False
+        if not is_named and (args or not self.no_args_is_help):
             args = [self._default_command, *args]
         return super().parse_args(ctx, args)

@@ -16,7 +16,7 @@ from typing import Final
 import holdfast
 from holdfast import wire
 from holdfast.cli.decisions import REOPEN, REOPEN_NEW_KEY, Decision, is_same_result
-from holdfast.cli.formatting import describe_state, format_result
+from holdfast.cli.formatting import describe_state, format_result, is_import_event
 from holdfast.cli.key_history import CONCURRENT_REQUESTS, KeyHistory
 from holdfast.cli.output import Progress
 
@@ -176,7 +176,9 @@ async def _compare(client: holdfast.AsyncClient, history: KeyHistory, decision: 
         return _compare_with_same_token(decision, closed, is_held=bool(lock.holders))
     events = await history.read_newest(decision.key, EVENTS_SEARCHED_MAX)
     resolutions = [
-        each for each in events if (each.kind, each.token) == ("resolved", decision.token)
+        each
+        for each in events
+        if (each.kind, each.token) == ("resolved", decision.token) and not is_import_event(each)
     ]
     if any(_records_decision(each, decision) for each in resolutions):
         return Item(decision, Status.ALREADY_APPLIED)

@@ -136,6 +136,11 @@ def has_quorum(poll: ClusterPoll) -> bool:
     return 2 * len(find_live_voters(poll)) > len(find_voters(poll))
 
 
+def has_leader(poll: ClusterPoll) -> bool:
+    """Return whether the cluster has a quorum and a leader, so that it can serve a read."""
+    return has_quorum(poll) and any(each.leader is not None for each in poll.reports)
+
+
 def collect_reports(responses: Mapping[str, NodeReport | HoldfastError]) -> ClusterPoll:
     """Split the nodes' responses into status reports and errors."""
     return ClusterPoll(

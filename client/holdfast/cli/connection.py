@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Final
+from urllib.parse import unquote
 
 import click
 
@@ -13,7 +15,7 @@ import holdfast
 from holdfast.cli import exit_codes
 from holdfast.cli.errors import Result, run_coroutine_or_exit
 from holdfast.cli.options import CommandFunction
-from holdfast.cli.output import fail
+from holdfast.cli.output import fail, print_notice
 from holdfast.connection.credentials import (
     ENV_BEARER,
     ENV_BEARER_FILE,
@@ -85,6 +87,15 @@ def load_credentials() -> Credentials:
 
 def connect(endpoints: str, *, ttl: float = 10.0, owner: str | None = None) -> holdfast.AsyncClient:
     """Create a client for `endpoints`, or exit if the address is invalid or an in-memory store."""
+    return _create_client(holdfast.connect, endpoints, ttl=ttl, owner=owner)
+
+
+def connect_blocking(endpoints: str) -> holdfast.Client:
+    """Create a blocking client for `endpoints`, or exit like `connect`."""
+    return _create_client(holdfast.connect_sync, endpoints)
+
+
+def _create_client(create: Callable[..., Result], endpoints: str, **options: object) -> Result:
     if endpoints.strip().startswith("memory:"):
         fail(
             "--endpoints: in-memory locks are invisible to other processes; use a shared store such as sqlite:///locks.db",
@@ -93,9 +104,7 @@ def connect(endpoints: str, *, ttl: float = 10.0, owner: str | None = None) -> h
     try:
         is_cluster = parse_store_address(endpoints) is None
         credentials = load_credentials() if is_cluster else Credentials()
-        return holdfast.connect(
-            endpoints, ttl=ttl, owner=owner, timeout=REQUEST_TIMEOUT_SECONDS, **credentials.keywords
-        )
+        return create(endpoints, timeout=REQUEST_TIMEOUT_SECONDS, **options, **credentials.keywords)
     except (ValueError, ModuleNotFoundError, holdfast.HoldfastError) as error:
         fail(f"--endpoints: {error}", exit_codes.USAGE)
 
@@ -116,6 +125,41 @@ def require_cluster_address(endpoints: str) -> None:
             "--endpoints: this command needs the URLs of cluster nodes, not the URL of a store",
             exit_codes.USAGE,
         )
+
+
+def find_store_kind(endpoints: str) -> str | None:
+    """Return the kind of store at an address, such as `sqlite`, or None for a cluster or an address that `connect` refuses."""
+    try:
+        address = parse_store_address(endpoints)
+    except (ValueError, ModuleNotFoundError):
+        return None
+    return None if address is None else address.capabilities.store
+
+
+def find_sqlite_file(endpoints: str) -> Path | None:
+    """Return the file of a SQLite address, or None for any other address."""
+    address = parse_store_address(endpoints) if find_store_kind(endpoints) == "sqlite" else None
+    if address is None:
+        return None
+    name, _, query = address.url.partition(":///")[2].partition("?")
+    is_uri = name.startswith("file:") and "uri=" in query
+    path = Path(name.removeprefix("file:") if is_uri else name)
+    return path if path.exists() else Path(unquote(str(path)))
+
+
+def require_existing_store(endpoints: str) -> None:
+    """Exit with a usage error if `endpoints` names a missing SQLite file, which connecting would create."""
+    if (file := find_sqlite_file(endpoints)) is not None and not file.exists():
+        fail(
+            f"--endpoints: there is no file {file}; check the path (an absolute one has four slashes: sqlite:////var/locks.db)",
+            exit_codes.USAGE,
+        )
+
+
+def announce_new_store(endpoints: str) -> None:
+    """Say so if `endpoints` names a missing SQLite file, since its path may be mistyped."""
+    if (file := find_sqlite_file(endpoints)) is not None and not file.exists():
+        print_notice(f"there is no file {file} yet; creating a new store")
 
 
 def connect_cluster(endpoints: str) -> holdfast.AsyncClient:

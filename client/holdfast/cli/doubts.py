@@ -11,8 +11,9 @@ from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.cli.cluster_poll import has_quorum
+from holdfast.cli.cluster_poll import has_leader
 from holdfast.cli.finding import Finding
+from holdfast.cli.formatting import format_duration
 from holdfast.errors import HoldfastError, NotAllowed, Unsuitable
 from holdfast.results.records import ms_to_seconds
 
@@ -30,7 +31,6 @@ ADVICE: Final = (
     "run `holdfast reconcile MODULE` with the module of the once functions; "
     "to decide by hand with `holdfast resolve`, list the keys: holdfast closed --by in_doubt"
 )
-_UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ async def read_cluster_doubts(client: AsyncClient, poll: ClusterPoll) -> Doubts 
     counted = count_reported_doubts(poll)
     if counted is None or not counted.in_doubt:
         return counted
-    if not has_quorum(poll) or all(each.leader is None for each in poll.reports):
+    if not has_leader(poll):
         return replace(counted, note="naming them needs a leader")
     try:
         listed = await _list_doubts(client, with_pending=False)
@@ -179,7 +179,7 @@ def format_counts(doubts: Doubts) -> str:
     if doubts.overdue:
         text += f" ({doubts.overdue:,} pending and overdue)"
     if doubts.oldest_age_seconds is not None:
-        text += f", the oldest for {_format_age(doubts.oldest_age_seconds)}"
+        text += f", the oldest for {format_duration(doubts.oldest_age_seconds)}"
     return f"{bound}{_count_keys(doubts.pending)} pending; {text}" if doubts.pending else text
 
 
@@ -188,13 +188,8 @@ def _count_keys(count: int) -> str:
 
 
 def _format_key(key: KeyInDoubt) -> str:
-    details = [] if key.age_seconds is None else [_format_age(key.age_seconds)]
+    details = [] if key.age_seconds is None else [format_duration(key.age_seconds)]
     if key.overdue:
         details = ["overdue", *(f"checked {age} ago" for age in details)]
     details += [] if key.error is None else [key.error]
     return f"{key.key} ({', '.join(details)})" if details else key.key
-
-
-def _format_age(seconds: float) -> str:
-    size, unit = next((each for each in _UNITS if seconds >= 2 * each[0]), (1, "s"))
-    return f"{int(seconds // size)} {unit}"

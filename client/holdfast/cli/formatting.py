@@ -5,9 +5,12 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 from datetime import datetime
+from typing import Final
 
 import holdfast
 from holdfast import wire
+
+_UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
 
 def format_owner(owner: str | None, session_ref: str | None, context: str | None = None) -> str:
@@ -90,6 +93,12 @@ def format_count(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
+def format_duration(seconds: float) -> str:
+    """Format a duration in the largest unit of which it has at least two, rounded down."""
+    size, unit = next((each for each in _UNITS if seconds >= 2 * each[0]), (1, "s"))
+    return f"{int(seconds // size)} {unit}"
+
+
 def format_result(result: str) -> str:
     """Format a stored result, or name the class of a stored error."""
     error = wire.stored_error_name(result)
@@ -169,6 +178,20 @@ def _describe_ending_with_reason(end: holdfast.Record) -> str:
     return f"{describe_ending(end)} ({end.reason})" if has_outcome else describe_ending(end)
 
 
+def is_import_event(record: holdfast.Record) -> bool:
+    """Return whether an event is the import of a record. An operator's `resolve` with the same reason has its result."""
+    is_done = record.marked_done and record.result_after is None
+    return (record.kind, record.reason) == ("resolved", wire.REASON_IMPORTED) and (
+        is_done or record.context == wire.CONTEXT_IMPORTED
+    )
+
+
+def format_import(record: holdfast.Record) -> str:
+    """Describe the import of a key's record, without the time."""
+    what = "its result" if record.marked_done else "its record, which has no result,"
+    return f"operator {record.operator} imported {what} from another store"
+
+
 def _describe_resolution(record: holdfast.Record) -> str:
     if record.marked_done:
         is_declined = wire.stored_error_name(record.result_after or "") is not None
@@ -179,8 +202,10 @@ def _describe_resolution(record: holdfast.Record) -> str:
 
 def format_history_event(record: holdfast.Record) -> str:
     """Format one history event as a line, with the leader's timestamp."""
-    words = [record.at.isoformat(timespec="milliseconds"), record.kind, f"token {record.token}"]
-    words.append(", ".join(record.keys))
+    when, subject = record.at.isoformat(timespec="milliseconds"), ", ".join(record.keys)
+    if is_import_event(record):
+        return f"{when}  imported  token {record.token}  {subject}  {format_import(record)}"
+    words = [when, record.kind, f"token {record.token}", subject]
     if record.owner is not None:
         words.append(f"by {record.owner}")
     if record.kind == "granted":

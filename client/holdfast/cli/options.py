@@ -52,6 +52,24 @@ owner_option = click.option(
 """A decorator that adds the `--owner` option."""
 
 
+def _check_prefix(context: click.Context, option: click.Parameter, prefix: str) -> str:
+    from holdfast.table.validation import check_key  # the lock table slows the start of a command
+
+    if prefix and (refusal := check_key(prefix)) is not None:
+        raise click.BadParameter(refusal.detail, context, option)
+    return prefix
+
+
+prefix_option = click.option(
+    "--prefix",
+    default="",
+    metavar="TEXT",
+    callback=_check_prefix,
+    help="Only the keys that start with this text (default: all keys).",
+)
+"""A decorator that adds the `--prefix` option."""
+
+
 reason_option = click.option(
     "--reason",
     required=True,

@@ -16,7 +16,7 @@ from holdfast import wire
 from holdfast.cli.arguments import TimestampType
 from holdfast.cli.closed_writers import CsvWriter, JsonWriter, ListedKey, ListWriter, TableWriter
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
-from holdfast.cli.formatting import describe_state, format_count, format_time
+from holdfast.cli.formatting import describe_state, format_count, format_time, is_import_event
 from holdfast.cli.key_history import CONCURRENT_REQUESTS, KeyHistory
 from holdfast.cli.options import after_option, json_option
 from holdfast.cli.output import Progress, print_notice
@@ -205,6 +205,8 @@ async def _add_done_time(history: KeyHistory, row: ListedKey) -> ListedKey:
     if closed.result is None or closed.ended_at is not None:
         return row
     for event in await history.read_newest(closed.key, CLOSING_EVENTS_MAX):
+        if is_import_event(event):
+            break  # the work was done earlier, in another store
         if event.marked_done or (event.kind == "ended" and event.token == closed.token):
             owner, context = (
                 (event.operator, None) if event.marked_done else (event.owner, event.context)

@@ -1,4 +1,4 @@
-"""The `holdfast doctor` command, which runs read-only health checks on a cluster."""
+"""The `holdfast doctor` command, which runs read-only health checks on a cluster or a SQL store."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import tempfile
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 
 import holdfast
-from holdfast.cli import diagnosis, doubts, exit_codes
+from holdfast.cli import diagnosis, doubts, exit_codes, periods
 from holdfast.cli.address_probe import find_http_faults
 from holdfast.cli.arguments import EXISTING_DIRECTORY, SecondsRange
 from holdfast.cli.cluster_poll import (
@@ -21,8 +21,16 @@ from holdfast.cli.cluster_poll import (
     find_best_informed,
     find_connected_nodes,
     find_member_details,
+    has_leader,
 )
-from holdfast.cli.connection import connect_cluster, endpoints_option, load_credentials
+from holdfast.cli.connection import (
+    connect,
+    connect_cluster,
+    endpoints_option,
+    find_store_kind,
+    load_credentials,
+    require_existing_store,
+)
 from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.finding import Finding, Severity
 from holdfast.cli.options import json_option
@@ -42,6 +50,15 @@ PROBE_BYTES: Final = 4096
 _sync_file: Final = getattr(os, "fdatasync", os.fsync)
 """The call that flushes a file to disk: fdatasync, or fsync on macOS."""
 SEVERITY_LABELS: Final = {"ok": "ok", "warning": "warning", "bad": "BAD"}
+SQL_STORES: Final = ("sqlite", "postgresql")
+
+
+class _Diagnosis(NamedTuple):
+    """The findings, and the data behind two of them; None if unknown."""
+
+    findings: list[Finding]
+    unsettled: doubts.Doubts | None = None
+    verified: list[holdfast.VerificationPeriod] | None = None
 
 
 @click.command(short_help="Check the cluster's health and suggest remedies.")
@@ -64,7 +81,9 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
 
     The checks cover reachability, members and their addresses, refused data directories, leadership,
     replication lag, quorum, disk latency and space, clock drift, versions and format levels, certificate expiry,
-    differing settings, keys in doubt, and every limit that is 80 % used.
+    differing settings, keys in doubt, verification periods, and every limit that is 80 % used.
+
+    For SQLite and PostgreSQL, they cover reachability, keys in doubt and verification periods.
 
     \b
     Exit codes:
@@ -72,12 +91,22 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
       1   a critical problem was found
       69  no node responded
     """
-    findings, unsettled = run_coroutine_or_exit(_poll_and_diagnose(endpoints, seconds))
+    require_existing_store(endpoints)
+    is_store = find_store_kind(endpoints) in SQL_STORES
+    findings, unsettled, verified = run_coroutine_or_exit(
+        _diagnose_store(endpoints) if is_store else _poll_and_diagnose(endpoints, seconds)
+    )
     if data_dir is not None:
         findings.append(measure_fsync_latency(data_dir))
     if as_json:
         listed = [diagnosis.finding_to_json(each) for each in findings]
-        print_json({"findings": listed, "doubts": unsettled and unsettled.to_json()})
+        print_json(
+            {
+                "findings": listed,
+                "doubts": unsettled and unsettled.to_json(),
+                "periods": verified and [periods.period_to_json(each) for each in verified],
+            }
+        )
     else:
         for finding in findings:
             _print_finding(finding)
@@ -94,9 +123,22 @@ def _print_finding(finding: Finding) -> None:
         print_line(f"{'':8}  -> {finding.advice}")
 
 
-async def _poll_and_diagnose(
-    endpoints: str, seconds: float
-) -> tuple[list[Finding], doubts.Doubts | None]:
+async def _diagnose_store(endpoints: str) -> _Diagnosis:
+    async with connect(endpoints) as client:
+        try:
+            await client.status()
+        except holdfast.Unreachable as error:
+            advice = "check --endpoints and that the database is running"
+            return _Diagnosis([Finding("answers", "bad", (), str(error), advice)])
+        unsettled = await doubts.read_store_doubts(client)
+        findings, verified = await periods.check_periods(client)
+    findings.insert(0, Finding("answers", "ok", (), "the store responded"))
+    if unsettled is not None:
+        findings.append(doubts.build_finding(unsettled))
+    return _Diagnosis(diagnosis.sort_by_severity(findings), unsettled, verified)
+
+
+async def _poll_and_diagnose(endpoints: str, seconds: float) -> _Diagnosis:
     async with connect_cluster(endpoints) as client:
         first = await _poll(client)
         counted = doubts.count_reported_doubts(first)
@@ -105,13 +147,16 @@ async def _poll_and_diagnose(
         await asyncio.sleep(seconds)
         second = await _poll(client)
         unsettled = await doubts.read_cluster_doubts(client, second)
+        of_periods, verified = (
+            await periods.check_periods(client) if has_leader(second) else ([], None)
+        )
     now = datetime.now(UTC)  # certificate expiry is in wall-clock time
     findings = diagnosis.diagnose(first, second, now_ms=int(now.timestamp() * 1000))
     if unsettled is not None:
         named = doubts.build_finding(unsettled)
         findings = [named if each.check == doubts.CHECK else each for each in findings]
     findings = [*explain_stalls(findings, second), *await _check_http_addresses(second)]
-    return diagnosis.sort_by_severity(findings), unsettled
+    return _Diagnosis(diagnosis.sort_by_severity(findings + of_periods), unsettled, verified)
 
 
 async def _poll(client: holdfast.AsyncClient) -> ClusterPoll:

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import click
 
 import holdfast
 from holdfast.cli import formatting
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
+from holdfast.cli.key_history import KeyHistory
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
+
+EVENTS_SEARCHED_MAX: Final = 100
+"""The newest events of a key that are searched for its import. Each later lookup has added two."""
 
 
 @click.command(short_help="Explain who holds a lock and what blocks each waiter.")
@@ -17,7 +23,7 @@ from holdfast.cli.output import print_json, print_line
 @json_option
 def explain(key: str, endpoints: str, as_json: bool) -> None:
     """Show the holders of KEY, what blocks each waiter, the last holder, and past wait and hold times."""
-    explanation = call_client_or_exit(endpoints, lambda client: client.explain(key))
+    explanation, imported = call_client_or_exit(endpoints, lambda client: _read(client, key))
     if as_json:
         print_json(explanation.raw)
         return
@@ -30,6 +36,10 @@ def explain(key: str, endpoints: str, as_json: bool) -> None:
         for each in blockers:
             name = formatting.format_owner(each.owner, each.session_ref, each.context)
             print_line(f"       {each.key}, token {each.token} of {name}")
+    if imported is not None:
+        print_line(
+            f"  {formatting.format_import(imported)} at {formatting.format_time(imported.at)}"
+        )
     if explanation.last_end is not None:
         print_line(f"  {formatting.format_last_hold(explanation.last_end)}")
     if explanation.grants or explanation.last_end is None:
@@ -42,6 +52,19 @@ def explain(key: str, endpoints: str, as_json: bool) -> None:
     if closed is not None and closed.by in ("in_doubt", "pending"):
         for line in formatting.format_in_doubt_advice(closed):
             print_line(line)
+
+
+async def _read(
+    client: holdfast.AsyncClient, key: str
+) -> tuple[holdfast.Explanation, holdfast.Record | None]:
+    """Return the explanation of a key, and the event of the import that has closed it, if any."""
+    explanation = await client.explain(key)
+    closed, last_end = explanation.lock.closed, explanation.last_end
+    if closed is None or (last_end is not None and last_end.token == closed.token):
+        return explanation, None
+    events = await KeyHistory(client).read_newest(key, EVENTS_SEARCHED_MAX)
+    imports = (each for each in events if formatting.is_import_event(each))
+    return explanation, next((each for each in imports if each.token == closed.token), None)
 
 
 def format_grant_statistics(explanation: holdfast.Explanation) -> str:

@@ -1,0 +1,314 @@
+"""The `holdfast records` commands, which move the records of `once` from one store to another."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import signal
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import IO, Any, Final
+
+import click
+import msgspec
+
+import holdfast
+from holdfast import wire
+from holdfast.cli import connection, exit_codes, periods
+from holdfast.cli.connection import endpoints_option
+from holdfast.cli.errors import print_error_and_get_exit_code
+from holdfast.cli.formatting import format_count, format_duration, format_time
+from holdfast.cli.options import json_option, operator_option, prefix_option
+from holdfast.cli.output import Progress, fail, print_json, print_line, print_notice
+from holdfast.cli.output_file import create_whole_file
+from holdfast.cli.record_file import FORMAT, ExportReader, ExportWriter, Header, InvalidExport
+from holdfast.cli.record_transfer import (
+    CLUSTER_BATCHES_IN_FLIGHT,
+    RequestPool,
+    import_blocks,
+    read_pages,
+)
+from holdfast.portable import IMPORT_CONFLICTS, ImportOutcome, PortableRecord
+from holdfast.stores.address import mask_passwords
+from holdfast.table.limits import INCARNATION_BITS
+
+CONFLICTS_SHOWN_MAX: Final = 20
+STANDARD_STREAM: Final = "-"
+
+_OUTCOMES: Final[dict[ImportOutcome, str]] = {
+    "added": "added",
+    "updated": "updated, after an earlier import had brought their doubt",
+    "unchanged": "already there",
+    "already_done": "without a result in the export, but done here",
+    **{outcome: f"in conflict: {reason}" for outcome, reason in IMPORT_CONFLICTS.items()},
+}
+
+
+@click.group(short_help="Move the records of `once` to another store.")
+def records() -> None:
+    """Move results, digests, doubts, kept arguments and the fence floor between clusters, PostgreSQL and SQLite.
+
+    \b
+      holdfast records export --endpoints postgresql://db/locks records.jsonl
+      holdfast records import --operator ops records.jsonl
+
+    Workers on different stores do not exclude each other. Stop those of the old store, and export and import once more, before
+    you start any on the new store.
+    """
+
+
+@records.command("export", short_help="Write the records of a store to a file.")
+@click.argument("file", type=click.Path(dir_okay=False, readable=False), default=STANDARD_STREAM)
+@prefix_option
+@click.option("--force", is_flag=True, help="Replace FILE if it exists.")
+@endpoints_option
+@json_option
+def export_records(file: str, prefix: str, force: bool, endpoints: str, as_json: bool) -> None:
+    """Write the results and doubts of a store to FILE, or to standard output if FILE is - or omitted.
+
+    The store may be in use; a running attempt is exported as a doubt. FILE appears only when it is whole, and only its owner can
+    read it. On a cluster, this needs the rights `admin` and `read` for all keys.
+
+    \b
+    Exit codes:
+      0   the export is whole
+      1   refused, or FILE cannot be written
+      2   invalid arguments, FILE exists, or there is no such SQLite file
+      69  the store did not respond
+    """
+    connection.require_existing_store(endpoints)
+    is_stdout = file in (STANDARD_STREAM, "/dev/stdout")
+    database = connection.find_sqlite_file(endpoints)
+    if database is not None and Path(file).exists() and database.samefile(file):
+        fail(f"{file} is the store itself; choose another name", exit_codes.USAGE)
+    try:
+        with (
+            _open_pool(endpoints) as pool,
+            contextlib.nullcontext(sys.stdout.buffer) if is_stdout else _create(file, force) as out,
+            periods.explain_older_cluster("exports of records"),
+        ):
+            summary = _write_export(pool, prefix, endpoints, out)
+    except holdfast.HoldfastError as error:
+        raise click.exceptions.Exit(print_error_and_get_exit_code(error)) from error
+    except OSError as error:
+        if error.errno == errno.EPIPE:
+            fail("the export is incomplete, because its reader has exited", exit_codes.FAILED)
+        if is_stdout:
+            raise
+        code = exit_codes.USAGE if error.errno == errno.EEXIST else exit_codes.FAILED
+        fail(f"{file}: {error.strerror or error}", code)
+    source = mask_passwords(endpoints)
+    text = (
+        f"exported {format_count(summary['records'], 'record')} ({summary['results']:,} with a result, {summary['doubts']:,} "
+        f"in doubt or pending) and the fence floor {summary['floor']} from {source}"
+    )
+    if is_stdout:
+        print_notice(text)
+    elif as_json:
+        print_json({"file": file, "prefix": prefix, **summary})
+    else:
+        print_line(f"{text} to {file}")
+    if not summary["records"]:
+        below = f" whose key starts with {prefix!r}; check --prefix and" if prefix else "; check"
+        print_notice(f"warning: {source} has no records{below} --endpoints")
+
+
+def _open_pool(endpoints: str) -> RequestPool:
+    threads = CLUSTER_BATCHES_IN_FLIGHT if _is_cluster(endpoints) else 1
+    return RequestPool(connection.connect_blocking(endpoints), threads)
+
+
+def _is_cluster(endpoints: str) -> bool:
+    return connection.find_store_kind(endpoints) is None
+
+
+def _create(file: str, force: bool) -> contextlib.AbstractContextManager[IO[bytes]]:
+    path = Path(file)
+    if path.is_fifo() or path.is_char_device():
+        return path.open("wb")
+    return create_whole_file(path, may_replace=force)
+
+
+def _write_export(
+    pool: RequestPool, prefix: str, endpoints: str, stream: IO[bytes]
+) -> dict[str, int]:
+    """Write all records below a prefix, and return their numbers and the floor."""
+    progress, results, doubts = Progress(), 0, 0
+    started = format_time(datetime.now(UTC))
+    pages = read_pages(pool, prefix)
+    first = next(pages)
+    header = Header(
+        FORMAT, prefix, first.floor, connection.find_store_kind(endpoints) or "cluster", started
+    )
+    writer = ExportWriter(stream, header)
+    for page in itertools.chain([first], pages):
+        writer.write(page.records, page.floor)
+        results += sum(each.result is not None for each in page.records)
+        doubts += sum(each.doubt is not None for each in page.records)
+        progress.report(f"exported {format_count(writer.count, 'record')} so far")
+    writer.finish()
+    return {"records": writer.count, "results": results, "doubts": doubts, "floor": writer.floor}
+
+
+@records.command("import", short_help="Add the records of an export to a store.")
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
+@click.option(
+    "--all-conflicts",
+    is_flag=True,
+    help=f"List every conflict, not only the first {CONFLICTS_SHOWN_MAX}. With --json, each is a line before the summary.",
+)
+@operator_option
+@endpoints_option
+@json_option
+def import_records(
+    file: str, all_conflicts: bool, operator: str, endpoints: str, as_json: bool
+) -> None:
+    """Add the records of an export to a store, raise its fences above the source's, and start a verification period.
+
+    FILE is - for standard input, and may be compressed with gzip. A regular file is checked before anything is imported. A key
+    with a different record is listed as a conflict and stays as it is. The command is safe to repeat, with the same export or a
+    later one. On a cluster, it needs the rights `admin` and `force` for all keys.
+
+    \b
+    Exit codes:
+      0   the store has every record
+      1   there are conflicts, the import was refused, or a pipe broke off
+      2   invalid arguments or file; nothing was changed
+      69  the store did not respond, or an outcome is unknown; repeat
+    """
+    name = "standard input" if file == STANDARD_STREAM else file
+    with _open_pool(endpoints) as pool, click.open_file(file, "rb") as stream:
+        report = _ImportReport(_is_cluster(endpoints), all_conflicts, as_json)
+        try:
+            _import_stream(pool, stream, operator, endpoints, report)
+        except InvalidExport as error:
+            print_notice(f"{name}: {error}")
+            code = exit_codes.USAGE if report.floor is None else exit_codes.FAILED
+        except holdfast.HoldfastError as error:
+            code = print_error_and_get_exit_code(error)
+            if isinstance(error, holdfast.LimitReached) and error.retry_after is None:
+                print_notice("raise that limit; on a cluster, see `holdfast limits`")
+        except KeyboardInterrupt:
+            code = 128 + signal.SIGINT
+        else:
+            report.is_complete = True
+            code = exit_codes.FAILED if report.count_conflicts() else exit_codes.OK
+    if report.floor is not None:
+        report.print_summary(mask_passwords(endpoints))
+    elif code == exit_codes.USAGE:
+        print_notice("nothing was imported")
+    raise click.exceptions.Exit(code)
+
+
+def _import_stream(
+    pool: RequestPool, stream: IO[bytes], operator: str, endpoints: str, report: _ImportReport
+) -> None:
+    if stream.isatty():
+        raise InvalidExport("it is a terminal; give a file, or pipe an export into the command")
+    progress = Progress()
+    total = f" of {_check_file(stream, progress):,}" if stream.seekable() else ""
+    reader = ExportReader(stream)
+    report.prefix = reader.header.prefix
+    connection.announce_new_store(endpoints)
+    with periods.explain_older_cluster("imports of records"):
+        for batch, result in import_blocks(pool, reader.read_blocks(), report.prefix, operator):
+            report.add(batch, result)
+            progress.report(f"imported {report.outcomes.total():,}{total} records so far")
+
+
+def _check_file(stream: IO[bytes], progress: Progress) -> int:
+    """Read a whole export, go back to its start, and return the number of its records."""
+    start, count = stream.tell(), 0
+    for block in ExportReader(stream).read_blocks():
+        count += len(block.records)
+        progress.report(f"checked {format_count(count, 'record')} of the file so far")
+    stream.seek(start)
+    return count
+
+
+@dataclass(slots=True)
+class _ImportReport:
+    """Counts and prints the confirmed outcomes of an import. `floor` is None until the store has confirmed a batch."""
+
+    is_cluster: bool
+    lists_all_conflicts: bool
+    as_json: bool
+    prefix: str = ""
+    floor: int | None = None
+    is_complete: bool = False
+    outcomes: Counter[ImportOutcome] = field(default_factory=Counter)
+    first_conflicts: list[dict[str, Any]] = field(default_factory=list)
+
+    def count_conflicts(self) -> int:
+        return sum(self.outcomes[each] for each in IMPORT_CONFLICTS)
+
+    def add(self, batch: list[PortableRecord], result: holdfast.ImportResult) -> None:
+        self.floor = max(self.floor or 0, result.floor)
+        self.outcomes.update(result.outcomes)
+        for record, outcome in zip(batch, result.outcomes, strict=True):
+            if outcome in IMPORT_CONFLICTS:
+                self._list_conflict(record, outcome)
+
+    def _list_conflict(self, record: PortableRecord, outcome: ImportOutcome) -> None:
+        is_first = len(self.first_conflicts) < CONFLICTS_SHOWN_MAX
+        if not (is_first or self.lists_all_conflicts):
+            return
+        reason, exported = IMPORT_CONFLICTS[outcome], msgspec.to_builtins(record)
+        conflict = {"key": record.key, "outcome": outcome, "reason": reason, "exported": exported}
+        if is_first:
+            self.first_conflicts.append(conflict)
+        if not self.as_json:
+            has = "" if record.result is None else f"; exported result: {record.result}"
+            print_line(f"conflict: {record.key}: {reason}{has}")
+        elif self.lists_all_conflicts:
+            print_json(conflict)
+
+    def print_summary(self, destination: str) -> None:
+        count, conflicts = self.outcomes.total(), self.count_conflicts()
+        # The tokens of a cluster have the range of an incarnation, which a restore must exceed.
+        incarnation = (self.floor or 0) >> INCARNATION_BITS if self.is_cluster else 0
+        if self.as_json:
+            summary = {
+                "complete": self.is_complete,
+                "records": count,
+                "outcomes": {each: self.outcomes[each] for each in _OUTCOMES},
+                "conflicts": conflicts,
+                "first_conflicts": self.first_conflicts,
+                "floor": self.floor,
+                "verification_prefix": self.prefix,
+                "restore_incarnation_min": incarnation + 1 if incarnation else None,
+            }
+            print_json(summary)
+        else:
+            for line in self._format_summary(destination, incarnation):
+                print_line(line)
+        if conflicts:
+            is_cut = conflicts > CONFLICTS_SHOWN_MAX and not self.lists_all_conflicts
+            print_notice(
+                f"{format_count(conflicts, 'conflict')}: those keys were left as they are; compare them with `holdfast show KEY`"
+                + (". To list them all, repeat the import with --all-conflicts" if is_cut else "")
+            )
+        if not self.is_complete:
+            print_notice("the import is incomplete; repeat it before workers use this store")
+        elif not count:
+            print_notice("warning: the export has no records; check its --endpoints and --prefix")
+
+    def _format_summary(self, destination: str, incarnation: int) -> Iterator[str]:
+        count = format_count(self.outcomes.total(), "record")
+        yield f"{'processed' if self.is_complete else 'stopped after'} {count} for {destination}"
+        for outcome, description in _OUTCOMES.items():
+            if self.outcomes[outcome]:
+                yield f"  {self.outcomes[outcome]:>9,}  {description}"
+        yield f"new fences are above {self.floor}"
+        if incarnation:
+            yield (
+                f"a later `holdfast restore` of this cluster needs `incarnation: {incarnation + 1}` or higher; note that in "
+                "cluster.yml, but do not change the setting now"
+            )
+        length = format_duration(wire.RETAIN_MS_MAX / wire.MS_PER_SECOND)
+        yield f"a verification period of {length} has begun for {periods.format_keys(self.prefix)}; see `holdfast verification`"

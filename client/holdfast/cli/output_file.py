@@ -1,0 +1,66 @@
+"""Writes a file that appears only when it is whole, and that only its owner can read."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO, Final
+
+from holdfast.cli.output import print_notice
+
+PRIVATE_MODE: Final = 0o600
+
+
+@contextlib.contextmanager
+def create_whole_file(file: Path, *, may_replace: bool) -> Iterator[IO[bytes]]:
+    """Yield `FILE.partial`, which is synced and renamed after the block, or removed if the block fails.
+
+    Raises:
+        FileExistsError: The file exists and may not be replaced, or another process is writing it.
+        OSError: The file cannot be written.
+    """
+    file = Path(os.path.realpath(file))
+    partial = file.with_name(file.name + ".partial")
+    _check_replacement(file, may_replace)
+    _remove_abandoned(partial)
+    descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE_MODE)
+    with open(descriptor, "wb") as stream:  # noqa: PTH123 - a descriptor has no path
+        try:
+            fcntl.flock(stream, fcntl.LOCK_EX)
+            yield stream
+            stream.flush()
+            os.fsync(descriptor)
+            _check_replacement(file, may_replace)
+            partial.replace(file)
+        except BaseException:
+            partial.unlink(missing_ok=True)
+            raise
+    directory = os.open(file.parent, os.O_RDONLY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)
+
+
+def _check_replacement(file: Path, may_replace: bool) -> None:
+    if not may_replace and file.exists():
+        raise FileExistsError(errno.EEXIST, "the file exists; choose another name, or pass --force")
+
+
+def _remove_abandoned(partial: Path) -> None:
+    """Remove what a killed process has left. A running one holds the lock."""
+    if not partial.exists():
+        return
+    with partial.open("rb") as stream:
+        try:
+            fcntl.flock(stream, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise FileExistsError(
+                errno.EEXIST, "another process is writing this file; wait, or choose another name"
+            ) from None
+        partial.unlink()
+    print_notice(f"removed {partial}, which an interrupted command had left")
