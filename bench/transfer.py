@@ -57,7 +57,7 @@ class Usage(NamedTuple):
 
 def generate_records(count: int) -> Iterator[PortableRecord]:
     """Yield the same records in every run, in the order of their keys as an export has them."""
-    draw = random.Random(0)
+    draw = random.Random(0)  # noqa: S311 - test data
     for number in range(count):
         payment = uuid.UUID(int=(number << 128) // count + draw.getrandbits(64))
         key, digest = f"payments/{payment}/collect", draw.randbytes(16).hex()
@@ -133,9 +133,11 @@ async def measure_store(store: str, source: Path, export: Path) -> dict[str, Usa
         for step, arguments in steps.items():
             before = cpu_seconds(nodes)
             usage = usages[step] = await run_command("records", *arguments, "--endpoints", address)
-            line = f"{store:<11}{step:<7}{usage.seconds:7.1f} s   command: {usage.cpu_seconds:5.1f} s of CPU, {usage.peak_mib:3.0f} MiB"
+            line = f"{store:<11}{step:<7}{usage.seconds:7.1f} s"
+            line += f"   command: {usage.cpu_seconds:5.1f} s of CPU, {usage.peak_mib:3.0f} MiB"
             if nodes:
-                line += f"   nodes: {cpu_seconds(nodes) - before:5.1f} s of CPU, up to {max(map(read_peak_mib, nodes)):.0f} MiB each"
+                used, peak_mib = cpu_seconds(nodes) - before, max(map(read_peak_mib, nodes))
+                line += f"   nodes: {used:5.1f} s of CPU, up to {peak_mib:.0f} MiB each"
             print(line, flush=True)
     return usages
 

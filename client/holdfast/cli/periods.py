@@ -37,15 +37,17 @@ def _is_cluster_too_old(error: holdfast.HoldfastError) -> bool:
 
 
 @contextlib.contextmanager
-def explain_older_cluster(feature: str) -> Iterator[None]:
-    """Turn the refusal of a node that lacks `feature` into an error with the remedy."""
+def explain_refusal(action: str, rights: str) -> Iterator[None]:
+    """Add the remedy to the refusal of an `action` by a cluster that is too old, or that misses `rights` in the identity."""
     try:
         yield
     except holdfast.Refused as error:
+        if error.code == Code.FORBIDDEN:
+            raise holdfast.NotAllowed(f"{error}. To {action}, it needs {rights}") from error
         if not _is_cluster_too_old(error):
             raise
         raise holdfast.Unsuitable(
-            f"the cluster does not support {feature} ({error}); upgrade all nodes, and check with `holdfast doctor` that the "
+            f"the cluster is too old to {action} ({error}); upgrade all nodes, and check with `holdfast doctor` that the "
             "format level has risen"
         ) from error
 

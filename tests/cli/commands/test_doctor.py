@@ -417,6 +417,9 @@ class FakeClient:
     async def statuses(self) -> dict[str, holdfast.ClusterInfo | holdfast.HoldfastError]:
         return {}
 
+    async def verification_periods(self) -> list[holdfast.VerificationPeriod]:
+        return []
+
 
 def invoke(monkeypatch: pytest.MonkeyPatch, rounds: list[ClusterPoll], *words: str) -> Any:
     client = FakeClient(rounds)
@@ -509,9 +512,12 @@ def test_watch_draws_a_table_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> N
     assert rows["http://n3"] == ["-", "unreachable"]
 
 
-def test_doctor_and_status_watch_exit_2_when_the_endpoint_is_a_sqlite_url() -> None:
+def test_doctor_and_status_watch_exit_2_when_the_endpoint_is_a_missing_sqlite_file(
+    tmp_path,
+) -> None:
     for words in (["doctor"], ["status", "--watch"]):
-        result = CliRunner().invoke(command, [*words, "--endpoints", "sqlite:///locks.db"])
+        address = f"sqlite:///{tmp_path / 'locks.db'}"
+        result = CliRunner().invoke(command, [*words, "--endpoints", address])
         assert result.exit_code == 2, result.output
     assert isinstance(command, click.Group)
 

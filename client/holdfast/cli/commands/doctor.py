@@ -110,7 +110,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
     else:
         for finding in findings:
             _print_finding(finding)
-    if any(each.check == "answers" and not each.nodes for each in findings):
+    if any((each.check, each.severity, each.nodes) == ("answers", "bad", ()) for each in findings):
         raise click.exceptions.Exit(exit_codes.UNREACHABLE)
     if any(each.severity == "bad" for each in findings):
         raise click.exceptions.Exit(exit_codes.FAILED)

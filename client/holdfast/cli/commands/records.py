@@ -90,7 +90,7 @@ def export_records(file: str, prefix: str, force: bool, endpoints: str, as_json:
         with (
             _open_pool(endpoints) as pool,
             contextlib.nullcontext(sys.stdout.buffer) if is_stdout else _create(file, force) as out,
-            periods.explain_older_cluster("exports of records"),
+            periods.explain_refusal("export records", "`admin` and `read` for all keys"),
         ):
             summary = _write_export(pool, prefix, endpoints, out)
     except holdfast.HoldfastError as error:
@@ -215,7 +215,7 @@ def _import_stream(
     reader = ExportReader(stream)
     report.prefix = reader.header.prefix
     connection.announce_new_store(endpoints)
-    with periods.explain_older_cluster("imports of records"):
+    with periods.explain_refusal("import records", "`admin` and `force` for all keys"):
         for batch, result in import_blocks(pool, reader.read_blocks(), report.prefix, operator):
             report.add(batch, result)
             progress.report(f"imported {report.outcomes.total():,}{total} records so far")

@@ -131,7 +131,7 @@ def end(prefix: str, reason: str, operator: str, endpoints: str, as_json: bool) 
 
 
 async def _list_periods(client: holdfast.AsyncClient) -> list[holdfast.VerificationPeriod]:
-    with periods.explain_older_cluster("verification periods"):
+    with periods.explain_refusal("list verification periods", "`read`"):
         return await client.verification_periods()
 
 
@@ -146,7 +146,7 @@ def _change_and_print(
     async def change_and_list(
         client: holdfast.AsyncClient,
     ) -> list[holdfast.VerificationPeriod] | None:
-        with periods.explain_older_cluster("verification periods"):
+        with periods.explain_refusal("change verification periods", "`force` for the prefix"):
             await change(client)
         try:
             return await client.verification_periods()
@@ -157,7 +157,7 @@ def _change_and_print(
     found = call_client_or_exit(endpoints, change_and_list)
     if found is not None:
         _print_periods(found, "", as_json)
-        if prefix and not periods.select_periods(found, prefix):
+        if prefix and found and not periods.select_periods(found, prefix):
             print_notice(f"{periods.NONE_RUNNING} for {periods.format_keys(prefix)}")
     elif as_json:
         print_json({"periods": None})
