@@ -5,7 +5,8 @@
     {"line":"check","records":1000,"floor":41,"sha256":"..."}                    after every `BLOCK_RECORDS` records
     {"line":"end","records":1234,"floor":45,"sha256":"..."}                      a file without it was cut off
 
-`sha256` covers the header and all records so far, each with a line feed, and then that line's `floor` in decimal.
+`sha256` covers the header and all records so far, each with a line feed, and then that line's `floor` in decimal. The reader
+encodes each line again for it, so a tool such as jq may change spaces, escapes and the order of members.
 
 Invariant: the reader yields a record only after its checksum has matched, so no damaged record is imported even from a pipe.
 """
@@ -129,14 +130,12 @@ class ExportWriter:
     def write(self, records: Iterable[PortableRecord], floor: int) -> None:
         """Write a page of records, which the source has returned with `floor`."""
         self.floor = max(self.floor, floor)
-        lines = []
         for record in records:
-            lines.append(line := _encode_line(record))
+            self._stream.write(line := _encode_line(record))
             self._checksum.add(line)
             self.count += 1
             if self.count % BLOCK_RECORDS == 0:
-                lines.append(self._encode_check(_Check))
-        self._stream.write(b"".join(lines))
+                self._stream.write(self._encode_check(_Check))
         self._stream.flush()
 
     def finish(self) -> None:
@@ -162,7 +161,7 @@ class ExportReader:
         if first is None:
             raise InvalidExport("it is empty; check that `holdfast records export` has succeeded")
         self.header = self._parse_header(first)
-        self._checksum.add(first + b"\n")
+        self._checksum.add(_encode_line(self.header))
 
     def read_blocks(self) -> Iterator[Block]:
         """Yield the blocks of records, of which there is at least one."""
@@ -173,8 +172,8 @@ class ExportReader:
             if isinstance(parsed, PortableRecord):
                 if len(records) == BLOCK_RECORDS:
                     raise self._build_error(f"a checksum is missing; {_EXPORT_AGAIN}")
-                self._checksum.add(line + b"\n")
-                records.append((parsed, len(line)))
+                self._checksum.add(written := _encode_line(parsed))
+                records.append((parsed, len(written)))
                 continue
             count += len(records)
             self._verify(parsed, count, first)
@@ -253,7 +252,7 @@ class ExportReader:
             )
         if check.sha256 != self._checksum.compute(check.floor):
             raise InvalidExport(
-                f"{lines}: the checksum does not match, so a line was edited, reformatted or damaged; {_EXPORT_AGAIN}"
+                f"{lines}: the checksum does not match, so a line was edited or damaged; {_EXPORT_AGAIN}"
             )
 
     def _build_error(self, fault: str) -> InvalidExport:

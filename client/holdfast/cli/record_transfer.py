@@ -25,6 +25,8 @@ BATCH_BYTES_MAX: Final = wire.BODY_BYTES_MAX - 4 * 1024
 """The size of a batch as JSON, which leaves room for the longest prefix and operator."""
 CLUSTER_BATCHES_IN_FLIGHT: Final = 4
 """Enough to share commits, and few enough to leave room for other clients. A SQL store applies one batch at a time."""
+RECORDS_PER_SQL_PAGE: Final = 1_000
+"""Few enough to bound the memory with the largest results. A node bounds the bytes of a page itself."""
 ATTEMPTS_MAX: Final = 12
 """Attempts of one request. With the timeout of each, they outlast an outage of a minute."""
 RETRY_PAUSE_SECONDS: Final = 0.5
@@ -77,9 +79,12 @@ class RequestPool:
         return RETRY_PAUSE_SECONDS if is_outage or is_unknown else None
 
 
-def read_pages(pool: RequestPool, prefix: str) -> Iterator[holdfast.RecordPage]:
+def read_pages(
+    pool: RequestPool, prefix: str, *, is_cluster: bool
+) -> Iterator[holdfast.RecordPage]:
     """Yield all pages of records, of which there is at least one. The next is read while the caller writes."""
-    read = functools.partial(pool.client.read_records, prefix, limit=RECORDS_PER_PAGE_MAX)
+    limit = RECORDS_PER_PAGE_MAX if is_cluster else RECORDS_PER_SQL_PAGE
+    read = functools.partial(pool.client.read_records, prefix, limit=limit)
     page = pool.submit(read).result()
     while page.next is not None:
         following = pool.submit(functools.partial(read, after=page.next))

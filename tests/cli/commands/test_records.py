@@ -179,6 +179,9 @@ READABLE = {
     "utf-16": EXPORT.decode().encode("utf-16"),
     "gzip": gzip.compress(EXPORT),
     "blank lines": b"\n" + EXPORT.replace(b"\n", b" \n\n"),
+    "reformatted": "\n".join(
+        json.dumps(json.loads(each), sort_keys=True, ensure_ascii=False) for each in LINES
+    ).encode(),
     "no last newline": EXPORT.rstrip(),
 }
 

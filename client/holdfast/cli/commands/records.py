@@ -140,7 +140,7 @@ def _write_export(
     """Write all records below a prefix, and return their numbers and the floor."""
     progress, results, doubts = Progress(), 0, 0
     started = format_time(datetime.now(UTC))
-    pages = read_pages(pool, prefix)
+    pages = read_pages(pool, prefix, is_cluster=_is_cluster(endpoints))
     first = next(pages)
     header = Header(
         FORMAT, prefix, first.floor, connection.find_store_kind(endpoints) or "cluster", started
