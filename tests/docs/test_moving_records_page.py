@@ -114,8 +114,8 @@ def run_step(postgres_url, cluster_endpoints, tmp_path):
     command = f'holdfast() {{ "{sys.executable}" -m holdfast "$@"; }}\n'
 
     def run():
-        finished = subprocess.run(
-            ["bash", "-eo", "pipefail", "-c", command + textwrap.dedent(next(blocks))],
+        finished = subprocess.run(  # noqa: S603 - the commands of the page
+            ["bash", "-eo", "pipefail", "-c", command + textwrap.dedent(next(blocks))],  # noqa: S607
             env=os.environ | {"OLD": postgres_url, "NEW": cluster_endpoints},
             cwd=tmp_path,
             capture_output=True,

@@ -19,7 +19,7 @@ from holdfast.cli.connection import (
 from holdfast.cli.options import json_option, operator_option, prefix_option, reason_option
 from holdfast.cli.output import print_json, print_line, print_notice
 
-_DURATION = DurationType(1, wire.VERIFICATION_MS_MAX // wire.MS_PER_SECOND)
+_DURATION = DurationType(1, int(wire.VERIFICATION_MS_MAX / wire.MS_PER_SECOND))
 
 
 @click.group(
