@@ -24,6 +24,7 @@ from holdfast.cli.cluster_poll import (
 )
 from holdfast.cli.doubts import check_doubts
 from holdfast.cli.finding import Finding, Severity
+from holdfast.cli.incarnation import check_incarnation
 from holdfast.cli.slow_disks import explain_slow_disks
 from holdfast.errors import HoldfastError, NotAllowed, Refused
 from holdfast.results.reports import NodeReport
@@ -402,6 +403,7 @@ _CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
     _check_redis_port,
     _check_settings_match,
     _check_config_files,
+    check_incarnation,
 )
 
 

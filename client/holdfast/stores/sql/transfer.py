@@ -36,14 +36,27 @@ if TYPE_CHECKING:
     from holdfast.table.records import Closure
 
 
-def _build_key_locking(dialect: str) -> sa.Executable:
-    """Build the upsert that locks the rows of the keys in the JSON array `some_keys`, in that order."""
+def _build_listed_keys(dialect: str) -> sa.TableValuedAlias:
+    """Build the table of the keys in the JSON array `some_keys`. Unlike a list after IN, it is not rendered for each call."""
     listed = sa.bindparam("some_keys", type_=sa.Text)
-    each = (
+    return (
         sa.func.json_each(listed)
         if dialect == "sqlite"
         else sa.func.json_array_elements_text(sa.cast(listed, sa.JSON))
     ).table_valued("value")
+
+
+def _is_listed(dialect: str, key: sa.ColumnElement[str]) -> sa.ColumnElement[bool]:
+    """Build the condition that a key is in `some_keys`. With an array, PostgreSQL looks each one up in the index."""
+    listed = sa.select(_build_listed_keys(dialect).c.value)
+    if dialect == "sqlite":
+        return key.in_(listed)
+    return key == sa.any_(sa.func.array(listed.scalar_subquery()))
+
+
+def _build_key_locking(dialect: str) -> sa.Executable:
+    """Build the upsert that locks the rows of the keys in `some_keys`, in that order."""
+    each = _build_listed_keys(dialect)
     # Without WHERE, SQLite takes ON CONFLICT for the condition of a join.
     rows = sa.select(each.c.value, sa.literal(0), sa.literal(NEVER_HELD)).where(sa.true())
     statement = insert_into(dialect, locks).from_select(["key", "token", "ended"], rows)
@@ -72,9 +85,15 @@ _AWAITED_KEYS: Final = (
     .where(queue.c.key.between(sa.bindparam("first"), sa.bindparam("last")))
     .where(queue.c.deadline_ms > now_ms(), session_is_alive())
 )
-_DELETE_KEY_ROWS: Final = sa.delete(locks).where(
-    locks.c.key.in_(sa.bindparam("some_keys", expanding=True))
-)
+_DELETE_KEY_ROWS: Final = {
+    each: sa.delete(locks).where(_is_listed(each, locks.c.key)) for each in _LOCK_KEYS
+}
+_GENERATIONS: Final = {
+    each: sa.select(schema.generations.c.key, schema.generations.c.generation).where(
+        _is_listed(each, schema.generations.c.key)
+    )
+    for each in _LOCK_KEYS
+}
 _BLANK: Final = dict.fromkeys(schema.records.c.keys())
 
 
@@ -134,13 +153,15 @@ def import_records(connection: Connection, operation: ImportRecords) -> Imported
 
 def _import_batch(connection: Connection, operation: ImportRecords) -> list[ImportDecision]:
     keys = sorted(each.key for each in operation.records)
-    locked = connection.execute(
-        _LOCK_KEYS[connection.dialect.name], {"some_keys": json.dumps(keys, ensure_ascii=False)}
-    )
+    dialect, listed = connection.dialect.name, {"some_keys": json.dumps(keys, ensure_ascii=False)}
+    locked = connection.execute(_LOCK_KEYS[dialect], listed)
     rows = {each.key: each for each in locked.all()}
     _, free, found = attempts.read_locked_keys(connection, rows)
     awaited = set(connection.scalars(_AWAITED_KEYS, {"first": keys[0], "last": keys[-1]}))
-    generation_by_key = generations.read_generations(connection, keys)
+    renewed = []
+    if has_generations_table(connection):
+        renewed = [*connection.execute(_GENERATIONS[dialect], listed)]
+    generation_by_key = {each.key: each.generation for each in renewed}
     drawn, now = token_counter.draw_tokens(connection, len(keys)), read_clock_ms(connection)
     decisions = []
     for record, token in zip(operation.records, drawn, strict=True):
@@ -156,7 +177,9 @@ def _import_batch(connection: Connection, operation: ImportRecords) -> list[Impo
     if closures := [each.closure for each in decisions if each.closure is not None]:
         _write_closures(connection, closures)
     if unused := [key for key, row in rows.items() if row.ended == NEVER_HELD]:
-        connection.execute(_DELETE_KEY_ROWS, {"some_keys": unused})
+        connection.execute(
+            _DELETE_KEY_ROWS[dialect], {"some_keys": json.dumps(unused, ensure_ascii=False)}
+        )
     return decisions
 
 
