@@ -196,10 +196,11 @@ POSTGRESQL: Final = Capabilities(
     waiting=WaiterWakeupMethod.PUSHED,
     calls=SupportedOperations.ONCE,
     notes={
-        "calls": _SQL_RECORDS + " A failover to an asynchronous standby can lose the newest ones.",
+        "calls": _SQL_RECORDS
+        + " A failover to an asynchronous standby can lose the newest ones; see verify=.",
         "durability": "The client turns `synchronous_commit` on for its own transactions. The server needs `fsync=on`; "
         "`require` logs a warning if it is off.",
-        "fencing": "After a restart or a failover tokens continue above those that may be lost, up to 100,000 grants.",
+        "fencing": "After a restart, a failover or a restore tokens move up to the clock, above those that may be lost.",
         "failover": "An asynchronous standby that is promoted may lack the last grants. Their holders learn it at the next "
         "renewal; until then a key can have two holders.",
         "fairness": "In the order of arrival. A waiter that died is skipped when its session expires.",

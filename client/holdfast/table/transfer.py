@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, cast
 
 from msgspec.structs import replace
 
+from holdfast import wire
 from holdfast.portable import ImportOutcome, PortableDoubt, PortableRecord
 from holdfast.table import doubts
 from holdfast.table.closed_views import build_doubt_view
@@ -38,7 +39,8 @@ def export_record(
     if found is None or found.by == "delay":
         return None if generation is None else PortableRecord(key, generation=generation)
     if found.result is not None:
-        retain_ms = max(1, (found.deadline_ms or 0) - state.cluster_time_ms)
+        left_ms = (found.deadline_ms or 0) - state.cluster_time_ms
+        retain_ms = min(max(1, left_ms), wire.RETAIN_MS_MAX)  # a database's clock may step back
         return PortableRecord(key, found.digest, found.result, retain_ms, None, generation)
     details = found.details or DoubtDetails(state.cluster_time_ms)
     view = build_doubt_view(state, key, details)
