@@ -8,6 +8,7 @@ It compares the records of the mock payment provider, the ledger, the cluster an
 * unpaid: its key is free, because its messages were lost before the provider accepted a request.
 
 Its body never runs under `settle`, under `reconcile` without `rerun`, or after a caller was told that it is pending or finished.
+All this also holds after the store has lost records, and a lookup before a first attempt leaves no doubt.
 
 Any other order is delivered a last time without worker faults, and must then be in one of three states:
 
@@ -66,6 +67,8 @@ class Evidence:
     """Whether the provider has declined a reconciled order, at once or after it was pending."""
     forbidden_runs: Sequence[str] = ()
     """The circumstances of each run of the body that `once` must have prevented."""
+    needless_doubts: Collection[int] = ()
+    """The tokens of the first attempts that left a doubt although they ended in their lookup."""
 
 
 @dataclass(slots=True)
@@ -120,6 +123,8 @@ def _check_books(each: Evidence) -> Iterator[str]:
         yield f"the body ran under tokens {list(each.unchecked_repeats)} while an earlier attempt was in doubt"
     for circumstance in each.forbidden_runs:
         yield f"the body ran {circumstance}"
+    for token in sorted(each.needless_doubts):
+        yield f"token {token} left it in doubt, although that attempt only looked it up"
     if each.closed == "done" and each.booked is None:
         yield "it is listed as done, but is not in the ledger"
     if each.closed != "done" and references(each.outcomes):

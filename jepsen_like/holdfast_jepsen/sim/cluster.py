@@ -95,15 +95,26 @@ class Cluster(Nodes):
         self.liveness.start()
         if not self.mix.crowd:  # a crowd of sessions may overload the nodes and delay releases
             self.leaks.start()
-        for _ in range(self.mix.clients):
-            self.clients.append(self.new_client())
-            self.clients[-1].start(self._work)
+        self.start_clients(self.mix.clients)
         for number in range(1, WATCHERS + 1):
             name = f"w{number}"
             Watcher(name, self, Rng(self._seed, name), self.watch_events).start()
         reader = Reader("r1", self, Rng(self._seed, "r1"))
         reader.start()
         self.invariants.on_elected = reader.on_elected
+
+    def start_clients(self, count: int) -> None:
+        """Start `count` more clients that run the workload."""
+        for _ in range(count):
+            self.clients.append(self.new_client())
+            self.clients[-1].start(self._work)
+
+    def crash_clients(self) -> None:
+        """Crash all clients, without replacing them."""
+        for client in self.clients:
+            self.completed_by_crashed_clients += client.completed_count
+            client.crash()
+        self.clients.clear()
 
     def new_client(self, mix: WorkloadParameters | None = None) -> SimClient:
         """Create a simulated client process with the workload parameters `mix`, which default to those of the cluster."""

@@ -25,6 +25,8 @@ MEMBERSHIP_RUN_SHARE = 0.2
 """The share of the runs with membership changes."""
 LIMIT_CHANGE_RUN_SHARE = 0.25
 """The share of the runs in which the limits and quotas change. These runs are also checked against the reference model."""
+OLDER_BACKUP_RUN_SHARE = 0.3
+"""The share of the runs of the `once` workload whose payments continue on a cluster restored from an older backup."""
 OUTAGE_RUN_SHARE = 0.125
 """The share of the seeds that are outage runs (`sim.nemesis.outages`)."""
 
@@ -63,6 +65,8 @@ class RunOptions:
     """The share of the runs that are checked against the reference model."""
     outage_share: float = OUTAGE_RUN_SHARE
     """The share of the seeds that are outage runs, unless the faults, the pace or the workload are given."""
+    older_backup_share: float = OLDER_BACKUP_RUN_SHARE
+    """The share of the runs of the `once` workload that restore an older backup. Its control without `verify` always does."""
 
     scenario: str | None = None
     """The name of a scenario of `sim.reach`, or empty for none. With None the seed decides, unless other options select the run."""
@@ -74,6 +78,8 @@ class RunOptions:
     """Draws faults that are added to the schedule."""
     on_start: Callable[[Cluster, Rng], None] = lambda cluster, rng: None
     """Starts further workloads or checkers, just before the cluster starts."""
+    on_restore: Callable[[Cluster, Rng], None] = lambda cluster, rng: None
+    """Does the same for the cluster on which payments continue after the restore of an older backup."""
     also_check: Callable[[int], list[str]] = lambda seed: []
     """Runs another simulation of the seed after the cluster's, and returns its violations."""
 

@@ -29,6 +29,7 @@ from holdfast_jepsen.sim.cluster import Cluster
 from holdfast_jepsen.sim.node import stores
 from holdfast_jepsen.sim.node.message_engine import DATA_DIR, RESERVE_BYTES, SEGMENT_BYTES
 from holdfast_jepsen.sim.node.stores import CLUSTER
+from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
     from holdfast.table.state import State
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.node.server import NodeSettings
+
+BACKUP_RETRY_INTERVAL = SECOND
 
 
 def take_backup(cluster: Cluster) -> Path | None:
@@ -57,10 +60,24 @@ def take_backup(cluster: Cluster) -> Path | None:
     return None
 
 
+class OlderBackup:
+    """A backup from the midst of a run's payments. `path` is None until a node has provided it, at time `at` or later."""
+
+    def __init__(self, cluster: Cluster, at: int) -> None:
+        self.path: Path | None = None
+        self._cluster = cluster
+        cluster.world.at(at, self._take)
+
+    def _take(self) -> None:
+        self.path, world = take_backup(self._cluster), self._cluster.world
+        if self.path is None:
+            world.after(BACKUP_RETRY_INTERVAL * world.pace, self._take)
+
+
 def restore_cluster(
-    old: Cluster, backup: Path, seed: int, rng: Rng, settings: NodeSettings
+    old: Cluster, backup: Path, seed: int, rng: Rng, settings: NodeSettings, *, on_sockets: bool
 ) -> Cluster:
-    """Stop the `old` cluster, and return a new, started cluster restored from `backup`.
+    """Stop the `old` cluster, and return a new cluster restored from `backup`, which has no clients and is not started.
 
     Errors in the restored state are recorded as violations of the new cluster.
     """
@@ -76,6 +93,7 @@ def restore_cluster(
         settings=settings,
         mix=replace(old.mix, clients=0),
         carry=None,
+        on_sockets=on_sockets,
     )
     new.invariants.previous_holds = old.invariants.previous_holds
     config = _build_config(new.names, settings)
@@ -84,7 +102,6 @@ def restore_cluster(
     highest = old.invariants.last_token
     for wrong in _check_restored(backup, new.servers[0].disk, settings, highest, keep_holds):
         new.invariants.report_violation(f"after a restore {wrong}")
-    new.start()
     return new
 
 

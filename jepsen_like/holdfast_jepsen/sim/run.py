@@ -55,7 +55,7 @@ from holdfast_jepsen.sim.workload.random_operations import RandomOperationsWorkl
 from holdfast_jepsen.sim.world import World
 from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload import catalog as workloads
-from holdfast_jepsen.workload import redis_transactions
+from holdfast_jepsen.workload import once, redis_transactions
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -87,6 +87,12 @@ LATE_VOTE_RUN_SHARE = 0.3
 """The share of the runs in which, until the heal, votes may be delayed into a later election round."""
 RESTORE_RUN_SHARE = 0.3
 """The share of the runs that end with a restore from a backup."""
+LAST_PAYMENTS_TIME = 1500 * MILLISECOND
+"""The time for which payments resume before their cluster is lost, so that it has attempts and doubts that no backup has."""
+RESTORED_PAYMENTS_TIME = 5 * SECOND
+"""The time for which faulty workers get old and new messages on the restored cluster."""
+RESTORE_FAULT_RATE = 0.08
+"""The probability of a worker fault at each step in these two periods. They are short, and workers must die in a lookup."""
 FORCE_RELEASE_RUN_SHARE, FORCE_RELEASE_CHANCE = 0.3, 0.1
 """The share of the runs in which an operator force-releases locks, and the chance that it does so at each poll."""
 OUTAGE_STRETCH = 2
@@ -310,6 +316,7 @@ def _run_phases(seed: int, run_options: RunOptions, world: World, faults: int) -
     _start_background_workloads(cluster, seed, may_force=not is_outage)
     if cluster.payments is not None:
         cluster.payments.schedule_faults(warm_up, warm_up + faults)
+    older = _schedule_older_backup(cluster, seed, run_options, plan, warm_up, warm_up + faults)
     phases: list[int] = []
     final_check: _FinalCheck | None = None
     try:
@@ -341,8 +348,15 @@ def _run_phases(seed: int, run_options: RunOptions, world: World, faults: int) -
                 check_invariants(server.node.machine)
         if final_check.has_passed and cluster.servers[0].settings.engine_class is StreamEngine:
             check_admin_requests(cluster, ending)
-        if final_check.has_passed and backup is not None:
-            _restore(cluster, backup, seed, ending, settings)
+        if final_check.has_passed and older is not None and older.path is not None:
+            _restore_payments(cluster, older.path, seed, ending, settings, run_options)
+        elif final_check.has_passed and backup is not None:
+            new = restore.restore_cluster(cluster, backup, seed, ending, settings, on_sockets=False)
+            new.start()
+            _start_background_workloads(new, seed)
+            _check_restored_cluster(cluster, new)
+            if new.payments is not None:
+                new.payments.backend.close()
     except AvailabilityViolation as broken:
         cluster.invariants.report_violation(str(broken))
     except Exception as error:  # noqa: BLE001 - any exception from the product is a violation
@@ -355,21 +369,71 @@ def _run_phases(seed: int, run_options: RunOptions, world: World, faults: int) -
     return _check_run(seed, cluster, nemesis, plan, phases, final_check)
 
 
-def _restore(cluster: Cluster, backup: Path, seed: int, rng: Rng, settings: NodeSettings) -> None:
-    """Restore a new cluster from `backup`, and check that a client acquires every key there with higher tokens than before."""
-    new = restore.restore_cluster(cluster, backup, seed, rng, settings)
-    _start_background_workloads(new, seed)
+def _schedule_older_backup(
+    cluster: Cluster,
+    seed: int,
+    run_options: RunOptions,
+    plan: list[schedule.Fault],
+    begin: int,
+    end: int,
+) -> restore.OlderBackup | None:
+    """Have a backup taken between `begin` and `end`, if this run's payments are to lose the records of the time after it."""
+    rng, name = Rng(seed, "older backup"), cluster.mix.name
+    # The handler of an order from before an upgrade cannot verify.
+    if name not in once.RECONCILED or any(each.kind in NEEDS_OLD_VERSIONS for each in plan):
+        return None
+    if not rng.chance(1.0 if name == once.UNVERIFIED else run_options.older_backup_share):
+        return None
+    return restore.OlderBackup(cluster, rng.between(begin, end))
+
+
+def _restore_payments(
+    old: Cluster, backup: Path, seed: int, rng: Rng, settings: NodeSettings, run_options: RunOptions
+) -> None:
+    """Lose the cluster and its workers in the midst of further payments, continue them on its older backup, and audit them again."""
+    world, lost = old.world, old.payments
+    assert lost is not None
+    if lost.audit.violations:
+        return
+    lost.backend.prepare_for_loss()
+    _run_faulty_workers(old, old.mix.clients, LAST_PAYMENTS_TIME)
+    old.crash_clients()
+    new = restore.restore_cluster(old, backup, seed, rng, settings, on_sockets=old.tcp is not None)
+    assert new.payments is not None
+    new.payments.take_over(lost)
+    world.note("the payments continue on an older backup")
+    run_options.on_restore(new, rng)
+    new.start()
+    _start_background_workloads(new, seed, may_force=False)
+    _run_faulty_workers(new, old.mix.clients, RESTORED_PAYMENTS_TIME)
+    new.heal()
+    _check_restored_cluster(old, new, with_payments=True)
+    lost.audit = new.payments.audit
+    lost.audit.violations[:] = [f"after a restore {each}" for each in lost.audit.violations]
+
+
+def _run_faulty_workers(cluster: Cluster, count: int, duration: int) -> None:
+    world = cluster.world
+    assert cluster.payments is not None
+    end = world.now + duration * world.pace
+    cluster.payments.schedule_faults(world.now, end, RESTORE_FAULT_RATE)
+    cluster.start_clients(count)
+    world.run(end)
+
+
+def _check_restored_cluster(cluster: Cluster, new: Cluster, *, with_payments: bool = False) -> None:
+    """Check that a client acquires every key of the `new` cluster with higher tokens than before, and report to the old one."""
     final_check = _FinalCheck(new)
     final_check.run(lambda: final_check.has_passed)
-    new.clients[0].crash()
-    if new.payments is not None:
-        new.payments.backend.close()
+    if final_check.has_passed and with_payments and new.payments is not None:
+        new.payments.finish(new.clients[0])
+    new.crash_clients()
     if not final_check.has_passed:
         new.invariants.report_violation(f"after a restore {final_check.failure_message}")
     lowest = min(new.invariants.tokens, default=cluster.invariants.last_token + 1)
     if lowest <= cluster.invariants.last_token:
         new.invariants.report_violation(f"token {lowest} was granted a second time after a restore")
-    for violation in new.invariants.violations:
+    for violation in new.invariants.violations + new.history.client_violations:
         cluster.invariants.report_violation(violation)
 
 
@@ -514,10 +578,8 @@ class _FinalCheck:
         self._keys = list(cluster.mix.keys)
         self._cluster = cluster
         self._client = cluster.new_client()
-        for client in cluster.clients:
-            cluster.completed_by_crashed_clients += client.completed_count
-            client.crash()
-        cluster.clients[:] = [self._client]
+        cluster.crash_clients()
+        cluster.clients.append(self._client)
         self._has_passed = False
         self._client.start(self._work)
 

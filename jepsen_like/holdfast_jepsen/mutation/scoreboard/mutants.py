@@ -382,7 +382,7 @@ MUTANTS: tuple[Mutant, ...] = (
       for each in STEERED_MUTANTS],
     *[Mutant(each.name, "once", each.description,
              _patch(each.owner, each.attribute, each.value, workload=each.workload, scenario=each.scenario,
-                    model_checked_share=0.0))
+                    model_checked_share=0.0, older_backup_share=each.older_backup_share))
       for each in ONCE_MUTANTS],
     *[Mutant(each.name, "limits", each.description, _patch(each.owner, each.attribute, each.value, kinds=store_mutants.KINDS))
       for each in store_mutants.SIMULATED],

@@ -8,6 +8,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from holdfast.flows import Call
 from holdfast.grant import Grant
 from holdfast.once import NOT_DONE, OnceFunction
@@ -15,7 +17,7 @@ from holdfast.once.flow import OnceCall
 from holdfast.once.reconcile import KeyLookup, ReconcilePass
 from holdfast.once.serialization.digest import ArgumentHasher
 from holdfast.sessions.session import Session
-from holdfast.table import doubts
+from holdfast.table import doubts, incarnations, repeats, verification
 from holdfast_jepsen.workload.once import ONCE, WITH_OPERATOR
 
 
@@ -30,12 +32,17 @@ class AttributeMutant(NamedTuple):
     scenario: str = ""
     """The scenario of `sim.reach` that exposes the mutant, if it needs one."""
     workload: str = ONCE
+    older_backup_share: float = 0.0
+    """1 for a mutant that only the restore of an older backup exposes."""
 
 
 _find_doubt = doubts.find_doubt_after_attempt
 _create_lookup = KeyLookup.__init__
 _classify_error = OnceFunction.classify_error
 _mark = Session.mark
+_set_first_stage = verification.set_first_stage
+_add_attempt_fields = repeats.add_attempt_fields  # type: ignore[attr-defined]
+_recover_or_run_body = OnceCall._recover_or_run_body
 
 
 def _forget_doubt_after(ending: str) -> Any:
@@ -72,6 +79,20 @@ async def _mark_unless_pending(session: Session, hold: Any, mark: Any, after_ms:
         await _mark(session, hold, mark, after_ms)
 
 
+def _grant_lookup_only_if_asked(hold: Any, periods: Any, now_ms: int) -> None:
+    _set_first_stage(hold, periods, now_ms)
+    hold.stage = "lookup" if hold.terms.attempt.lookup else None
+
+
+def _repeat_grant_without_period(state: Any, hold: Any, granted: Any) -> Any:
+    return msgspec.structs.replace(_add_attempt_fields(state, hold, granted), verification=None)
+
+
+def _ignore_verify(call: OnceCall, report: Any) -> Any:
+    call.options = replace(call.options, verify=False)
+    return _recover_or_run_body(call, report)
+
+
 ONCE_MUTANTS: Final = (
     AttributeMutant("failure-drops-doubt", "an attempt that raises leaves its key free",
            doubts, "find_doubt_after_attempt", _forget_doubt_after("failed"), workload=WITH_OPERATOR),
@@ -99,4 +120,12 @@ ONCE_MUTANTS: Final = (
            Session, "mark", _mark_unless_pending),
     AttributeMutant("decline-not-stored", "a final error counts as one without effect",
            OnceFunction, "classify_error", _treat_final_as_no_effect),
+    AttributeMutant("restore-unverified", "a restore starts no verification period",
+           incarnations, "start_period_after_restore", lambda state: None, older_backup_share=1.0),
+    AttributeMutant("verify-leaves-doubt", "a verifying first attempt is not granted as a lookup",
+           verification, "set_first_stage", _grant_lookup_only_if_asked, older_backup_share=1.0),
+    AttributeMutant("verify-skipped", "the client runs the body of a verifying first attempt without a lookup",
+           OnceCall, "_recover_or_run_body", _ignore_verify, older_backup_share=1.0),
+    AttributeMutant("repeat-unverified", "a repeated grant does not name its verification period",
+           repeats, "add_attempt_fields", _repeat_grant_without_period, "hedged-payments"),
 )  # fmt: skip

@@ -10,7 +10,16 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from holdfast import wire
-from holdfast.table import attempts, doubts, holder_rules, redis_rules, rules, snapshot
+from holdfast.table import (
+    attempts,
+    doubts,
+    holder_rules,
+    redis_rules,
+    rules,
+    snapshot,
+    transfer,
+    transfer_rules,
+)
 from holdfast_coordinator.redis.view import KeyspaceView
 from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 
@@ -19,6 +28,7 @@ _begins_doubt = doubts.begins_doubt
 _find_doubt = doubts.find_doubt_after_attempt
 _may_take_over = attempts.may_take_over_in_doubt_key
 _check_mark_fits = holder_rules.check_mark_fits
+_decide_import = transfer.decide_import
 _apply_write = redis_rules._apply_write
 _remaining_ms = KeyspaceView.remaining_ms
 
@@ -59,6 +69,11 @@ def _undo_body_mark(hold: Any, operation: Any) -> Any:
     return _check_mark_fits(hold, operation)
 
 
+def _overwrite_other_result(record: Any, present: Any, *rest: Any) -> Any:
+    decision = _decide_import(record, present, *rest)
+    return _decide_import(record, None, *rest) if decision.outcome == "other_result" else decision
+
+
 def _write_under_same_version(state: Any, write: Any, owner: str) -> None:
     _apply_write(state, write, owner)
     if (record := state.occupants.get(write.key)) is not None:
@@ -92,6 +107,10 @@ TABLE_MUTANTS: Final = (
            doubts, "erase_kept_arguments", lambda *_: None, "attempts"),
     AttributeMutant("generation-not-saved", "a snapshot omits the new idempotency keys",
            snapshot, "_encode_generations", lambda _: [], "attempts"),
+    AttributeMutant("import-overwrites", "an import replaces a different result",
+           transfer, "decide_import", _overwrite_other_result, "attempts"),
+    AttributeMutant("import-ignores-floor", "an import leaves the tokens below the fences of the other store",
+           transfer_rules, "_find_token_above", lambda last_token, floor: last_token + 1, "attempts"),
     AttributeMutant("retry-under-new-bounds", "a retry is refused because the bounds on its fields have changed",
            rules, "relax_for_retry", lambda limits: limits, "live-limits"),
     AttributeMutant("version-kept", "a write that continues a Redis lock keeps its version",

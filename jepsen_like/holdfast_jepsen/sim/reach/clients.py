@@ -1,7 +1,7 @@
 """Coverage counters for rare situations in the client library, and the simulator presets that provoke them.
 
 They cover hedged requests, requests that the blocking client's threads send without the event loop, grants that are released before
-they reach their caller, and recovery in the `once` API, by duplicates, `settle` and `reconcile`.
+they reach their caller, and recovery in the `once` API, by duplicates, `settle` and `reconcile`, and after a restore.
 """
 
 from __future__ import annotations
@@ -24,8 +24,9 @@ from holdfast.protocol import bodies
 from holdfast.sessions import cleanup
 from holdfast.sessions.lease_keeper import LeaseKeeper
 from holdfast.sessions.session import Session
-from holdfast.table import rules
+from holdfast.table import doubts, holder_rules, repeats, rules
 from holdfast.wire import Code
+from holdfast_jepsen.history.payments import PREFIX
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.sim.nemesis.requests import RequestNemesis
 from holdfast_jepsen.sim.options import RunOptions
@@ -116,6 +117,24 @@ def _was_pending(call: OnceCall) -> bool:
     return call.hold.response.doubt_check_after_ms is not None
 
 
+def _is_verifying(hold: Any) -> bool:
+    """Return whether a hold is a payment's first attempt in the lookup that `verify=True` has asked for."""
+    if hold is None or hold.verification is None or not hold.keys[0].startswith(PREFIX):
+        return False
+    return hold.stage == "lookup" and not hold.terms.attempt.lookup
+
+
+def _probe_failed_verification(situation: str, ending: str) -> Probe:
+    """Return a probe for the lookups before a first attempt that end with `ending` and leave the key free."""
+    return Probe(
+        situation,
+        doubts,
+        "find_doubt_after_attempt",
+        before=lambda _, hold, ended, outcome: ending in (ended, outcome) and _is_verifying(hold),
+        after=lambda doubt, *_: doubt is None,
+    )
+
+
 def _probe_lookup(situation: str, *outcomes: str) -> Probe:
     """Return a probe for the lookups of `reconcile` that end with one of `outcomes`."""
     return Probe(situation, KeyLookup, "_report", lambda _, outcome, *__: outcome in outcomes)
@@ -154,6 +173,14 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("recover looks up pending work", OnceCall, "run_recover", before=_was_pending),
     Probe("settle finds work that no attempt has begun", OnceCall, "store_result",
           before=lambda call, _: call.options.lookup and call.hold.response.recovering is None),
+    Probe("the lookup of a first attempt finds the work", holder_rules, "keys_receiving_result",
+          before=_is_verifying),
+    Probe("the lookup of a first attempt finds nothing, and the body runs", holder_rules, "check_mark_fits",
+          before=lambda hold, operation: operation.mark == "body" and _is_verifying(hold)),
+    _probe_failed_verification("the lookup of a first attempt fails, and leaves no doubt", "failed"),
+    _probe_failed_verification("the lookup of a first attempt loses its lease, and leaves no doubt", "expired"),
+    Probe("the grant of a verifying attempt is repeated", repeats, "add_attempt_fields",
+          before=lambda _, hold, __: _is_verifying(hold)),
     _probe_lookup("reconcile settles a key", "settled", "declined"),
     _probe_lookup("reconcile waits for a late request", "not_done"),
     _probe_lookup("reconcile meets another call at a key", "busy", "changed"),
@@ -174,7 +201,13 @@ _HEDGED: Final = RunOptions(
     on_start=_start_request_faults,
 )
 SCENARIOS: Final[dict[str, RunOptions]] = {
-    "hedged-payments": replace(_HEDGED, workload=ONCE, parameters=_payment_parameters),
+    "hedged-payments": replace(
+        _HEDGED,
+        workload=ONCE,
+        parameters=_payment_parameters,
+        older_backup_share=1.0,
+        on_restore=_start_request_faults,
+    ),
     "hedged-locks": replace(
         _HEDGED,
         workload="many-keys",

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.checker.payments import Audit
 from holdfast_jepsen.units import MILLISECOND, SECOND
-from holdfast_jepsen.workload.once import ONCE
+from holdfast_jepsen.workload.once import RECONCILED
 from holdfast_jepsen.workload.once.backend import Backend
 from holdfast_jepsen.workload.once.worker import Worker
 
@@ -41,12 +41,18 @@ class SimPayments:
         self._cluster = cluster
         self._replace_client = replace_client
 
-    def schedule_faults(self, begin: int, end: int) -> None:
+    def schedule_faults(self, begin: int, end: int, rate: float = FAULT_RATE) -> None:
         """Enable payment worker faults from time `begin` to `end`. At `end`, also stop the operator from resolving orders."""
         world = self._cluster.world
-        world.at(begin, setattr, self.backend, "fault_rate", FAULT_RATE)
+        world.at(begin, setattr, self.backend, "fault_rate", rate)
         world.at(end, setattr, self.backend, "fault_rate", 0.0)
         world.at(end, setattr, self, "accepts_resolutions", False)
+
+    def take_over(self, lost: SimPayments) -> None:
+        """Continue the payments of the cluster from whose backup this one was restored, and replay their messages."""
+        self.backend.close()
+        self.backend = lost.backend
+        self.backend.replay_after_loss()
 
     async def work(self, client: SimClient) -> None:
         """Run a worker, and replace its process when it exits after SIGTERM."""
@@ -128,7 +134,7 @@ class SimProcess:
     def _handle(self, request: Request) -> str:
         cluster = self._cluster
         is_upgraded = not any(server.runs_old_version for server in cluster.servers)
-        self._backend.queue.is_reconciled = is_upgraded and cluster.mix.name == ONCE
+        self._backend.queue.is_reconciled = is_upgraded and cluster.mix.name in RECONCILED
         response = self._backend.handle(request)
         self._world.note(f"{self._client.name} {request}: {response}")
         return response

@@ -13,4 +13,7 @@ WITH_OPERATOR: Final = "once-with-operator"
 """The name of the workload that uses only the options of format level 5, and leaves doubt to redelivery and an operator."""
 CONTROL: Final = "lock-and-complete"
 """The name of the control workload, whose handler uses only `lock` and `complete`. Its runs must be invalid."""
-NAMES: Final = (ONCE, WITH_OPERATOR, CONTROL)
+UNVERIFIED: Final = "once-without-verify"
+"""The name of the control workload that is `ONCE` without `verify=True`. Its runs must be invalid if the store loses records."""
+RECONCILED: Final = (ONCE, UNVERIFIED)
+NAMES: Final = (ONCE, WITH_OPERATOR, CONTROL, UNVERIFIED)

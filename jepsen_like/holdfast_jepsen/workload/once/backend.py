@@ -17,7 +17,7 @@ from holdfast_jepsen.checker import payments as checker
 from holdfast_jepsen.history.payments import COLLECT, DECLINED, PENDING, Order
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import MILLISECOND
-from holdfast_jepsen.workload.once import ONCE
+from holdfast_jepsen.workload.once import RECONCILED
 from holdfast_jepsen.workload.once.orders import Message, OrderQueue
 from holdfast_jepsen.workload.once.provider import Behaviour, Provider
 
@@ -28,10 +28,13 @@ if TYPE_CHECKING:
 
 CURRENCY: Final = "EUR"
 BOOKED: Final = "booked"
+LOSSES: Final = "losses of records"
 REQUEST_LIFETIME_LEASES: Final = 2
 """The time for which the provider accepts the requests of an attempt, in the shortest leases of the workload."""
 CHECKOUT_CHANCE: Final = 0.04
 """The probability, at each delivery, that a customer pays on the provider's page. Only a webhook reports such a payment."""
+REPLAYS_MAX: Final = 40
+"""The number of orders that are replayed to the faulty workers after a loss of records. The others follow after the heal."""
 
 Caller: TypeAlias = Literal["message", "webhook", "reconcile", "reconcile with rerun"]
 
@@ -41,7 +44,8 @@ class Request:
     """A payment worker's request to the order queue, the payment provider or the ledger.
 
     `text` depends on `action`: the idempotency key for `execute`, the lock key that `token` fences for `book`, and the handler's
-    outcome for `acknowledge`. `began_at` is when the attempt of an `execute` first ran `recover` or the body.
+    outcome for `acknowledge`. `began_at` is when the attempt of an `execute` first ran `recover` or the body. `doubt` is the
+    token of the attempt in doubt that the attempt of a `search` has taken over.
     """
 
     action: Literal["take", "execute", "search", "book", "acknowledge"]
@@ -50,6 +54,7 @@ class Request:
     text: str = ""
     caller: Caller = "message"
     began_at: int = 0
+    doubt: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +78,7 @@ class Backend:
 
         lease_ns = mix.ttl_ms[0] * MILLISECOND
         self.queue = OrderQueue(mix.keys, Rng(seed, "orders"), redelivery_ns=2 * lease_ns)
-        self.queue.is_reconciled = mix.name == ONCE
+        self.queue.is_reconciled = mix.name in RECONCILED
         behaviour = Behaviour(
             (0, lease_ns, math.inf), request_lifetime_ns=compute_request_lifetime_ns(mix)
         )
@@ -91,6 +96,10 @@ class Backend:
         self._answers: dict[str, tuple[int, str]] = {}
         """By reconciled order: when a caller first reported it as done, declined or pending, and that outcome."""
         self._forbidden_runs: dict[str, list[str]] = {}
+        self._bare_lookups: set[int] = set()
+        """The tokens of the first attempts whose lookup failed or found an outcome, so that they can never run the body."""
+        self._needless_doubts: dict[str, set[int]] = {}
+        self._losses = 0
 
     def handle(self, request: Request) -> str:
         """Process one request atomically and return the response."""
@@ -107,7 +116,7 @@ class Backend:
                     order, request.text, request.token, now, request.began_at
                 )
             case "search":
-                return self.provider.search(order, request.token, now)
+                return self._search(order, request, now)
             case "book":
                 return self._book(order, request.text, request.token)
             case "acknowledge":
@@ -127,16 +136,34 @@ class Backend:
             self._book(order, order.customer, self._ledger.floor(order.customer) or token)
         return reference
 
+    def prepare_for_loss(self) -> None:
+        """Take orders, with provider faults, but without the two faults against which only the record of an order protects.
+
+        Without its record, a message with another amount is the first of its key, and a search that misses a pending payment
+        lets the body run. Call this while no worker runs.
+        """
+        self._is_open = True
+        self.queue.stop_altering()
+        self.provider.resume_faults()
+
+    def replay_after_loss(self) -> None:
+        """Let the provider forget its idempotency keys, and deliver the newest orders again, whose records the store has lost."""
+        self._losses += 1
+        self.provider.forget_keys()
+        self.queue.replay(self._list_replays()[-REPLAYS_MAX:])
+
     def stop_orders(self) -> list[Message]:
         """Stop publishing orders, heal the provider, and return the final messages.
 
-        These are a webhook for each checkout that no worker has acknowledged, and then every order created so far.
+        These are a webhook for each checkout that no worker has acknowledged, and then every order created so far. After a loss of
+        records, a replay of every order comes first, because `reconcile` cannot know of a doubt that was lost.
         """
         self._is_open = False
         self.provider.heal()
         unreported = [each for each in self._checkouts if each.key not in self._outcomes]
         webhooks = [Message(each, is_webhook=True) for each in unreported]
-        return [*webhooks, *map(Message, self.queue.orders.values())]
+        first = self._list_replays() if self._losses else webhooks
+        return [*first, *map(Message, self.queue.orders.values())]
 
     def audit(self, closed: Mapping[str, str]) -> checker.Audit:
         """Check the payment provider's records against the ledger, the workers' outcomes and the cluster's state of each order.
@@ -158,10 +185,13 @@ class Backend:
                 unchecked_repeats=self.provider.unchecked_repeats.get(key, ()),
                 is_declined=self.provider.statuses.get(key) == DECLINED,
                 forbidden_runs=self._forbidden_runs.get(key, ()),
+                needless_doubts=self._needless_doubts.get(key, ()),
             )
             for key, order in self.queue.orders.items()
         )
-        audit.counts.update(self.provider.counts + self.queue.counts)
+        audit.counts.update(
+            self.provider.counts + self.queue.counts + Counter({LOSSES: self._losses})
+        )
         try:
             self._ledger.check_balanced()
         except Unbalanced as error:
@@ -177,6 +207,19 @@ class Backend:
             self._checkouts.append(order := self.queue.create_collect())
             self.provider.accept_checkout(order, now)
         return self.queue.take(now)
+
+    def _list_replays(self) -> list[Message]:
+        checkouts = set(self._checkouts)
+        orders = self.queue.orders.values()
+        return [Message(each, is_webhook=each in checkouts, is_replay=True) for each in orders]
+
+    def _search(self, order: Order, request: Request, now: int) -> str:
+        found = self.provider.search(order, request.token, now)
+        if request.doubt is None and found not in ("", PENDING):
+            self._bare_lookups.add(request.token)
+        elif request.doubt in self._bare_lookups:
+            self._needless_doubts.setdefault(order.key, set()).add(request.doubt)
+        return found
 
     def _check_body_may_run(self, order: Order, request: Request) -> None:
         answered_at, outcome = self._answers.get(order.key, (math.inf, ""))

@@ -42,7 +42,8 @@ class Handlers:
     """The payment handlers for one delivered message, or for one pass of `reconcile`.
 
     `step` is called between a handler's steps and may inject a fault. `latency` is the payment provider's response time in seconds,
-    and `check_after` the time after which a pending payment is looked up. `now` returns the harness's time.
+    and `check_after` the time after which a pending payment is looked up. `now` returns the harness's time. With `verifies`, the
+    handler of reconciled orders has `verify=True`.
     """
 
     library: holdfast.AsyncClient
@@ -54,6 +55,7 @@ class Handlers:
     check_after: float
     caller: Caller
     now: Callable[[], int]
+    verifies: bool
     _began_at: dict[int, int] = field(default_factory=dict)
     """By token: when the attempt first ran `recover` or the body."""
 
@@ -65,6 +67,7 @@ class Handlers:
             retain=RETAIN_SECONDS,
             lock="{order.customer}",
             recover=self._recover if recoverable else None,
+            verify=is_reconciled and self.verifies,
             no_effect=RateLimited if is_reconciled else Declined,
             final=Declined if is_reconciled else (),
             keep=is_reconciled,
@@ -98,7 +101,8 @@ class Handlers:
         grant = holdfast.current_grant()
         self._began_at[grant.token] = self.now()
         await self.step("before search")
-        reference = await self.send(Request("search", order, grant.token))
+        doubt = grant._hold.response.recovering
+        reference = await self.send(Request("search", order, grant.token, doubt=doubt))
         await self.step("after search")
         if not reference:
             return holdfast.NOT_DONE

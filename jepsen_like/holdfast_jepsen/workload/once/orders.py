@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.history.payments import COLLECT, Order
@@ -44,6 +44,8 @@ class Message:
 
     order: Order
     is_webhook: bool = False
+    is_replay: bool = field(default=False, compare=False)
+    """Whether the message is sent again because the store has lost records."""
 
 
 @dataclass(slots=True, eq=False)
@@ -66,6 +68,7 @@ class OrderQueue:
         self._rng = rng
         self._redelivery_ns = redelivery_ns
         self._entries: list[_Entry] = []
+        self._altered_share = ALTERED_SHARE
 
     def take(self, now: int) -> Message:
         """Return a random visible message, and hide it until it is due for redelivery."""
@@ -98,8 +101,21 @@ class OrderQueue:
                     order.payment, action, order.customer, order.amount // 3
                 )
                 self._publish(refund)
-        if self._rng.chance(ALTERED_SHARE):
+        if self._rng.chance(self._altered_share):
             self._entries.append(_Entry(Message(replace(order, amount=order.amount + 1))))
+
+    def stop_altering(self) -> None:
+        """Withdraw the messages with another amount, and send no further ones."""
+        self._altered_share = 0.0
+        self._entries = [
+            each
+            for each in self._entries
+            if each.message.order == self.orders[each.message.order.key]
+        ]
+
+    def replay(self, messages: list[Message]) -> None:
+        """Publish old messages again, ahead of all others. A failed delivery of one is not repeated."""
+        self._entries[:0] = [_Entry(each, is_redelivered=False) for each in messages]
 
     def publish_webhook(self, order: Order) -> None:
         """Lose a webhook, or publish one or two copies of it ahead of all messages, so that it races with the call."""

@@ -28,6 +28,8 @@ TIMEOUT: Final = "timeout"
 RATE_LIMITED: Final = "rate limited"
 PENDING_LIFETIMES_MAX: Final = 2
 """The longest time for which a payment is pending, in request lifetimes."""
+SEARCH_TIMEOUT_CHANCE: Final = 0.25
+"""The probability that a search times out around a loss of records, so that many lookups before a first attempt fail."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +55,7 @@ class Behaviour:
     """For each pending payment: it ends as declined."""
     unlisted: float = 0.7
     """A search misses a pending payment that is in `Provider.may_be_unlisted`."""
+    search_timeout: float = 0.0
 
 
 class Provider:
@@ -77,11 +80,11 @@ class Provider:
         self.unchecked_repeats: dict[str, list[int]] = {}
         """By order: the tokens that repeated a request which was not refused, although nobody had searched for it since."""
         self.counts: Counter[str] = Counter()
-        self._behaviour = behaviour
+        self._behaviour = self._faulty_behaviour = behaviour
         self._rng = rng
         self._send_webhook = send_webhook
-        self._responses: dict[str, tuple[str, float]] = {}
-        """By idempotency key: the first response, and when it is forgotten."""
+        self._responses: dict[str, tuple[str, int, float]] = {}
+        """By idempotency key: the first response, when it was given, and when it is forgotten."""
         self._searched_by: dict[str, int] = {}
         """By order: the highest token whose search found nothing."""
         self._unrefused: dict[str, set[int]] = {}
@@ -107,8 +110,23 @@ class Provider:
             queued=0.0,
             rate_limit=0.0,
             outage=0.0,
+            search_timeout=0.0,
             pending=0.0,
         )
+
+    def resume_faults(self) -> None:
+        """Undo `heal`, but let searches time out more often instead of missing a pending payment."""
+        self._behaviour = replace(
+            self._faulty_behaviour, unlisted=0.0, search_timeout=SEARCH_TIMEOUT_CHANCE
+        )
+
+    def forget_keys(self) -> None:
+        """Forget each idempotency key so far once it is a request lifetime old. Until then, a request in flight may need it."""
+        lifetime_ns = self._behaviour.request_lifetime_ns
+        self._responses = {
+            key: (response, given_at, min(forgotten_at, given_at + lifetime_ns))
+            for key, (response, given_at, forgotten_at) in self._responses.items()
+        }
 
     def execute(
         self, order: Order, idempotency_key: str, token: int, now: int, began_at: int = 0
@@ -143,7 +161,7 @@ class Provider:
         if not order.is_reconciled:
             movements = self.movements.get(order.key)
             found = movements[0].reference if movements else ""
-        elif self._is_down(now):
+        elif self._is_down(now) or self._does_search_time_out():
             return TIMEOUT
         else:
             found = self.statuses.get(order.key, "")
@@ -186,6 +204,10 @@ class Provider:
             self._outage_ends_at = now + self._rng.between(1, self._behaviour.request_lifetime_ns)
         return now < self._outage_ends_at
 
+    def _does_search_time_out(self) -> bool:
+        chance = self._behaviour.search_timeout
+        return chance > 0 and self._rng.chance(chance)
+
     def _respond(self, order: Order, idempotency_key: str, token: int, now: int) -> str:
         if self._rng.chance(self._behaviour.timeout_before):
             self.counts["timeouts before processing"] += 1
@@ -197,7 +219,7 @@ class Provider:
         return response
 
     def _process(self, order: Order, idempotency_key: str, token: int, now: int) -> str:
-        response, forgotten_at = self._responses.get(idempotency_key, ("", 0))
+        response, _, forgotten_at = self._responses.get(idempotency_key, ("", 0, 0))
         if response:
             self.counts["keys replayed" if now < forgotten_at else "keys forgotten"] += 1
         if now >= forgotten_at:
@@ -205,7 +227,7 @@ class Provider:
             lifetime = self._rng.choice(self._behaviour.key_lifetimes_ns)
             if order.is_reconciled:
                 lifetime = max(lifetime, self._behaviour.request_lifetime_ns)
-            self._responses[idempotency_key] = response, now + lifetime
+            self._responses[idempotency_key] = response, now, now + lifetime
         return response
 
     def _decide(self, order: Order, token: int, now: int) -> str:

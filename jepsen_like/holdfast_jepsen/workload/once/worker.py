@@ -15,7 +15,7 @@ from holdfast_jepsen.checker.payments import IN_DOUBT, MISMATCH, NOT_DONE
 from holdfast_jepsen.history.payments import DECLINED, PENDING, PREFIX
 from holdfast_jepsen.units import SECOND
 from holdfast_jepsen.workload import recorder
-from holdfast_jepsen.workload.once import CONTROL, ONCE
+from holdfast_jepsen.workload.once import CONTROL, RECONCILED, UNVERIFIED
 from holdfast_jepsen.workload.once.backend import Delivery, Request, compute_request_lifetime_ns
 from holdfast_jepsen.workload.once.handlers import Declined, HandlerError, Handlers, RateLimited
 
@@ -106,7 +106,7 @@ class Worker:
         mix, rng = self._client.mix, self._client.rng
         library = self._client.connect(self._ttl_ms)
         loops = [self._consume(library) for _ in range(2 if rng.chance(mix.pairs) else 1)]
-        if mix.name == ONCE and rng.chance(RECONCILER_SHARE):
+        if mix.name in RECONCILED and rng.chance(RECONCILER_SHARE):
             loops.append(self._reconcile_periodically(library))
         try:
             await asyncio.gather(*loops)
@@ -117,15 +117,15 @@ class Worker:
     async def finish(self, messages: list[Message]) -> None:
         """Handle each of `messages` without injecting faults, until its outcome is definite, and remove it from the list.
 
-        The webhooks come first, and `reconcile` follows. A reconciled order is delivered only if it is done or declined by then, so
-        that no message finishes what `reconcile` has left open.
+        The webhooks and replays come first, and `reconcile` follows. A reconciled order is then delivered only if it is done or
+        declined, so that no message finishes what `reconcile` has left open.
         """
         mix = self._client.mix
         library = self._client.connect(FINAL_TTL_MS * mix.pace)
         try:
-            while messages and messages[0].is_webhook:
+            while messages and (messages[0].is_webhook or messages[0].is_replay):
                 await self._deliver_first(library, messages)
-            if mix.name == ONCE:
+            if mix.name in RECONCILED:
                 # An acquire of a dead worker may have been in flight. Its key is listed only once that hold has ended.
                 await self._client.acquire_every_key(list(mix.keys), FINAL_TTL_MS * mix.pace)
                 await self._reconcile_until_finished(library)
@@ -197,6 +197,7 @@ class Worker:
             check_after=CHECK_AFTER_LIFETIMES * self._lifetime,
             caller=caller,
             now=lambda: client.true_time,
+            verifies=client.mix.name != UNVERIFIED,
         )
 
     async def _run_handler(self, handlers: Handlers, message: Message) -> str:
