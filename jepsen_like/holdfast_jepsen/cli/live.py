@@ -41,7 +41,7 @@ def add_to(commands: Any) -> None:
         "--nemesis",
         help=f"kinds of faults, or groups of them: {', '.join(GROUPS)}, all; {DEFAULT_NEMESIS} if not given, "
         "and all that there are for "
-        "a store",
+        "a store, except drop-tables",
     )
     live.add_argument(
         "--time",

@@ -27,11 +27,20 @@ from holdfast.stores.capabilities import SupportedOperations
 from holdfast_jepsen.checker import ledger as checker
 from holdfast_jepsen.checker.payments import Audit
 from holdfast_jepsen.history import History
-from holdfast_jepsen.live import ledger, mutant, namespaces, payments, small_disk, stores
+from holdfast_jepsen.live import (
+    dropped_tables,
+    ledger,
+    mutant,
+    namespaces,
+    payments,
+    small_disk,
+    stores,
+)
 from holdfast_jepsen.live import verdict as verdicts
 from holdfast_jepsen.live.client import LiveClient, PersistentHistory, RunClock, read_histories
 from holdfast_jepsen.live.client_pool import ClientPool
 from holdfast_jepsen.live.cluster import LiveCluster
+from holdfast_jepsen.live.dropped_tables import DROP_TABLES
 from holdfast_jepsen.live.namespaces import NamespaceNetwork
 from holdfast_jepsen.live.nemesis import outages
 from holdfast_jepsen.live.nemesis.clients import ClientNemesis
@@ -223,7 +232,14 @@ def _recreate_directory(directory: Path) -> None:
 async def _run_on_store(stage: _RunContext) -> LiveResult:
     """Run the clients and checkers against Redis, PostgreSQL or SQLite as the lock backend, instead of a Holdfast cluster."""
     options, say = stage.options, stage.say
-    kinds = plan.parse_kinds(options.nemesis, stores.fault_groups(options.store))
+    groups = stores.fault_groups(options.store)
+    if DROP_TABLES in options.nemesis:  # only by name, because it suspends the checkers of locks
+        if options.store not in dropped_tables.STORES or options.workload not in once.RECONCILED:
+            raise Unavailable(
+                f"{DROP_TABLES} needs --store {' or '.join(dropped_tables.STORES)}, and --workload {' or '.join(once.RECONCILED)}"
+            )
+        groups = {**groups, DROP_TABLES: (DROP_TABLES,)}
+    kinds = plan.parse_kinds(options.nemesis, groups)
     if options.workload not in STORE_WORKLOADS:
         raise Unavailable(f"a store has no {options.workload}; it has {', '.join(STORE_WORKLOADS)}")
     _recreate_directory(stage.directory)
@@ -244,7 +260,12 @@ async def _run_on_store(stage: _RunContext) -> LiveResult:
         say(f"seed {options.seed}: {subject.description}")
         clients = stage.create_clients(subject.urls)
         stack.push_async_callback(clients.stop)
-        nemesis = ClientNemesis(clients, say, lambda: int(stage.world.now), store.faults)
+        faults = dict(store.faults)
+        if DROP_TABLES in kinds and stage.payments is not None:
+            backend = stage.payments.backend
+            backend.prepare_for_loss()
+            faults[DROP_TABLES] = dropped_tables.build_fault(store.address.url, backend)
+        nemesis = ClientNemesis(clients, say, lambda: int(stage.world.now), faults)
         return await _run_phases(stage, subject, clients, nemesis, kinds)
 
 
@@ -356,6 +377,7 @@ async def _run_phases(
         phases=phases,
         harness_errors=[*clients.harness_errors, *afterwards.doubts],
         tokens_rise=subject.tokens_rise,
+        keeps_locks=not nemesis.fired[DROP_TABLES],
     )
     shifted = [_shifted(fault, begin) for fault in faults]
     acts = [(_shifted(fault, begin), at, what) for fault, at, what in nemesis.acts]

@@ -64,6 +64,7 @@ def check_run(
     phases: tuple[int, int, int],
     harness_errors: Sequence[str],
     tokens_rise: bool = True,
+    keeps_locks: bool = True,
 ) -> LiveVerdict:
     """Run all checkers on the history of a live run, and return the verdict.
 
@@ -77,15 +78,17 @@ def check_run(
         phases: When the faults began, the healing began and the clients stopped, in nanoseconds since the run began.
         harness_errors: Problems of the harness, which make the run `unknown`.
         tokens_rise: Whether fencing tokens must increase across keys. The order within each key is always checked.
+        keeps_locks: False if a fault has deleted the locks, sessions and done records, so that nothing is promised of them.
     """
-    found = [*failures, *ordering.check_mutual_exclusion(history)]
+    locks = history if keeps_locks else History()
+    found = [*failures, *ordering.check_mutual_exclusion(locks)]
     found += ordering.check_token_order(history) if tokens_rise else []
-    found += ordering.check_session_lifetimes(history)
+    found += ordering.check_session_lifetimes(locks)
     found += watches.check(_covered_by_event_log(history, events), events, has_gaps=False)
     doubts = list(harness_errors)
     culprits: list[Operation] = []
     illegal: list[str] = []
-    for verdict in linearizability.check(history):
+    for verdict in linearizability.check(locks):
         if verdict.answer == "illegal":
             found.append(str(verdict))
             culprits += verdict.culprits
