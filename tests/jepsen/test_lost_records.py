@@ -8,7 +8,6 @@ import time
 from dataclasses import replace
 
 import pytest
-from kit.waiting import until
 from live_runs import live
 
 from holdfast_jepsen.command import main
@@ -25,6 +24,7 @@ from holdfast_jepsen.workload.once import ONCE, UNVERIFIED
 from holdfast_jepsen.workload.once.backend import LOSSES, Backend, compute_request_lifetime_ns
 from holdfast_jepsen.workload.once.provider import PENDING_LIFETIMES_MAX, Behaviour, Provider
 from holdfast_jepsen.workload.once.worker import Worker
+from kit.waiting import until
 
 pytestmark = pytest.mark.timeout(300)
 TWICE = "the provider moved the money 2 times"

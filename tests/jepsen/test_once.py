@@ -97,6 +97,7 @@ def test_payment_checker_accepts_a_doubt_that_outlives_a_declined_retry() -> Non
         (PAID, {"outcomes": [DECLINED, "psp-1"]}, "a duplicate does not get it"),
         (PAID, {"booked": 899}, "the order is for 900"),
         (PAID, {"movements": [FIRST, SECOND]}, TWICE),
+        (PAID, {"needless_doubts": {7}}, "token 7 left it in doubt"),
         (PAID, {"forbidden_runs": ["under a webhook call"]}, "the body ran under a webhook"),
     ],
 )
@@ -207,7 +208,7 @@ def test_reconcilers_finish_every_payment_under_worker_provider_and_node_faults(
     """Seeds run until every kind of fault and every final state has occurred."""
     run_options = RunOptions(workload=ONCE, kinds=("kill-leader", "halves", "slow-client"))
     expected = {
-        *(f"worker-{kind}" for kind in FAULTS), *run_options.kinds,
+        *(f"worker-{kind}" for kind in FAULTS), "worker-rollback", *run_options.kinds,
         "collects done", "refunds done", "collects declined", "collects unpaid", "payload mismatches",
         "pending payments that succeeded", "pending payments that bounced", "rate limits behind a queued request",
         "searches that missed a pending payment", "outages", "checkouts",

@@ -390,7 +390,7 @@ def _schedule_older_backup(
 def _restore_payments(
     old: Cluster, backup: Path, seed: int, rng: Rng, settings: NodeSettings, run_options: RunOptions
 ) -> None:
-    """Lose the cluster and its workers in the midst of further payments, continue them on its older backup, and audit them again."""
+    """Lose the cluster and its workers during further payments, continue them on its older backup, and audit them again."""
     world, lost = old.world, old.payments
     assert lost is not None
     if lost.audit.violations:

@@ -16,6 +16,7 @@ from holdfast.once import NOT_DONE, OnceFunction
 from holdfast.once.flow import OnceCall
 from holdfast.once.reconcile import KeyLookup, ReconcilePass
 from holdfast.once.serialization.digest import ArgumentHasher
+from holdfast.once.transactions import TransactionOption
 from holdfast.sessions.session import Session
 from holdfast.table import doubts, incarnations, repeats, verification
 from holdfast_jepsen.workload.once import ONCE, WITH_OPERATOR
@@ -120,6 +121,8 @@ ONCE_MUTANTS: Final = (
            Session, "mark", _mark_unless_pending),
     AttributeMutant("decline-not-stored", "a final error counts as one without effect",
            OnceFunction, "classify_error", _treat_final_as_no_effect),
+    AttributeMutant("done-before-commit", "a result is stored although the caller's transaction may roll back",
+           TransactionOption, "list_awaited", lambda *_: []),
     AttributeMutant("restore-unverified", "a restore starts no verification period",
            incarnations, "start_period_after_restore", lambda state: None, older_backup_share=1.0),
     AttributeMutant("verify-leaves-doubt", "a verifying first attempt is not granted as a lookup",

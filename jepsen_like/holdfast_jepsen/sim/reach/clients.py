@@ -173,6 +173,7 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("recover looks up pending work", OnceCall, "run_recover", before=_was_pending),
     Probe("settle finds work that no attempt has begun", OnceCall, "store_result",
           before=lambda call, _: call.options.lookup and call.hold.response.recovering is None),
+    Probe("a result of once is stored after the caller's commit", OnceCall, "store_committed_result"),
     Probe("the lookup of a first attempt finds the work", holder_rules, "keys_receiving_result",
           before=_is_verifying),
     Probe("the lookup of a first attempt finds nothing, and the body runs", holder_rules, "check_mark_fits",

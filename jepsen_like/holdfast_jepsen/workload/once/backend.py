@@ -45,7 +45,8 @@ class Request:
 
     `text` depends on `action`: the idempotency key for `execute`, the lock key that `token` fences for `book`, and the handler's
     outcome for `acknowledge`. `began_at` is when the attempt of an `execute` first ran `recover` or the body. `doubt` is the
-    token of the attempt in doubt that the attempt of a `search` has taken over.
+    token of the attempt in doubt that the attempt of a `search` has taken over. If that attempt is `in_transaction`, it
+    leaves a doubt until the commit.
     """
 
     action: Literal["take", "execute", "search", "book", "acknowledge"]
@@ -55,6 +56,7 @@ class Request:
     caller: Caller = "message"
     began_at: int = 0
     doubt: int | None = None
+    in_transaction: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,7 +217,7 @@ class Backend:
 
     def _search(self, order: Order, request: Request, now: int) -> str:
         found = self.provider.search(order, request.token, now)
-        if request.doubt is None and found not in ("", PENDING):
+        if request.doubt is None and found not in ("", PENDING) and not request.in_transaction:
             self._bare_lookups.add(request.token)
         elif request.doubt in self._bare_lookups:
             self._needless_doubts.setdefault(order.key, set()).add(request.doubt)

@@ -16,6 +16,8 @@ from holdfast_jepsen.workload.once.provider import RATE_LIMITED, TIMEOUT
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from sqlalchemy.ext.asyncio import AsyncSession
+
     from holdfast_jepsen.workload.once.backend import Caller
 
     OnceHandler = Callable[[Order], Awaitable[Receipt]]
@@ -43,7 +45,7 @@ class Handlers:
 
     `step` is called between a handler's steps and may inject a fault. `latency` is the payment provider's response time in seconds,
     and `check_after` the time after which a pending payment is looked up. `now` returns the harness's time. With `verifies`, the
-    handler of reconciled orders has `verify=True`.
+    handler of reconciled orders has `verify=True`. With `session`, bookings wait for `commit`.
     """
 
     library: holdfast.AsyncClient
@@ -56,6 +58,9 @@ class Handlers:
     caller: Caller
     now: Callable[[], int]
     verifies: bool
+    session: AsyncSession | None = None
+    """The application's open transaction. It has no database, because the ledger is behind `send`."""
+    _uncommitted: list[Request] = field(default_factory=list)
     _began_at: dict[int, int] = field(default_factory=dict)
     """By token: when the attempt first ran `recover` or the body."""
 
@@ -71,6 +76,7 @@ class Handlers:
             no_effect=RateLimited if is_reconciled else Declined,
             final=Declined if is_reconciled else (),
             keep=is_reconciled,
+            transaction=self.session or False,
             wait=self.wait,
             context=self.context,
         )
@@ -97,12 +103,22 @@ class Handlers:
         except holdfast.AlreadyDone as done:
             return Receipt(done.result)
 
+    async def commit(self) -> None:
+        """Send the bookings of the transaction to the ledger, and commit the session. After an error, roll it back."""
+        assert self.session is not None
+        await self.step("before commit")
+        for booking in self._uncommitted:
+            await self._send_booking(booking)
+        await self.session.commit()
+
     async def _recover(self, order: Order) -> Receipt | holdfast.NotDone:
         grant = holdfast.current_grant()
         self._began_at[grant.token] = self.now()
         await self.step("before search")
         doubt = grant._hold.response.recovering
-        reference = await self.send(Request("search", order, grant.token, doubt=doubt))
+        is_deferred = self.session is not None
+        request = Request("search", order, grant.token, doubt=doubt, in_transaction=is_deferred)
+        reference = await self.send(request)
         await self.step("after search")
         if not reference:
             return holdfast.NOT_DONE
@@ -132,7 +148,14 @@ class Handlers:
 
     async def _book(self, order: Order, key: str, fence: int | None) -> None:
         assert fence is not None  # only the permits of a semaphore have no fence
-        response = await self.send(Request("book", order, fence, key))
+        booking = Request("book", order, fence, key)
+        if self.session is None:
+            await self._send_booking(booking)
+        else:
+            self._uncommitted.append(booking)
+
+    async def _send_booking(self, booking: Request) -> None:
+        response = await self.send(booking)
         await self.step("after ledger")
         if response != BOOKED:
-            raise HandlerError(f"the ledger refused {order.key}: {response}")
+            raise HandlerError(f"the ledger refused {booking}: {response}")

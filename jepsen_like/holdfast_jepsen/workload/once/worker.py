@@ -6,6 +6,7 @@ Faults hit the steps of the handler, and the requests and responses of the clien
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
@@ -53,6 +54,9 @@ FINAL_TTL_MS: Final = 5_000
 """The TTL of the final deliveries, long enough that they keep their lease on a busy machine."""
 RECONCILER_SHARE: Final = 0.7
 """The share of the workers that also run `reconcile`. Half of them set `rerun`."""
+TRANSACTION_SHARE: Final = 0.25
+"""The share of the deliveries of reconciled orders that book in a transaction, while workers inject faults."""
+ROLLBACK_CHANCE: Final = 0.3
 PASS_PAUSE_LIFETIMES: Final = (0.1, 1.0)
 OLDER_THAN_LIFETIMES: Final = 0.1
 CHECK_AFTER_LIFETIMES: Final = 0.5
@@ -173,10 +177,13 @@ class Worker:
     ) -> bool:
         """Handle one message, and return whether it was acknowledged."""
         caller: Caller = "webhook" if message.is_webhook else "message"
+        may_roll_back = message.order.is_reconciled and self._fault_rate > 0
+        in_transaction = may_roll_back and self._client.options_rng.chance(TRANSACTION_SHARE)
+        run = self._run_in_transaction if in_transaction else self._run_handler
         try:
-            with self._client.lock_context() as context:
+            with self._client.lock_context(is_one_call=not in_transaction) as context:
                 handlers = self._build_handlers(library, caller, context, latency)
-                outcome = await self._run_handler(handlers, message)
+                outcome = await run(handlers, message)
             await self._handler_step("before acknowledgement")
         except RETRYABLE_ERRORS:
             return False
@@ -199,6 +206,24 @@ class Worker:
             now=lambda: client.true_time,
             verifies=client.mix.name != UNVERIFIED,
         )
+
+    async def _run_in_transaction(self, handlers: Handlers, message: Message) -> str:
+        """Run the handler in a transaction of the application, which then commits or rolls back."""
+        from sqlalchemy.ext.asyncio import AsyncSession  # slow to import, and few runs need it
+
+        session = AsyncSession()
+        await session.begin()
+        handlers = replace(handlers, session=session)
+        try:
+            outcome = await self._run_handler(handlers, message)
+            if self._client.options_rng.chance(ROLLBACK_CHANCE):
+                self._process.count_fault("rollback", "after the handler")
+                raise HandlerError("the transaction rolls back")
+            await handlers.commit()
+        except RETRYABLE_ERRORS:
+            await session.rollback()
+            raise
+        return outcome
 
     async def _run_handler(self, handlers: Handlers, message: Message) -> str:
         order = message.order
