@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast.errors import NotAcquired
 from holdfast.lock import Lock
+from holdfast.stores.sql import losses
 from holdfast_coordinator.node.forwarding import OperationForwarder
 from holdfast_coordinator.raft.core import message_filter, messages
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
@@ -332,6 +333,9 @@ UNIT_TESTED_MUTANTS = (
            "tests/client/test_acquire.py::test_lock_held_by_another_raises_not_acquired_and_with_block_does_not_run",
            (Lock, "__aenter__", _enters_anyway),
            ((Lock, "__aexit__", _leaves_anyway),)),
+    UnitTestedMutant("drop-unnoticed", "once", "a SQL store takes its dropped tables for new ones",
+           "tests/jepsen/test_lost_records.py::test_dropped_tables_charge_nothing_twice_with_verify",
+           (losses, "_find_loss", lambda *_: None), ((losses, "_find_step_back", lambda *_: None),)),
     *[UnitTestedMutant(each.name, "store", each.description, store_mutants.TEST, (each.owner, each.attribute, each.value))
       for each in store_mutants.TESTED],
 )  # fmt: skip
