@@ -123,7 +123,7 @@ async def start_workers(
 async def measure_window(contender: Contender, seconds: float) -> Window:
     """Run one window, and add the CPU time of the servers, of all other programs and of the hypervisor."""
     pids = contender.server.pids
-    _signal_subprocesses(pids, signal.SIGCONT)
+    _signal_subprocesses(contender.server, signal.SIGCONT)
     server_before, busy_before = tree_cpu_seconds(pids), busy_seconds()
     stolen_before = stolen_seconds()
     window = await contender.load(seconds)
@@ -132,12 +132,13 @@ async def measure_window(contender: Contender, seconds: float) -> Window:
     window.other_cpu = max(
         0.0, busy_seconds() - busy_before - window.server_cpu - window.client_cpu
     )
-    _signal_subprocesses(pids, signal.SIGSTOP)
+    _signal_subprocesses(contender.server, signal.SIGSTOP)
     return window
 
 
-def _signal_subprocesses(pids: Sequence[int], number: signal.Signals) -> None:
+def _signal_subprocesses(server: Server, number: signal.Signals) -> None:
     """Pause or resume the servers' snapshot subprocesses, so that they slow their own contender and no other."""
+    pids = [] if getattr(server, "serves_from_subprocesses", False) else server.pids
     for pid in family(pids) - set(pids):
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, number)
@@ -168,7 +169,7 @@ async def compare(
         measured = await measure_rounds(contenders, rounds, seconds)
     finally:
         for contender in contenders.values():
-            _signal_subprocesses(contender.server.pids, signal.SIGCONT)
+            _signal_subprocesses(contender.server, signal.SIGCONT)
     summaries = {name: summarize([each[name] for each in measured]) for name in contenders}
     for name, each in summaries.items():
         say(

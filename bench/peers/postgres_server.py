@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
-from measuring import family
 
 from holdfast_jepsen.servers.postgres import PostgresServer
 from peers import PACKAGES
@@ -19,6 +18,7 @@ class Server:
     """See `peers.Server`. The address is a URL. The data is in a temporary folder, which the server's user can enter."""
 
     title = "PostgreSQL"
+    serves_from_subprocesses = True
 
     def __init__(self) -> None:
         self._server = PostgresServer(["max_connections=400"])
@@ -41,7 +41,7 @@ class Server:
 
     @property
     def pids(self) -> list[int]:
-        return sorted(family([self._pid]))  # none of them is paused between windows
+        return [self._pid]
 
     def version(self) -> str:
         return self._version
