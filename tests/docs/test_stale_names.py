@@ -12,7 +12,7 @@ ALLOWED = {
     "Python": "MetaPathFinder SourceLoader set_default_executor",
     "frameworks": "ATOMIC_REQUESTS FieldInfo LoopExit async_to_sync preload_app task_routes",
     "systems": "HTTP_PROXY HTTPS_PROXY MemoryMax dirty_expire_centisecs protocol_version",
-    "PostgreSQL": "csearch_path synchronous_standby_names",
+    "PostgreSQL": "csearch_path pg_control_checkpoint synchronous_standby_names",
     "PgBouncer": "connect_query",
     "Alembic": "env.py include_schemas",
     "other lock services": "ETCD_LOCK_REV NewMutex add_listener max_leases",

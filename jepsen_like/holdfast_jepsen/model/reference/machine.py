@@ -53,6 +53,7 @@ from holdfast.table.operations import (
     SetVerification,
 )
 from holdfast.table.outcomes import Marked, VerificationChanged
+from holdfast.table.records import VerificationPeriod
 from holdfast_jepsen.model.reference import (
     attempts,
     doubts,
@@ -60,7 +61,6 @@ from holdfast_jepsen.model.reference import (
     periods,
     redis_keys,
     resolve,
-    restores,
     transfer,
 )
 from holdfast_jepsen.model.reference.acquire import (
@@ -136,7 +136,7 @@ class ReferenceModel(Table):
                     self.count(f"level rose {'over' if closure in self.closures else 'in'} a doubt")
                     closure.ends = (ModelHoldEnd(before),)
             if self.was_restored:
-                restores.start_period(self, before)
+                self.start_period_after_restore(before)
         self.level = max(self.level, entry.level)
         live, newer = self.deduplicate(entry)
         first = [
@@ -161,6 +161,12 @@ class ReferenceModel(Table):
             if addressed not in first:
                 self.apply_operation(*addressed)
         return self.out
+
+    def start_period_after_restore(self, now: int) -> None:
+        """Start the verification period that a restore calls for, on all keys."""
+        period = VerificationPeriod(self.token + 1, now, now + self.period_ms, "restore")
+        self.orders.append(periods.order_start("", period))
+        self.count("period after a restore")
 
     def deduplicate(self, entry: Entry) -> tuple[list[tuple[Origin, Operation]], dict[str, int]]:
         """Filter out a log entry's duplicate and out-of-order operations, using each proposing node's sequence numbers.

@@ -5,9 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
-from holdfast.table.records import VerificationPeriod
 from holdfast.table.redis_keys import BUCKETS
-from holdfast_jepsen.model.reference import doubts, periods
+from holdfast_jepsen.model.reference import doubts
 
 if TYPE_CHECKING:
     from holdfast_jepsen.model.reference.machine import ReferenceModel
@@ -29,16 +28,9 @@ def begin_incarnation(model: ReferenceModel, incarnation: int, *, keep_holds: bo
     else:
         _expire_holds(model)
     if model.level >= doubts.LEVEL:
-        start_period(model, model.now)
+        model.start_period_after_restore(model.now)
         for closure in [*model.closures, *model.doubts_in_recovery()]:
             closure.unknown_until = model.now
-
-
-def start_period(model: ReferenceModel, now: int) -> None:
-    """Start the verification period that a restore calls for, on all keys."""
-    period = VerificationPeriod(model.token + 1, now, now + model.period_ms, "restore")
-    model.orders.append(periods.order_start("", period))
-    model.count("period after a restore")
 
 
 def _keep_holds(model: ReferenceModel, fence: int) -> None:
