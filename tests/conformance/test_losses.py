@@ -16,6 +16,7 @@ import pytest
 from sqlalchemy import NullPool, create_engine, make_url
 
 import holdfast
+from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.stores.sql import schema
 from holdfast_jepsen.servers.postgres import PostgresServer
 from kit.pgbouncer import PgBouncer
@@ -192,6 +193,21 @@ def test_no_attempt_is_granted_while_the_period_cannot_be_recorded(shop, tmp_pat
     shop.assert_one_period(shop.connect(url), url, "missing_tables")
 
 
+def assert_doubt_ages_anew_after_a_loss(shop, url):
+    client, hour_ms = shop.connect(url), 3_600_000
+    doubt = PortableRecord("payments/p", "digest", doubt=PortableDoubt("expired", age_ms=hour_ms))
+    client.import_records([doubt], floor=0, operator="on-call")
+    assert client.closures().closed[0].doubt.age >= 3600
+    execute(url, "DROP TABLE holdfast_queue")
+    shop.pay(shop.connect(url), "other")
+    assert client.closures("payments/p").closed[0].doubt.age < 120
+    assert client.import_records([doubt], floor=0, operator="on-call").outcomes == ["unchanged"]
+
+
+def test_sqlite_doubt_ages_anew_after_a_loss_since_its_body_may_have_run_again(shop, tmp_path):
+    assert_doubt_ages_anew_after_a_loss(shop, f"sqlite:///{tmp_path}/locks.db")
+
+
 # -- PostgreSQL
 
 
@@ -244,6 +260,10 @@ def test_postgres_store_starts_one_period_after_a_loss(
             run_tool(postgres_server, "pg_restore", url, *options, dump)
 
     shop.assert_one_period(lose(shop, url, back_up, harm, is_live=is_live), url, cause)
+
+
+def test_postgres_doubt_ages_anew_after_a_loss(shop, postgres_url):
+    assert_doubt_ages_anew_after_a_loss(shop, as_worker(postgres_url))
 
 
 def test_clients_that_notice_a_loss_together_start_one_period(postgres_url, shop):

@@ -158,9 +158,8 @@ class LossDetector:
             raise Unsuitable(token_counter.describe_denied_floor(connection, self._fence_floor))
         if loss is not None:
             start = partial(verification.start_after_loss, cause=loss.cause, reason=loss.reason)
-            marker = replace(
-                marker, loss_token=periods.change_periods(connection, start), skipped=(0, 0)
-            )
+            token, now = periods.change_periods(connection, start), read_clock_ms(connection)
+            marker = replace(marker, loss_token=token, loss_ms=now, skipped=(0, 0))
         proven = marker.loss_token
         if connection.dialect.name == "sqlite":
             inspection.tag_records_table(connection)

@@ -49,6 +49,7 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         id: A random name of the store.
         loss_token: The token that was drawn when a loss was last found, or 0.
+        loss_ms: The time of that. The row has it in `number` too, for `LAST_LOSS_MS`.
         records: The oid of `holdfast_records`, if that table exists. On SQLite it is 1.
         records_file: The number of that table's file (PostgreSQL).
         writer: The transaction that wrote the marker (PostgreSQL).
@@ -59,6 +60,7 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
 
     id: str
     loss_token: int = 0
+    loss_ms: int | None = None
     records: int | None = None
     records_file: int | None = None
     writer: str | None = None
@@ -107,7 +109,13 @@ def is_reserved_row(table: FromClause, number: int) -> ColumnElement[bool]:
     )
 
 
-def build_reserved_upsert(dialect: str, number: int, **values: object) -> Insert:
+LAST_LOSS_MS: Final = (
+    sa.select(MARKER.c.number).where(is_reserved_row(MARKER, MARKER_ROW)).scalar_subquery()
+)
+"""A SQL expression for the time at which a loss was last found, or null."""
+
+
+def build_reserved_upsert(dialect: str, number: int, /, **values: object) -> Insert:
     """Build the statement that creates or locks a reserved row, and sets the given columns."""
     values = {"state": "reserved", **values}
     return (
@@ -134,7 +142,7 @@ def write_marker(connection: Connection, marker: Marker) -> Marker:
     if dialect == "postgresql":
         locking = build_reserved_upsert(dialect, MARKER_ROW).returning(_WRITER)
         marker = msgspec.structs.replace(marker, writer=connection.execute(locking).scalar_one())
-    values = {"token": marker.records, "outcome": encode_marker(marker)}
+    values = {"token": marker.records, "number": marker.loss_ms, "outcome": encode_marker(marker)}
     connection.execute(build_reserved_upsert(dialect, MARKER_ROW, **values))
     return marker
 

@@ -9,7 +9,9 @@ are erased by whoever settles the key.
 | an attempt was granted | its own | that of the inherited doubt | its own | `running`, and the inherited `doubt` |
 | its end was recorded | that of the doubt | null | null | `doubt` |
 
-Invariant: a granted attempt whose hold has ended reads exactly as if its end had been recorded. So a crash needs no write.
+Invariants:
+* A granted attempt whose hold has ended reads exactly as if its end had been recorded. So a crash needs no write.
+* No doubt reads as older than the store's last loss, because its body may have run again in the records that were lost.
 """
 
 from __future__ import annotations
@@ -103,6 +105,14 @@ _decode: Final = msgspec.json.Decoder(_Details).decode
 
 def decode_record(row: Row[Any], *, is_held: bool) -> KeyRecord:
     """Decode a row. `is_held` tells whether the hold with its token lasts."""
+    record = _decode_as_stored(row, is_held=is_held)
+    if row.loss_ms is not None and (doubt := record.listed_closure) and doubt.details:
+        since_ms = max(doubt.details.body_ended_ms, min(row.loss_ms, row.now))
+        doubt.details = doubts.restart_age(doubt.details, since_ms)
+    return record
+
+
+def _decode_as_stored(row: Row[Any], *, is_held: bool) -> KeyRecord:
     key, now_ms = row.key, row.now
     digest = row.digest and row.digest.removeprefix(PENDING_PREFIX)
     if row.expires_ms is not None:

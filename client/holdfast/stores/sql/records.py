@@ -11,10 +11,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import and_, bindparam, delete, func, or_, select, update
+from sqlalchemy import and_, bindparam, case, delete, func, or_, select, update
 
 from holdfast.stores.base import convert_table_refusal, payload_mismatch_refusal
 from holdfast.stores.sql import record_rows
+from holdfast.stores.sql.markers import LAST_LOSS_MS
 from holdfast.stores.sql.migration import (
     can_use_records_table,
     require_records_table,
@@ -54,6 +55,7 @@ _ALL: Final = (
         locks.c.key.isnot(None).label("is_last_hold"),
         locks.c.ended.label("hold_ended"),
         _writer.c.deadline_ms.label("lease_end_ms"),
+        case((_IS_ATTEMPT, LAST_LOSS_MS)).label("loss_ms"),
     )
     .select_from(records)
     .outerjoin(locks, and_(locks.c.key == records.c.key, locks.c.token == records.c.token))
