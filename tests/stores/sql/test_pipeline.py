@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import select
+
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError, OperationalError
@@ -89,6 +91,26 @@ def test_broken_connection_is_a_rollback_only_if_no_commit_was_sent(engine):
         pipeline.send(connection, END_BACKEND, {})
         assert pipeline.send_commit(connection).connection_invalidated
     assert read_ids(engine) == []
+
+
+def test_interrupted_pipeline_does_not_return_its_connection_to_the_pool(engine, monkeypatch):
+    def interrupt(*_):
+        raise MemoryError
+
+    with monkeypatch.context() as patch, engine.connect() as connection:
+        patch.setattr(LibpqPipeline, "_receive_all", interrupt)
+        with pytest.raises(MemoryError):
+            list(pipeline.send(connection, SELECT, {"ids": [1]}))
+        assert connection.invalidated
+    assert read_ids(engine) == []
+
+
+def test_statements_run_without_poll_as_under_eventlet(postgres_url, monkeypatch):
+    monkeypatch.delattr(select, "poll")
+    made = sa.create_engine(postgres_url, poolclass=sa.NullPool)
+    pipeline.enable_pipelines(made)
+    with made.connect() as connection:
+        assert len(list(pipeline.send(connection, sa.select(sa.func.pg_sleep(0.01)), {}))) == 1
 
 
 async def test_once_takes_four_round_trips_also_with_keep_verify_and_a_further_lock(

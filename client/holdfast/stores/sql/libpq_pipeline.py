@@ -39,8 +39,8 @@ _IDLE: Final = int(pq.TransactionStatus.IDLE)
 
 
 def is_supported() -> bool:
-    """Return whether the installed libpq has pipelines."""
-    return psycopg.capabilities.has_pipeline()
+    """Return whether the installed libpq has pipelines, and `poll` can wait for them. eventlet removes that function."""
+    return psycopg.capabilities.has_pipeline() and hasattr(select, "poll")
 
 
 class _Compiled(NamedTuple):
@@ -160,6 +160,9 @@ class LibpqPipeline:
             if commits:
                 return error
             raise error from cause
+        except BaseException as interruption:
+            connection.invalidate(interruption)  # it cannot leave pipeline mode with results unread
+            raise
         for (queued, name), result in zip(steps, results, strict=True):
             if result.status == _FAILED:
                 cause = _build_driver_error(result)
