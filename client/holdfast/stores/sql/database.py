@@ -31,7 +31,6 @@ from holdfast.stores.sql import (
     namespaces,
     pipeline,
     poolers,
-    records,
     schema,
 )
 from holdfast.stores.sql.engines import READ_ONLY_OPTION, describe_driver_error
@@ -207,7 +206,6 @@ class Database:
             self._warn_if_not_flushing(connection)
         is_new, created = migration.prepare_tables(connection)
         report = self._losses.check(connection, database_id, is_new=is_new, created=created)
-        records.date_doubts_of_earlier_releases(connection)
         if placement is not None:
             placement = replace(placement, exists=True)
         return _Prepared(database_id, placement, migration.read_access(connection)), report

@@ -15,6 +15,7 @@ from sqlalchemy import and_, case, delete, func, or_, select, tuple_, update
 from holdfast.stores.base import ENDED_SESSION_SECONDS
 from holdfast.stores.sql import attempts, generations, key_rows, record_rows
 from holdfast.stores.sql.migration import can_use_records_table
+from holdfast.stores.sql.reads import read_clock_ms
 from holdfast.stores.sql.schema import locks, queue, records, requests, sessions
 from holdfast.stores.sql.statements import session_is_alive
 from holdfast.wire import MS_PER_SECOND
@@ -221,10 +222,14 @@ def _find_undated_doubts(connection: Connection, batch: Batch, after: str) -> Fo
     return _search(connection, records.c.key, _IS_UNDATED, after, batch.rows)
 
 
-def _date_doubts(connection: Connection, batch: Batch, keys: list[str]) -> None:
-    """Let the doubts of earlier releases, which have no details, age from now on."""
+def _date_found_doubts(connection: Connection, _batch: Batch, keys: list[str]) -> None:
+    date_doubts(connection, keys)
+
+
+def date_doubts(connection: Connection, keys: list[str]) -> None:
+    """Let the doubts of earlier releases among the keys, which have no details, age from now on."""
     undated = _select_unlocked(records.c.key, keys, _IS_UNDATED)
-    details = record_rows.encode_age(batch.now_ms)
+    details = record_rows.encode_age(read_clock_ms(connection))
     connection.execute(update(records).where(undated).values(result=details))
 
 
@@ -247,7 +252,7 @@ def _delete_expired_generations(connection: Connection, batch: Batch, keys: list
 KINDS: Final = {
     "expired results": RowKind(_find_expired_results, _delete_expired_results),
     "abandoned attempts": RowKind(_find_abandoned_attempts, _end_abandoned_attempts),
-    "undated doubts": RowKind(_find_undated_doubts, _date_doubts),
+    "undated doubts": RowKind(_find_undated_doubts, _date_found_doubts),
     "expired generations": RowKind(_find_expired_generations, _delete_expired_generations),
     "ended holds": RowKind(_find_ended_holds, _delete_ended_holds),
     "old requests": RowKind(_find_sessions_with_requests, _delete_requests),

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import and_, bindparam, case, delete, func, or_, select, update
+from sqlalchemy import and_, bindparam, case, delete, func, or_, select
 
 from holdfast.stores.base import convert_table_refusal, payload_mismatch_refusal
 from holdfast.stores.sql import record_rows
@@ -39,9 +39,6 @@ if TYPE_CHECKING:
 
 SCANNED_ROWS_MIN: Final = 100
 """The fewest rows that one statement of a listing reads, since its filter may drop some."""
-DATED_PER_STATEMENT: Final = 1_000
-DATED_PER_TRANSACTION: Final = 50_000
-"""The most doubts that get an age at once, which takes about a second."""
 
 _IS_ATTEMPT: Final = records.c.expires_ms.is_(None)
 _IS_HELD: Final = sessions.c.id.isnot(None)
@@ -68,7 +65,6 @@ _ALL: Final = (
 _CURRENT: Final = _ALL.where(or_(_IS_ATTEMPT, records.c.expires_ms > now_ms()))
 # This order makes PostgreSQL use the index on both columns, which skips all done records.
 _UNSETTLED: Final = _ALL.where(_IS_ATTEMPT).order_by(records.c.expires_ms, records.c.key)
-_ENDED_KEYS: Final = _UNSETTLED.with_only_columns(records.c.key).where(~_IS_HELD)
 _SELECT_BY_TOKEN: Final = _CURRENT.where(records.c.token == bindparam("a_token"))
 _SELECT_BY_KEYS: Final = _CURRENT.where(records.c.key.in_(bindparam("some_keys", expanding=True)))
 _DELETE: Final = delete(records).where(records.c.key == bindparam("a_key"))
@@ -189,20 +185,3 @@ def replace_records(connection: Connection, keys: Sequence[str], **columns: obje
 def delete_record(connection: Connection, key: str) -> None:
     """Delete the record of a key."""
     send(connection, _DELETE, {"a_key": key})
-
-
-def date_doubts_of_earlier_releases(connection: Connection) -> None:
-    """Let the doubts without details age from now on, without waiting for locked ones."""
-    if not can_use_records_table(connection):
-        return
-    query = _ENDED_KEYS.add_columns(records.c.token).where(records.c.result.is_(None))
-    undated = connection.execute(query.limit(DATED_PER_TRANSACTION)).all()
-    if not undated:
-        return
-    details = record_rows.encode_age(connection.execute(select(now_ms())).scalar_one())
-    for start in range(0, len(undated), DATED_PER_STATEMENT):
-        # A token names one attempt. So a key that has been taken over since the query is left alone.
-        tokens = [each.token for each in undated[start : start + DATED_PER_STATEMENT]]
-        keys = select(records.c.key).where(records.c.token.in_(tokens), records.c.result.is_(None))
-        unlocked = records.c.key.in_(keys.with_for_update(skip_locked=True))
-        connection.execute(update(records).where(unlocked).values(result=details))

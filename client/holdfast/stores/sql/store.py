@@ -21,6 +21,7 @@ from holdfast.stores.base import DoneResult, Refusal, Resolution, StoreAcquireRe
 from holdfast.stores.granted_holds import GrantedHolds
 from holdfast.stores.sql import (
     endings,
+    obsolete_rows,
     periods,
     reads,
     records,
@@ -182,9 +183,10 @@ class SqlStore:
     ) -> list[ClosedView]:
         """Return up to `limit` closed keys, sorted by key. A new doubt of an earlier release begins to age when it is listed."""
         page = await self._read_txn(records.list_closed_keys, prefix, by, after, limit)
-        if any(each.doubt and not each.doubt.age_ms and not each.ended_wall_ms for each in page):
+        ageless = [each for each in page if each.doubt and not each.doubt.age_ms]
+        if undated := [each.key for each in ageless if not each.ended_wall_ms]:
             try:
-                await self._write_txn(records.date_doubts_of_earlier_releases)
+                await self._write_txn(obsolete_rows.date_doubts, undated)
             except sweeping.FAILURES as error:
                 log.info("could not date the doubts of earlier releases: %s", error)
         return page
