@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from holdfast import wire
 from holdfast.table.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.moment import Moment
-from holdfast.table.operations import ReleaseOutcome, Terms
+from holdfast.table.operations import MarkAttempt, ReleaseOutcome, Terms
 from holdfast.table.outcomes import Ended
 from holdfast.table.records import Closure, DoubtDetails, Hold
 from holdfast.table.state import State
@@ -35,6 +35,18 @@ def read_attempt_digest(hold: Hold) -> str | None:
 def claims_digest(hold: Hold) -> bool:
     """Return whether a running attempt refuses requests with other digests. A lookup of an unused key does not."""
     return hold.stage != "lookup" or hold.doubt is not None
+
+
+def apply_mark(state: Moment, hold: Hold, operation: MarkAttempt) -> Closure | None:
+    """Note a mark that fits the hold, and return the doubt that it ends, if any. A `lookup` after the `body` changes nothing."""
+    if operation.mark == "not_done":
+        doubt, hold.doubt = hold.doubt, None
+        return doubt
+    if operation.mark == "pending":
+        hold.check_at_ms = state.cluster_time_ms + operation.check_after_ms
+    elif hold.stage != "body":
+        hold.stage = operation.mark
+    return None
 
 
 def begins_doubt(hold: Hold, outcome: ReleaseOutcome | None) -> bool:

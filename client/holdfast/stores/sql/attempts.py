@@ -110,14 +110,9 @@ def _decode_held_attempts(rows: Rows, tokens: Collection[int]) -> list[HeldAttem
 
 
 def write_mark(connection: Connection, attempt: HeldAttempt, operation: MarkAttempt) -> None:
-    """Write a mark that fits the attempt. A `lookup` mark that arrives after the `body` mark changes nothing."""
+    """Write a mark that fits the attempt."""
     key, hold, found, moment = attempt
-    if operation.mark == "pending":
-        hold.check_at_ms = moment.cluster_time_ms + operation.check_after_ms
-    elif operation.mark != "not_done":
-        hold.stage = "body" if hold.stage == "body" else operation.mark
-    elif (doubt := hold.doubt) is not None:
-        hold.doubt = None
+    if (doubt := doubts.apply_mark(moment, hold, operation)) is not None:
         if found and found.token == doubt.token and key_rows.has_failed_or_expired(found):
             found = replace(found, resolved=True)
         generations.extend_generations(connection, [key])
