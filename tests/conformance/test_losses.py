@@ -17,7 +17,7 @@ from sqlalchemy import NullPool, create_engine, make_url
 
 import holdfast
 from holdfast.portable import PortableDoubt, PortableRecord
-from holdfast.stores.sql import schema
+from holdfast.stores.sql import losses, schema
 from holdfast_jepsen.servers.postgres import PostgresServer
 from kit.pgbouncer import PgBouncer
 from kit.postgres import Standby
@@ -275,6 +275,22 @@ def test_clients_that_notice_a_loss_together_start_one_period(postgres_url, shop
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda each: shop.provider.handler(each)("0"), clients))
     shop.assert_one_period(clients[0], url, "missing_tables")
+
+
+def test_grant_of_another_thread_during_a_check_starts_no_period(postgres_url, shop, monkeypatch):
+    shop.assert_no_period(client := shop.connect(postgres_url))
+    store = client._ensure_loop_thread().client._transport._store
+    database, inspect = store._database, losses._inspect
+
+    def inspect_then_grant(*arguments, **named):
+        found = inspect(*arguments, **named)
+        shop.pay(client)
+        return found
+
+    monkeypatch.setattr(losses, "_inspect", inspect_then_grant)
+    with database.engine.begin() as connection:
+        database._prepare_database(connection)
+    shop.assert_no_period(client)
 
 
 def test_live_client_reports_the_loss_of_a_store_that_a_new_client_took_for_new(postgres_url, shop):

@@ -26,7 +26,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 import holdfast
 from holdfast.cli.app import command
 from holdfast.stores.address import parse_store_address
-from holdfast.stores.sql import poolers, schema
+from holdfast.stores.sql import namespaces, poolers, schema
 from holdfast.stores.sql.database import Database
 from holdfast.stores.sql.losses import LossDetector
 from holdfast_jepsen.servers.postgres import PostgresServer
@@ -136,8 +136,7 @@ def checks(monkeypatch):
 
         def after_commit():
             seen.append((is_new, created, connection.closed))
-            if report is not None:
-                report()
+            report()
 
         return after_commit
 
@@ -249,6 +248,28 @@ def test_running_client_makes_dropped_tables_again_and_checks_for_loss(url, chec
         execute(url, "".join(f"DROP TABLE {name};" for name in dropped))
         assert run("after") == "after"
     assert checks[1:] == [(dropped == ALL_TABLES, frozenset(dropped), True)]
+
+
+def test_client_starts_on_prepared_tables_while_another_holds_the_creation_lock(postgres_url):
+    assert pay(postgres_url)
+    with psycopg.connect(postgres_url.replace("+psycopg", "")) as stalled:
+        stalled.execute("SELECT pg_advisory_xact_lock(%s)", [namespaces.CREATION_LOCK])
+        assert not pay(postgres_url)
+
+
+def test_clients_that_wait_for_the_creator_of_the_tables_take_no_turns_at_its_lock(
+    postgres_url, checks, monkeypatch
+):
+    prepare, waiters = schema.prepare_database, "SELECT count(*) FROM pg_locks WHERE NOT granted"
+
+    def prepare_once_others_wait(connection):
+        block_until(lambda: checks or execute(postgres_url, waiters) == [3])
+        return prepare(connection)
+
+    monkeypatch.setattr(schema, "prepare_database", prepare_once_others_wait)
+    with ThreadPoolExecutor(4) as pool:
+        assert sum(pool.map(pay, [postgres_url] * 4)) == 1
+    assert len(checks) == 1
 
 
 def test_running_client_follows_a_renamed_schema_and_never_joins_another_set(postgres_url):

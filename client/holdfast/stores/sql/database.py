@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import threading
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, TypeVarTuple
 
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, SQLAlchemyError
@@ -83,6 +83,10 @@ class _Prepared:
     database_id: object
     placement: namespaces.Placement | None
     access: dict[str, bool | None]
+
+
+_Preparation: TypeAlias = "tuple[_Prepared, Callable[[], object]]"
+"""The result of a check, and what to call once it is committed."""
 
 
 class DiskFull(Refusal):
@@ -183,24 +187,55 @@ class Database:
         with self._preparing:
             if self._prepared is None or self._prepared is outdated:
                 try:
-                    prepared, report = self._run_transaction_once(self._prepare_database, None)
+                    found = None
+                    if self.engine.dialect.name == "postgresql":
+                        found = self._run_transaction_once(self._prepare_without_queueing, None)
+                    prepared, report = found or self._run_transaction_once(
+                        self._prepare_database, None
+                    )
                 except Unsuitable as error:
                     raise self._build_lasting_error(str(error)) from None
-                if report is not None:
-                    report()
+                report()
                 self._prepared = prepared
             return self._prepared
 
-    def _prepare_database(
-        self, connection: Connection
-    ) -> tuple[_Prepared, Callable[[], object] | None]:
-        """Prepare the tables and the token counter. Also return what to call once that is committed."""
+    def _prepare_without_queueing(self, connection: Connection) -> _Preparation | None:
+        """Prepare PostgreSQL, or return None if that needs a turn at the creation lock.
+
+        Clients that start together would otherwise wait for each other's round trips, although at most one has work to do.
+        """
+        if found := self._confirm_database(connection):
+            return found
+        if namespaces.lock_or_await_creator(connection):
+            return self._prepare_database(connection)
+        return self._confirm_database(connection)
+
+    def _confirm_database(self, connection: Connection) -> _Preparation | None:
+        """Return what `_prepare_database` would if it would change nothing, or else None. This takes no lock."""
+        database_id = self._identify_database(connection)
+        placement = self._placement = namespaces.find_placement(
+            connection, schema.TABLE_SET, self._address.schema, self._get_earlier_placement()
+        )
+        if not placement.exists:
+            return None
+        namespaces.enter_schema(connection, placement)
+        is_ready = migration.are_tables_ready(connection)
+        if not is_ready or (report := self._losses.confirm(connection, database_id)) is None:
+            return None
+        placement.log_warning()
+        self._warn_if_not_flushing(connection)
+        return _Prepared(database_id, placement, migration.read_access(connection)), report
+
+    def _get_earlier_placement(self) -> namespaces.Placement | None:
+        return None if self._prepared is None else self._prepared.placement
+
+    def _prepare_database(self, connection: Connection) -> _Preparation:
+        """Prepare the tables and the token counter, while other clients are locked out."""
         database_id = self._identify_database(connection)
         placement = None
         if connection.dialect.name == "postgresql":
-            earlier = None if self._prepared is None else self._prepared.placement
             placement = self._placement = namespaces.choose_schema(
-                connection, schema.TABLE_SET, self._address.schema, earlier
+                connection, schema.TABLE_SET, self._address.schema, self._get_earlier_placement()
             )
             namespaces.enter_schema(connection, placement)
             self._warn_if_not_flushing(connection)

@@ -4,8 +4,8 @@ A client checks before its first transaction on a server or file, and whenever a
 the store's marker (`markers.py`) with the database (`inspection.py`) and with witnesses outside it (`witnesses.py`).
 
 Invariants:
-* Checks exclude each other, and one transaction writes the period and the new marker. So a loss starts one period, however many
-  clients notice it.
+* Checks that write exclude each other, and one transaction writes the period and the new marker. So a loss starts one period,
+  however many clients notice it.
 * A client whose check has not committed grants nothing.
 * Tokens skip ahead on every new run of a PostgreSQL server, because a snapshot of its disk looks like a crash.
 """
@@ -127,6 +127,21 @@ class LossDetector:
 
     # -- while the database is prepared
 
+    def confirm(self, connection: Connection, database_id: object) -> Callable[[], None] | None:
+        """Return what `check` would on PostgreSQL if it would change nothing, or else None. This only reads, and needs no lock.
+
+        If another client's check replaces the marker meanwhile, the next grant sees that in the stamp.
+        """
+        witnesses = self._read_witnesses()
+        found = _inspect(connection, database_id, is_new=False, created=frozenset())
+        if (
+            found.stored != StoredMarker(found.here, is_copy=False)
+            or found.last_token < self._fence_floor
+            or _find_step_back(found, witnesses)
+        ):
+            return None
+        return partial(self._accept, found.here, found.here.loss_token, None, None)
+
     def check(
         self,
         connection: Connection,
@@ -146,8 +161,8 @@ class LossDetector:
         if connection.dialect.name == "sqlite":
             path = connection.exec_driver_sql("PRAGMA database_list").all()[0].file
             self._file = WitnessFile(path) if path else None
+        witnesses = self._read_witnesses()  # first, because other threads may go on granting
         found = _inspect(connection, database_id, is_new=is_new, created=created)
-        witnesses = self._read_witnesses()
         loss = (
             _find_loss(connection, found)
             or _find_step_back(found, witnesses)

@@ -65,6 +65,13 @@ def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
     return is_new, created
 
 
+def are_tables_ready(connection: Connection) -> bool:
+    """Return whether `prepare_tables` would find nothing to do on PostgreSQL."""
+    if len(_list_objects(connection)) < len(schema.TABLE_SET.privileges):
+        return False
+    return connection.scalar(select(schema.store.c.version)) == schema.VERSION
+
+
 def create_records_table(connection: Connection) -> None:
     """Create `holdfast_records` and the other added tables, if they are missing and the role is allowed to.
 

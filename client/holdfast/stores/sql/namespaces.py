@@ -6,15 +6,15 @@ Two sets of tables do not exclude each other, so the search path, which differs 
 2. Otherwise existing tables are used: the first on the search path, or else the only ones in the database.
 3. Only a database without any gets new tables, in the first schema of the search path.
 
-The choice is made under a lock that all clients share, and a warning names any other set. Every statement is then qualified,
-through the `schema_translate_map` of its connection.
+Tables are created under a lock that all clients share, and a warning names any other set. Every statement is then
+qualified, through the `schema_translate_map` of its connection.
 """
 
 from __future__ import annotations
 
 import logging
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
@@ -85,6 +85,12 @@ class Placement:
     role: str
     exists: bool
     others: frozenset[str]
+    warning: str | None = None
+
+    def log_warning(self) -> None:
+        """Log what an operator should know of the choice, if anything."""
+        if self.warning is not None:
+            log.warning("%s", self.warning)
 
     def explain_denial(self, reason: str) -> str:
         """Return the message, with its remedy, for a statement that the role was not allowed to run."""
@@ -118,42 +124,62 @@ def get_schema(connection: Connection) -> str | None:
 def choose_schema(
     connection: Connection, tables: TableSet, named: str | None, earlier: Placement | None = None
 ) -> Placement:
-    """Choose the schema of `tables`, and lock out other clients that may create them until the transaction ends.
+    """Choose the schema of `tables`, and lock out other clients that may create them until the transaction ends."""
+    connection.execute(sa.select(sa.func.pg_advisory_xact_lock(CREATION_LOCK)))
+    placement = find_placement(connection, tables, named, earlier)
+    placement.log_warning()
+    return placement
+
+
+def lock_or_await_creator(connection: Connection) -> bool:
+    """Take the lock of `choose_schema` if it is free, and return True. Otherwise wait for its holder, together with other waiters.
+
+    After False, the transaction must end before the lock is asked for, or two waiters would deadlock.
+    """
+    if connection.scalar(sa.select(sa.func.pg_try_advisory_xact_lock(CREATION_LOCK))):
+        return True
+    connection.execute(sa.select(sa.func.pg_advisory_xact_lock_shared(CREATION_LOCK)))
+    return False
+
+
+def find_placement(
+    connection: Connection, tables: TableSet, named: str | None, earlier: Placement | None
+) -> Placement:
+    """Return the schema that `choose_schema` would choose now. This takes no lock, and logs nothing.
 
     `earlier` is the last choice of a running client. It stands unless the tables have moved to a schema that had none.
 
     Raises:
         Unsuitable: The choice is ambiguous, or the role may not use the tables.
     """
-    connection.execute(sa.select(sa.func.pg_advisory_xact_lock(CREATION_LOCK)))
+    warning = None
     role = connection.execute(sa.select(sa.func.current_user())).scalar_one()
     found = find_schemas(connection, tables.markers)
     if named is not None:
         schema = named
     elif earlier is None:
-        schema = _choose_unnamed(connection, tables, found)
+        schema, warning = _choose_unnamed(connection, tables, found)
     elif earlier.schema in found or not (moved := found.keys() - earlier.others):
         schema = earlier.schema
     else:
-        schema = _choose_unnamed(connection, tables, {each: found[each] for each in moved})
+        schema, warning = _choose_unnamed(connection, tables, {each: found[each] for each in moved})
     placement = Placement(tables, schema, role, schema in found, frozenset(found) - {schema})
     if found.get(schema) is False:
         raise Unsuitable(placement.explain_denial("it has no access to them"))
     if placement.others and (not placement.exists or (named is None and earlier is None)):
-        log.warning(
-            "%s the %s in the schema %s, although there are others in %s. Clients of different sets do not see each "
-            "other's work, so a payment can be made twice; name the right schema in every address with ?schema=",
-            "using" if placement.exists else "creating",
-            tables.title,
-            quote(schema),
-            _list_names(placement.others),
+        warning = (
+            f"{'using' if placement.exists else 'creating'} the {tables.title} in the schema {quote(schema)}, although "
+            f"there are others in {_list_names(placement.others)}. Clients of different sets do not see each "
+            "other's work, so a payment can be made twice; name the right schema in every address with ?schema="
         )
-    return placement
+    return replace(placement, warning=warning)
 
 
 def enter_schema(connection: Connection, placement: Placement) -> None:
     """Qualify all further statements of a connection with the chosen schema, which is created if it is missing."""
     connection.execution_options(schema_translate_map={None: placement.schema})
+    if placement.exists:
+        return
     if connection.execute(_SCHEMA_EXISTS, {"name": placement.schema}).first() is None:
         connection.execute(CreateSchema(placement.schema))
 
@@ -174,32 +200,31 @@ def read_search_path(connection: Connection) -> list[str]:
     return list(connection.execute(_SEARCH_PATH).scalars())
 
 
-def _choose_unnamed(connection: Connection, tables: TableSet, found: Mapping[str, bool]) -> str:
+def _choose_unnamed(
+    connection: Connection, tables: TableSet, found: Mapping[str, bool]
+) -> tuple[str, str | None]:
+    """Return the schema for an address that names none, and a warning if it is not on the search path."""
     path = read_search_path(connection)
     for schema in path:
         if schema in found:
-            return schema
+            return schema, None
     if len(found) > 1:
         raise Unsuitable(
             f"there are {tables.title} in the schemas {_list_names(found)}, and none is on the search path of this role; "
             "name the right one in the address with ?schema="
         )
     if found:
-        ((schema, is_usable),) = found.items()
-        if is_usable:
-            log.warning(
-                "the database's %s are in the schema %s, which is not on the search path of this role; add ?schema= to the "
-                "address to confirm that they are to be shared, or to name a schema for separate ones",
-                tables.title,
-                quote(schema),
-            )
-        return schema
+        (schema,) = found
+        return schema, (
+            f"the database's {tables.title} are in the schema {quote(schema)}, which is not on the search path of this "
+            "role; add ?schema= to the address to confirm that they are to be shared, or to name a schema for separate ones"
+        )
     if not path:
         raise Unsuitable(
             f"the search path of this PostgreSQL role has no schema that it may use, so the {tables.title} cannot be "
             f"created; name one in the address with ?schema=, or have the owner run the SQL that `{tables.command}` prints"
         )
-    return path[0]
+    return path[0], None
 
 
 def _list_names(schemas: Collection[str]) -> str:
