@@ -29,13 +29,14 @@ from holdfast.stores.sql import (
     engines,
     migration,
     namespaces,
+    obsolete_rows,
     pipeline,
     poolers,
     schema,
 )
 from holdfast.stores.sql.engines import READ_ONLY_OPTION, describe_driver_error
 from holdfast.stores.sql.losses import LossDetector
-from holdfast.stores.sql.markers import LossSuspected
+from holdfast.stores.sql.markers import LossSuspected, read_marker
 from holdfast.stores.waiting import WaiterWakeups
 from holdfast.wire import Code
 
@@ -240,7 +241,10 @@ class Database:
             namespaces.enter_schema(connection, placement)
             self._warn_if_not_flushing(connection)
         is_new, created = migration.prepare_tables(connection)
+        is_upgrade = not is_new and read_marker(connection) is None
         report = self._losses.check(connection, database_id, is_new=is_new, created=created)
+        if is_upgrade:
+            obsolete_rows.date_first_doubts(connection)
         if placement is not None:
             placement = replace(placement, exists=True)
         return _Prepared(database_id, placement, migration.read_access(connection)), report

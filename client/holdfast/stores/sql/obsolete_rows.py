@@ -226,6 +226,13 @@ def _date_found_doubts(connection: Connection, _batch: Batch, keys: list[str]) -
     date_doubts(connection, keys)
 
 
+def date_first_doubts(connection: Connection) -> None:
+    """Date one batch of the doubts of earlier releases, without waiting for a round of the sweep."""
+    batch = Batch(read_clock_ms(connection), 0, ROWS_PER_BATCH[connection.dialect.name])
+    if keys := _find_undated_doubts(connection, batch, "").keys:
+        date_doubts(connection, keys)
+
+
 def date_doubts(connection: Connection, keys: list[str]) -> None:
     """Let the doubts of earlier releases among the keys, which have no details, age from now on."""
     undated = _select_unlocked(records.c.key, keys, _IS_UNDATED)
