@@ -272,6 +272,19 @@ def test_clients_that_wait_for_the_creator_of_the_tables_take_no_turns_at_its_lo
     assert len(checks) == 1
 
 
+def test_plan_for_a_small_table_uses_the_index_because_it_outlasts_the_growth(postgres_url):
+    with holdfast.connect_sync(postgres_url) as client:
+        run = client.once("payments/{payment}")(lambda payment: payment)
+        for payment in ("first", *"0123456789"):
+            run(payment)
+        execute(postgres_url, "VACUUM ANALYZE")
+        store = client._ensure_loop_thread().client._transport._store
+        lookup = "EXPLAIN SELECT * FROM holdfast_records WHERE key = 'payments/first'"
+        plan = store._transact(lambda connection: connection.exec_driver_sql(lookup).scalar())
+    assert "Seq Scan" in execute(postgres_url, lookup)[0]
+    assert "Index Scan using holdfast_records_pkey" in plan
+
+
 def test_running_client_follows_a_renamed_schema_and_never_joins_another_set(postgres_url):
     assert pay(f"{postgres_url}?schema=other")
     assert pay(f"{postgres_url}?schema=public")

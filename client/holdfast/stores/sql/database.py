@@ -63,6 +63,9 @@ SETTINGS: Final = {
     "lock_timeout": f"{LOCK_SECONDS}s",
     "statement_timeout": f"{STATEMENT_SECONDS}s",
     "idle_in_transaction_session_timeout": f"{IDLE_TIMEOUT_SECONDS}s",
+    # A plan that was prepared while a table was small would scan all of it until the next ANALYZE.
+    "enable_seqscan": "off",
+    "jit": "off",  # or the penalty for an unavoidable scan would have its statement compiled
 }
 TRANSACTION_ATTEMPTS_MAX: Final = 3
 """The maximum number of attempts per transaction. An insert conflict normally needs a single retry."""

@@ -44,13 +44,13 @@ def build_synchronous_commit(*, is_local: bool) -> str:
 
 
 def apply_connection_settings(engine: Engine, settings: Mapping[str, str]) -> None:
-    """Apply PostgreSQL settings per connection or, behind a pooler, per transaction."""
+    """Apply PostgreSQL settings per connection or, behind a pooler, per transaction. Only a value of 0 or `on` is replaced."""
     values = ", ".join(f"('{name}', '{value}')" for name, value in settings.items())
 
     def set_all(is_local: bool) -> str:
         return (
             f"(SELECT count(set_config(name, value, {is_local})) FROM (VALUES {values}) AS ours (name, value)"  # noqa: S608
-            " WHERE current_setting(name) = '0')"
+            " WHERE current_setting(name) IN ('0', 'on'))"
             f" + length({build_synchronous_commit(is_local=is_local)})"
         )
 
