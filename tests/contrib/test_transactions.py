@@ -546,3 +546,16 @@ def test_transaction_on_the_file_of_the_lock_store_warns(kind, tmp_path, caplog)
             shop.hf.once(KEY, **shop.database.options)(lambda order: order)("o")
         assert shop.state() == "done"
     assert "give the store a file of its own" in caplog.text
+
+
+@only_django
+def test_older_django_without_the_undocumented_attributes_waits_for_commit(shop, monkeypatch):
+    list_all = connections.all
+    monkeypatch.setattr("django.VERSION", (4, 0))
+    with shop.database.begin(), monkeypatch.context() as patch:
+        patch.setattr(connections, "all", lambda: list_all(initialized_only=True))
+        for name in ("atomic_blocks", "commit_on_exit"):
+            patch.delattr(connections[shop.database.alias], name)
+        shop.define()("o")
+        assert shop.state() == "in_doubt"
+    assert shop.totals() == (1, 1, "done")

@@ -1,10 +1,15 @@
-"""The open transactions of Django, for `once`. It is imported only after the program has imported `django.db`, and runs no SQL."""
+"""The open transactions of Django, for `once`. It is imported only after the program has imported `django.db`, and runs no SQL.
+
+Django has no documented way to recognize a `TestCase`, a block without autocommit or a caller of `async_to_sync`. Where the
+attribute that shows one is missing, a result waits for the commit, or a warning is omitted.
+"""
 
 from __future__ import annotations
 
 import sys
 from typing import TYPE_CHECKING, Any
 
+import django
 from asgiref.sync import AsyncToSync, sync_to_async
 from django.conf import settings
 from django.db import connections, transaction
@@ -22,7 +27,7 @@ class DjangoTransaction:
     @property
     def obstacle(self) -> str | None:
         """The reason why the commit cannot be observed, if there is one."""
-        if self.owner.in_atomic_block and self.owner.commit_on_exit:
+        if self.owner.in_atomic_block and getattr(self.owner, "commit_on_exit", True):
             return None
         return (
             f"autocommit is off on the database {self.owner.alias!r}; turn it on, and use atomic()"
@@ -37,28 +42,26 @@ class DjangoTransaction:
         """Call `callback` after the commit, unless the transaction or a savepoint that is open now rolls back."""
         transaction.on_commit(callback, self.owner.alias)
 
-    def will_call(self, callback: Callable[[], Any]) -> bool:
-        """Return whether no rollback has discarded `callback`."""
-        return any(callback in each for each in reversed(self.owner.run_on_commit))
-
 
 def find_transactions() -> list[DjangoTransaction]:
     """Return the calling thread's open transactions."""
     if not settings.configured:
         return []
-    opened = connections.all(initialized_only=True)
+    # `once` does not require the `django` extra, so the program's version may be older than that allows.
+    opened = (
+        connections.all(initialized_only=True) if django.VERSION >= (4, 1) else connections.all()
+    )
     return [DjangoTransaction(each) for each in opened if _is_in_transaction(each)]
 
 
 async def is_awaited_in_transaction() -> bool:
     """Return whether the calling task runs under `async_to_sync` in a thread that has an open transaction."""
-    if not (settings.configured and getattr(AsyncToSync.executors, "current", None)):
+    executors = getattr(AsyncToSync, "executors", None)
+    if not (settings.configured and getattr(executors, "current", None)):
         return False
     try:
         return bool(await sync_to_async(find_transactions)())
-    except (
-        RuntimeError
-    ):  # the task has outlived `async_to_sync`, so that thread no longer runs its queries
+    except RuntimeError:  # the task has outlived `async_to_sync`
         return False
 
 
@@ -70,7 +73,8 @@ def _is_in_transaction(connection: Any) -> bool:
 
 def _is_in_test_case(connection: Any) -> bool:
     """Return whether the outermost block is that of a `TestCase`, which never commits. No other admits a durable block."""
-    blocks = connection.atomic_blocks
+    if not (blocks := getattr(connection, "atomic_blocks", None)):
+        return False
     try:
         connection.atomic_blocks = blocks[:1]
         with transaction.atomic(connection.alias, savepoint=False, durable=True):

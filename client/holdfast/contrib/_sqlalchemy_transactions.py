@@ -65,17 +65,12 @@ class SessionCommit:
         """Call `callback` after the commit, unless the transaction or a savepoint that is open now rolls back."""
         self._waiting.setdefault(self._find_innermost(), []).append(callback)
 
-    def will_call(self, callback: Callable[[], Any]) -> bool:
-        """Return whether no rollback has discarded `callback`."""
-        return any(callback in each for each in self._waiting.values())
-
     def _find_innermost(self) -> SessionTransaction | None:
         return self.owner.get_nested_transaction() or self.owner.get_transaction()
 
     def _note_commit(self, _: Session) -> None:
-        self._committed = (
-            self._find_innermost()
-        )  # the event also reports the release of a savepoint
+        # The event also reports the release of a savepoint.
+        self._committed = self._find_innermost()
 
     def _end_transaction(self, _: Session, ended: SessionTransaction) -> None:
         if not (callbacks := self._waiting.pop(ended, None)):

@@ -52,10 +52,7 @@ class Transaction(Protocol):
         """The name of the database, if it is SQLite."""
 
     def call_on_commit(self, callback: Callable[[], Any]) -> None:
-        """Call `callback` after the commit, unless the transaction or a savepoint that is open now rolls back."""
-
-    def will_call(self, callback: Callable[[], Any]) -> bool:
-        """Return whether no rollback has discarded `callback`."""
+        """Call `callback` after the commit, or drop it as soon as the transaction or a savepoint that is open now rolls back."""
 
 
 class CommitClient(Protocol):
@@ -198,10 +195,7 @@ class UncommittedResult:
 
     def is_waiting(self) -> bool:
         """Return whether a commit is outstanding, and nothing has rolled back."""
-        return bool(self._awaited) and all(
-            (callback := reference()) is not None and each.will_call(callback)
-            for each, reference in self._awaited.items()
-        )
+        return bool(self._awaited) and all(each() is not None for each in self._awaited.values())
 
     def _note_commit(self, transaction: Transaction) -> Any:
         is_awaited = self._awaited.pop(transaction, None) is not None
