@@ -7,9 +7,10 @@ however the flow ends. To extend a call, change its flow; only a new kind of I/O
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Callable, Generator
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 import msgspec
 
@@ -19,6 +20,7 @@ from holdfast.options import LockOptions
 from holdfast.wire import AttemptMark
 
 if TYPE_CHECKING:
+    from holdfast.cluster_calls import ClusterCalls
     from holdfast.lock import CoreProvider
 
 
@@ -51,7 +53,19 @@ class Mark(msgspec.Struct):
     check_after_ms: int | None = None
 
 
-Step: TypeAlias = Acquire | Call | Complete | Mark
+class Read(msgspec.Struct):
+    """The step that lists the first key in doubt from `key` on, even while an attempt holds it. Its result is the `ClosedPage`."""
+
+    key: str
+
+
+class Pause(msgspec.Struct):
+    """The step that leaves the lock, if the flow has one, and waits."""
+
+    seconds: float
+
+
+Step: TypeAlias = Acquire | Call | Complete | Mark | Read | Pause
 Flow: TypeAlias = Generator[Step, Any, Any]
 
 
@@ -85,12 +99,19 @@ def resume_after_error(flow: Flow, error: Exception) -> Step | Finished:
 async def run_flow(flow: Flow, client: CoreProvider) -> Any:
     """Run a flow on the event loop, and return its result."""
     step = resume(flow, None)
-    while isinstance(step, Acquire):
+    while isinstance(step, Acquire | Read | Pause):
+        if isinstance(step, Pause):
+            await asyncio.sleep(step.seconds)
+            step = resume(flow, None)
+            continue
+        if isinstance(step, Read):
+            step = await _read_key(flow, step, client)
+            continue
         lock: Lock[Grant] = Lock(client, step.keys, step.options)
         grant = None
         try:
             async with lock as grant:
-                step = await _run_under_lock(flow, grant, lock)
+                step = await _run_under_lock(flow, grant, lock, client)
         except Exception as error:
             if grant is not None:
                 raise
@@ -100,10 +121,23 @@ async def run_flow(flow: Flow, client: CoreProvider) -> Any:
     return step.result
 
 
-async def _run_under_lock(flow: Flow, grant: Grant, user: object) -> Acquire | Finished:
+async def _read_key(flow: Flow, step: Read, client: CoreProvider) -> Step | Finished:
+    try:
+        found = await cast("ClusterCalls", client).closures(step.key, by="in_doubt", limit=1)
+    except Exception as error:  # noqa: BLE001 - the flow handles or raises it
+        return resume_after_error(flow, error)
+    return resume(flow, found)
+
+
+async def _run_under_lock(
+    flow: Flow, grant: Grant, user: object, client: CoreProvider
+) -> Acquire | Pause | Finished:
     hold = hold_of(grant)
     step = resume(flow, hold)
-    while not isinstance(step, Acquire | Finished):
+    while not isinstance(step, Acquire | Pause | Finished):
+        if isinstance(step, Read):
+            step = await _read_key(flow, step, client)
+            continue
         result = None
         try:
             if isinstance(step, Complete):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
+import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -16,10 +18,11 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import holdfast
+from holdfast import flows
 from holdfast.contrib.celery import OnceTask, client_of
-from holdfast.once import transactions
+from holdfast.once import flow, transactions
 from kit.cluster import run_in_background
-from kit.waiting import block_until
+from kit.waiting import block_until, until
 
 from .test_celery_outcomes import payments
 
@@ -163,6 +166,26 @@ def shop(kind, locks):
         yield made
 
 
+@pytest.fixture
+def impatient(monkeypatch):
+    """Make duplicates behave as they do when a transaction has lasted too long."""
+    monkeypatch.setattr(flow, "PATIENCE_BEFORE_RECOVER_SECONDS", 0.0)
+    monkeypatch.setattr(flow, "PATIENCE_BEFORE_BODY_SECONDS", 0.0)
+
+
+@pytest.fixture
+def paused(monkeypatch):
+    """An event that is set when a duplicate pauses for a commit."""
+    event = threading.Event()
+
+    def pause(seconds):
+        event.set()
+        return flows.Pause(min(seconds, 0.02))
+
+    monkeypatch.setattr(flow, "Pause", pause)
+    return event
+
+
 def warnings_in(caplog):
     return [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
 
@@ -215,6 +238,7 @@ def test_result_waits_for_commit_on_postgresql(kind, postgres_url):
 
 
 @both
+@pytest.mark.usefixtures("impatient")
 def test_duplicate_that_waits_for_the_uncommitted_row_charges_nothing(kind, postgres_url, caplog):
     with open_shop(kind, postgres_url, postgres_url) as shop:
         collect = shop.define()
@@ -233,6 +257,7 @@ def test_duplicate_that_waits_for_the_uncommitted_row_charges_nothing(kind, post
 
 
 @both
+@pytest.mark.usefixtures("impatient")
 def test_second_call_in_transaction_returns_the_result_without_recover(shop):
     collect = shop.define(recover=None, lock="customer")
     with shop.database.begin():
@@ -355,6 +380,7 @@ def test_key_that_was_reopened_before_the_commit_gets_the_result(shop):
 
 
 @only_django
+@pytest.mark.usefixtures("impatient")
 def test_doubt_of_a_later_attempt_is_logged_and_later_callbacks_run(shop, caplog):
     def time_out(order: str) -> dict:
         raise TimeoutError
@@ -559,3 +585,103 @@ def test_older_django_without_the_undocumented_attributes_waits_for_commit(shop,
         shop.define()("o")
         assert shop.state() == "in_doubt"
     assert shop.totals() == (1, 1, "done")
+
+
+def find_nothing(order, amount):
+    """A `recover` that reads only rows, of which it sees none before their commit."""
+    return holdfast.NOT_DONE
+
+
+def commit_while_duplicate_waits(shop, paused, duplicate, first):
+    with shop.database.begin():
+        first("o")
+        other = shop.in_other_thread(lambda: duplicate("o"))
+        block_until(lambda: paused.is_set() or other.done())
+    assert other.result(50) == {"paid": "o"}
+    assert shop.totals() == (1, 1, "done")
+
+
+@both
+@pytest.mark.parametrize("recover", [None, find_nothing])
+def test_duplicate_before_the_commit_gets_the_result(shop, paused, recover, caplog):
+    collect = shop.define(recover=recover)
+    commit_while_duplicate_waits(shop, paused, collect, collect)
+    assert not warnings_in(caplog)
+
+
+@only_django
+def test_duplicate_before_the_commit_gets_the_result_on_postgresql(kind, postgres_url, paused):
+    with open_shop(kind, postgres_url, postgres_url) as shop:
+        collect = shop.define(recover=find_nothing)
+        commit_while_duplicate_waits(shop, paused, collect, collect)
+
+
+@only_django
+def test_settle_before_the_commit_gets_the_result(shop, paused):
+    collect = shop.define()
+    commit_while_duplicate_waits(shop, paused, lambda it: shop.hf.settle(collect, it), collect)
+
+
+@only_django
+def test_duplicate_whose_recover_finds_nothing_waits_longer(shop, paused, monkeypatch):
+    monkeypatch.setattr(flow, "PATIENCE_BEFORE_RECOVER_SECONDS", 0.0)
+    collect = shop.define(recover=find_nothing)
+    commit_while_duplicate_waits(shop, paused, collect, collect)
+
+
+@only_django
+def test_duplicate_that_may_not_wait_is_refused_instead_of_running_the_body(shop):
+    collect = shop.define(recover=find_nothing, wait=0)
+    with shop.database.begin():
+        collect("o")
+        error = shop.in_other_thread(lambda: collect("o")).exception(50)
+    assert (type(error), error.code) == (holdfast.NotAcquired, "held")
+    assert shop.totals() == (1, 1, "done")
+
+
+@both
+@pytest.mark.parametrize("is_same_process", [True, False])
+def test_retry_after_rollback_pauses_only_in_another_process(
+    shop, paused, is_same_process, monkeypatch
+):
+    collect = shop.define()
+    with rolled_back(shop.database.begin()):
+        collect("o")
+    if not is_same_process:
+        transactions._recent.clear()
+        # One pause uses up the patience.
+        monkeypatch.setattr(flow, "_POLL_SECONDS_MIN", flow.PATIENCE_BEFORE_RECOVER_SECONDS)
+        monkeypatch.setattr(flow, "_POLL_SECONDS_MAX", flow.PATIENCE_BEFORE_RECOVER_SECONDS)
+    assert collect("o") == {"paid": "o"}
+    assert (shop.totals(), paused.is_set()) == ((1, 1, "done"), not is_same_process)
+
+
+@pytest.mark.parametrize("recover", [None, lambda order, session: holdfast.NOT_DONE])
+async def test_async_duplicate_before_the_commit_gets_the_result(locks, paused, recover):
+    charges = []
+
+    async def charge(order: str, session: AsyncSession | None) -> str:
+        charges.append(order)
+        return order
+
+    async with holdfast.connect(locks.address) as hf, AsyncSession() as session:
+        collect = hf.once(KEY, transaction="session", recover=recover)(charge)
+        async with session.begin():
+            await collect("o", session)
+            other = asyncio.create_task(collect("o", None))
+            await until(lambda: paused.is_set() or other.done())
+        assert (await other, charges) == ("o", ["o"])
+
+
+@only_django
+def test_retry_without_the_right_to_read_recovers_at_once(shop, paused, monkeypatch):
+    def refuse(*_, **__):
+        raise holdfast.NotAllowed("no right to read", code="forbidden", detail="", status=403)
+
+    collect = shop.define()
+    with rolled_back(shop.database.begin()):
+        collect("o")
+    transactions._recent.clear()
+    monkeypatch.setattr(holdfast.Client, "closures", refuse)
+    assert collect("o") == {"paid": "o"}
+    assert (shop.totals(), paused.is_set()) == ((1, 1, "done"), False)

@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from holdfast.blocking.lock import driver_and_holder
-from holdfast.flows import Acquire, Complete, Finished, Mark, resume, resume_after_error
+from holdfast.flows import (
+    Acquire,
+    Complete,
+    Finished,
+    Mark,
+    Pause,
+    Read,
+    resume,
+    resume_after_error,
+)
 from holdfast.grant import hold_of, running_grant
 from holdfast.runtime.context import call_with_value
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from holdfast.blocking.cluster_calls import BlockingClusterCalls
     from holdfast.blocking.driver import BlockingDriver
     from holdfast.blocking.lock import LockClientProtocol
     from holdfast.flows import Call, Flow, Step
@@ -111,6 +122,12 @@ def _run_step(step: Step, client: LockClientProtocol, scope: LockScope) -> objec
         return None
     if isinstance(step, Mark):
         scope.mark(step)
+        return None
+    if isinstance(step, Read):
+        return cast("BlockingClusterCalls", client).closures(step.key, by="in_doubt", limit=1)
+    if isinstance(step, Pause):
+        scope.leave(None)
+        time.sleep(step.seconds)
         return None
     return call_with_value(running_grant, scope.grant, _call, step, scope)
 

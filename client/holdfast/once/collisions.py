@@ -54,9 +54,9 @@ def warn_of_shared_template(
     # The place of the definition, which a second decoration or a reload keeps.
     place = (name, code and code.co_filename, code and "<lambda>" in name and code.co_firstlineno)
     texts = templates.literal_texts
-    first_place, first_name = _remember(known.first, texts, (place, name), TEMPLATES_MAX)
+    first_place, first_name = remember(known.first, texts, (place, name), TEMPLATES_MAX)
     if first_place != place and place not in known.warned:
-        _remember(known.warned, place, None, TEMPLATES_MAX)
+        remember(known.warned, place, None, TEMPLATES_MAX)
         log.warning(
             "%s and %s have the same key template %r, so a call of one returns the stored result of the other; "
             "if they do different work, give each a template of its own",
@@ -85,7 +85,7 @@ class AmbiguousKeys:
         if not self._has_adjacent and self._separators.isdisjoint("".join(values)):
             return
         lengths = tuple(map(len, values))
-        if (earlier := _remember(self._lengths, hash(key), lengths, KEYS_MAX)) != lengths:
+        if (earlier := remember(self._lengths, hash(key), lengths, KEYS_MAX)) != lengths:
             self.is_watching = False
             self._lengths.clear()
             log.warning(
@@ -103,7 +103,7 @@ class AmbiguousKeys:
         return tuple(key[end - length : end] for end, length in zip(ends, lengths, strict=True))
 
 
-def _remember(entries: OrderedDict[K, V], name: K, value: V, count_max: int) -> V:
+def remember(entries: OrderedDict[K, V], name: K, value: V, count_max: int) -> V:
     """Return the first value given for a name, and forget the oldest name beyond `count_max`."""
     first = entries.setdefault(name, value)
     if len(entries) > count_max:

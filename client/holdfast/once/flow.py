@@ -12,6 +12,7 @@ import copy
 import enum
 import functools
 import logging
+import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
 
@@ -20,6 +21,8 @@ from holdfast.errors import (
     AlreadyDone,
     BadRequest,
     InDoubt,
+    NotAcquired,
+    NotAllowed,
     PayloadMismatch,
     Pending,
     Refused,
@@ -27,9 +30,14 @@ from holdfast.errors import (
     ResultNotStorable,
     Unsuitable,
 )
-from holdfast.flows import Acquire, Call, Complete, Mark
+from holdfast.flows import Acquire, Call, Complete, Mark, Pause, Read
 from holdfast.once.serialization.results import CONVERSION_ERRORS
-from holdfast.once.transactions import UncommittedResult, find_uncommitted
+from holdfast.once.transactions import (
+    AwaitingCommit,
+    UncommittedResult,
+    find_commit_age,
+    find_uncommitted,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -56,6 +64,15 @@ _UPGRADE: Final = "and a node runs an older version; upgrade all nodes"
 
 COMMIT_WAIT_SECONDS: Final = 5.0
 """The wait for a key after a commit. Only a call with `recover` can hold it then, and that stores the result too."""
+
+PATIENCE_BEFORE_RECOVER_SECONDS: Final = 2.0
+"""How long after the body its duplicates wait for the commit. It is short, because another process cannot see a rollback."""
+
+PATIENCE_BEFORE_BODY_SECONDS: Final = 10.0
+"""The same for a duplicate that would run the body again, because its `recover` may read rows that are not visible yet."""
+
+_POLL_SECONDS_MIN: Final = 0.02
+_POLL_SECONDS_MAX: Final = 0.25
 
 
 class NotDone(enum.Enum):
@@ -104,6 +121,7 @@ class OnceCall:
         "_digest",
         "_function",
         "_has_run_body",
+        "_waited",
         "client",
         "hold",
         "is_declined",
@@ -129,6 +147,7 @@ class OnceCall:
         self._arguments = arguments
         self._digest = options.digest  # `take_key` may change the options to an earlier one
         self._has_run_body = False
+        self._waited = 0.0  # the seconds of all pauses for another call's commit
         self.client: CommitClient | None = None
         """The client that stores the result after the application's transactions. Without one, nothing waits for them."""
         self.session: Any = None
@@ -146,7 +165,7 @@ class OnceCall:
             report("already_done")
             return self._function.codec.decode(text)
         try:
-            yield from self.take_key()
+            yield from self._take_key_after_commit()
         except AlreadyDone as error:
             done = error
         else:
@@ -165,6 +184,8 @@ class OnceCall:
         except AlreadyDone as error:
             done = error
         else:
+            if (yield from self._give_way_to_commit(PATIENCE_BEFORE_RECOVER_SECONDS)):
+                return (yield from self.settle(report))
             result = yield from self.run_recover()
             if result is not NOT_DONE:
                 report("recovered")
@@ -183,17 +204,82 @@ class OnceCall:
                 # A worker that dies in `recover` then leaves the doubt, and its token, as they were.
                 yield Mark("lookup")
                 is_lookup = True
+            if (yield from self._give_way_to_commit(PATIENCE_BEFORE_RECOVER_SECONDS)):
+                return (yield from self.attempt(report))
             result = yield from self.run_recover()
             if result is not NOT_DONE:
                 report("recovered")
                 return (yield from self.store_result(result))
             self._raise_if_pending()
+            if (yield from self._give_way_to_commit(PATIENCE_BEFORE_BODY_SECONDS, is_strict=True)):
+                return (yield from self.attempt(report))
         elif response.verification is not None:
             self._function.warn_of_unverified_attempt(self.keys[0], response.verification)
         if is_lookup:
             yield Mark("body")
         report("executed")
         return (yield from self.run_body())
+
+    # -- duplicates of a call that waits for its commit
+
+    def _take_key_after_commit(self) -> Flow:
+        """Acquire the keys. Without `recover`, a doubt that waits for a commit gets a moment to become a result."""
+        try:
+            return (yield from self.take_key())
+        except InDoubt:
+            if self.options.recover or not self._function.transaction.may_wait:
+                raise
+            yield from self._wait_for_commit(PATIENCE_BEFORE_RECOVER_SECONDS)
+        yield from self.take_key()
+
+    def _give_way_to_commit(self, patience: float, *, is_strict: bool = False) -> Flow:
+        """Leave the key and wait if its doubt has just begun to wait for a commit. Return whether the call must begin again.
+
+        With `is_strict`, raise `NotAcquired` if the option `wait` ends before the patience does.
+        """
+        age_ms = self.hold.response.doubt_age_ms
+        if age_ms is None or age_ms >= patience * wire.MS_PER_SECOND:
+            return False
+        if not (
+            self._function.transaction.may_wait and (yield from self._is_commit_expected(patience))
+        ):
+            return False
+        if self._waited < self._wait_max:
+            self.hold.outcome = "unused"
+            yield from self._wait_for_commit(patience, is_expected=True)
+            return True
+        if not is_strict:
+            return False
+        self.hold.outcome = "unused"
+        raise NotAcquired(
+            f"another call has just done the work of {self.keys[0]!r}, and its transaction may still commit; "
+            f"try again within {patience:g} s, or pass a longer wait",
+            keys=self.keys,
+            code="wait_timeout" if self._waited else "held",
+        )
+
+    def _wait_for_commit(self, patience: float, *, is_expected: bool = False) -> Flow:
+        is_expected = is_expected or (yield from self._is_commit_expected(patience))
+        while is_expected and self._waited < self._wait_max:
+            pause = min(max(self._waited / 2, _POLL_SECONDS_MIN), _POLL_SECONDS_MAX)
+            self._waited += pause
+            yield Pause(pause)
+            is_expected = yield from self._is_commit_expected(patience)
+
+    def _is_commit_expected(self, patience: float) -> Flow:
+        if self.client is None or self._waited >= patience:
+            return False
+        try:
+            page = yield Read(self.keys[0])
+        except NotAllowed:  # `once` needs only the right to acquire
+            return False
+        closed = next((each for each in page.closed if each.key == self.keys[0]), None)
+        age = closed and find_commit_age(closed, self._name_in(self.client))
+        return age is not None and age < patience
+
+    @property
+    def _wait_max(self) -> float:
+        return math.inf if self.options.wait is None else self.options.wait
 
     # -- steps
 
@@ -295,6 +381,7 @@ class OnceCall:
         hold = self.hold
         if hold.response.recovering is None and not self._has_run_body:
             yield Mark("body")  # a lookup of an unused key would leave no doubt
+        hold.outcome, hold.error_type = "failed", AwaitingCommit
         options = replace(
             self.options, recover=True, verify=False, arguments=None, wait=COMMIT_WAIT_SECONDS
         )
@@ -302,7 +389,8 @@ class OnceCall:
         flow = later.store_committed_result(text, (hold.token, hold.response.recovering))
         guard = _log_failure_after_commit(self._function.name, self.keys[0])
         store = functools.partial(client._run_after_commit, flow, guard)  # noqa: SLF001 - see `CommitClient`
-        UncommittedResult(text, self._digest, store).wait_for(awaited, self._name_in(client))
+        token = hold.token if self._has_run_body else hold.response.recovering or hold.token
+        UncommittedResult(text, self._digest, store).wait_for(awaited, self._name_in(client), token)
 
     def store_committed_result(self, text: str, own_tokens: tuple[int | None, ...]) -> Flow:
         """Take over the doubt that an attempt has left until its commit, and store the result.

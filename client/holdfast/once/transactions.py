@@ -13,8 +13,10 @@ import logging
 import os
 import sys
 import weakref
+from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from holdfast.once.collisions import remember
 from holdfast.runtime.functions import function_name, signature_of
 
 if TYPE_CHECKING:
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from holdfast.flows import Flow
+    from holdfast.results.closed import Closure
     from holdfast.settings import Settings
 
 log: Final = logging.getLogger("holdfast")
@@ -34,6 +37,11 @@ _TRANSACTION_CLASSES: Final = (
 )
 _ASYNC_IN_DJANGO: Final = "it is an `async def` inside Django's atomic(); use a blocking function and holdfast.connect_sync"
 _PLAIN_TYPES: Final = frozenset((str, int, bool, float, type(None), dict, list, tuple))
+_RECENT_RESULTS_MAX: Final = 1024
+
+
+class AwaitingCommit(Exception):
+    """The error that the doubt of a result names while it waits for a commit, and after a rollback. It is never raised."""
 
 
 class Transaction(Protocol):
@@ -100,6 +108,13 @@ class TransactionOption:
             f"the transaction of {self._name} is a {type(given).__name__}, which gives no current SQLAlchemy {wanted}; "
             f"pass the {wanted}, a scoped session, a function that returns it, the name of an argument, or False"
         )
+
+    @property
+    def may_wait(self) -> bool:
+        """Whether a call of the function, in any process of this program, may leave its result to a commit."""
+        if self._given is True:
+            return "django.db" in sys.modules and not self._is_async
+        return self._given is not False
 
     def list_open(self, session: Any) -> list[Transaction]:
         """Return the open transactions of Django in the calling thread, and that of `session`."""
@@ -185,8 +200,10 @@ class UncommittedResult:
         self._store = store
         self._awaited: dict[Transaction, weakref.ref[Callable[[], Any]]] = {}
 
-    def wait_for(self, transactions: Sequence[Transaction], name: Hashable) -> None:
-        """Call `store` after all transactions have committed. Until then `find_uncommitted` has the result under `name`."""
+    def wait_for(self, transactions: Sequence[Transaction], name: Hashable, token: int) -> None:
+        """Call `store` after all transactions have committed. Until then the result stands under `name` for the doubt `token`."""
+        _recent.pop((name, token), None)
+        remember(_recent, (name, token), weakref.ref(self), _RECENT_RESULTS_MAX)
         callbacks = {each: functools.partial(self._note_commit, each) for each in transactions}
         self._awaited = {each: weakref.ref(callback) for each, callback in callbacks.items()}
         for each, callback in callbacks.items():
@@ -205,6 +222,19 @@ class UncommittedResult:
 _uncommitted: Final[weakref.WeakValueDictionary[Hashable, UncommittedResult]] = (
     weakref.WeakValueDictionary()
 )
+_recent: Final[OrderedDict[Hashable, weakref.ref[UncommittedResult]]] = OrderedDict()
+"""The latest results of this process, by name and token. A dead reference means that the transaction has ended."""
+
+
+def find_commit_age(closed: Closure, name: Hashable) -> float | None:
+    """Return the seconds since a doubt began to wait for a commit, or None if it does not, as far as this process knows."""
+    doubt, own = closed.doubt, _recent.get((name, closed.token))
+    if doubt is None or (own is not None and own() is None):
+        return None
+    if doubt.later_error == AwaitingCommit.__name__:
+        return doubt.later_age
+    has_run_again = doubt.later_age == doubt.age
+    return doubt.age if doubt.error == AwaitingCommit.__name__ and not has_run_again else None
 
 
 def find_uncommitted(
