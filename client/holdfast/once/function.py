@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from holdfast.options import CallbackWrapper
     from holdfast.settings import Settings
 
-log = logging.getLogger("holdfast")
+log: Final = logging.getLogger("holdfast")
 
 DAY: Final = 86_400
 """One day in seconds, for `retain`."""
