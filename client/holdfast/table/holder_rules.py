@@ -92,12 +92,7 @@ def mark_attempt(state: State, origin: Origin, operation: MarkAttempt, out: Outc
     out.append((origin, refusal or Marked(operation.token)))
     if refusal is not None or hold is None:
         return
-    if operation.mark == "pending":
-        hold.check_at_ms = state.cluster_time_ms + operation.check_after_ms
-    elif operation.mark != "not_done":
-        hold.stage = "body" if hold.stage == "body" else operation.mark
-    elif (doubt := hold.doubt) is not None:
-        hold.doubt = None
+    if (doubt := doubts.apply_mark(state, hold, operation)) is not None:
         del state.recoveries[doubt.key]
         record_reopening(state, doubt, hold.owner)
 
