@@ -137,7 +137,8 @@ class Requester:
         attempts = OpenAttempts(self.clock, state)
         if isinstance(first, UnansweredAttempt):
             state.attempts, state.may_have_acted = 1, True
-            if self.clock.now() >= first.sent_at + self.hedger.policy.delay(first.sent_at):
+            hedge_at = first.sent_at + self.hedger.policy.delay(first.sent_at)
+            if self.is_hedging and self.clock.now() >= hedge_at:
                 attempts.endpoint, attempts.sent_at = first.endpoint, first.sent_at
                 self.hedger.try_hedge(attempts, first.sent_at)
             first = None

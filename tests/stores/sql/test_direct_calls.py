@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import holdfast
+from holdfast.connection.hedging import HedgePolicy
 from holdfast.stores.sql import direct_calls, transactions
 from holdfast.stores.threads import StoreThreadPool
 from kit.waiting import block_until
@@ -102,23 +103,26 @@ def test_acquire_that_must_wait_keeps_its_place_and_is_granted_on_the_event_loop
         assert second.result() > first.fence
 
 
-def test_transaction_that_fails_after_its_commit_is_repeated_without_a_second_effect(
-    hf, responses, monkeypatch
+@pytest.mark.parametrize("lost", [1, 2], ids=["acquire", "complete"])
+def test_slow_transaction_is_repeated_on_the_event_loop_without_a_second_effect(
+    hf, responses, monkeypatch, lost
 ):
     run_blocking, runs = StoreThreadPool.run_blocking, []
 
     def lose_response(self, work, seconds):
-        run_blocking(self, work, seconds)
-        return TimeoutError()
+        outcome = run_blocking(self, work, seconds)
+        return TimeoutError() if len(responses) + 1 == lost else outcome
 
     @hf.once("k/{name}")
     def collect(name: str) -> str:
         runs.append(name)
         return "paid"
 
+    monkeypatch.setattr(HedgePolicy, "delay", lambda *_: 0.0)  # on a cluster, a hedge would be due
     monkeypatch.setattr(StoreThreadPool, "run_blocking", lose_response)
     assert collect("a") == "paid"
-    assert responses == ["NoneType", None]  # the path pauses after a failure
+    paused = [None] if lost == 1 else []
+    assert responses == ["GrantEntry"] * (lost - 1) + ["NoneType", *paused]
     assert (collect("a"), runs) == ("paid", ["a"])
 
 
