@@ -138,6 +138,11 @@ def can_use_records_table(connection: Connection) -> bool:
     return bool(_read_access(connection, records))
 
 
+def can_use_added_tables(connection: Connection) -> bool:
+    """Return whether the connection can use both `holdfast_records` and `holdfast_generations`."""
+    return bool(_read_access(connection, records) and _read_access(connection, generations))
+
+
 def require_records_table(connection: Connection) -> None:
     """Raise `Unsuitable` unless the connection can use the `holdfast_records` table."""
     if not can_use_records_table(connection):

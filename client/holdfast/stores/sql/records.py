@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import and_, bindparam, case, delete, func, or_, select
+from sqlalchemy import and_, bindparam, case, delete, func, null, or_, select
 
 from holdfast.stores.base import convert_table_refusal, payload_mismatch_refusal
 from holdfast.stores.sql import record_rows
@@ -44,15 +44,15 @@ _IS_ATTEMPT: Final = records.c.expires_ms.is_(None)
 _IS_HELD: Final = sessions.c.id.isnot(None)
 _IS_PENDING: Final = func.substr(records.c.digest, 1, 1) == record_rows.PENDING_PREFIX
 _writer: Final = sessions.alias("writer")
+_OWN: Final = select(
+    records, now_ms().label("now"), case((_IS_ATTEMPT, LAST_LOSS_MS)).label("loss_ms")
+)
 _ALL: Final = (
-    select(
-        records,
-        now_ms().label("now"),
+    _OWN.add_columns(
         _IS_HELD.label("is_held"),
         locks.c.key.isnot(None).label("is_last_hold"),
         locks.c.ended.label("hold_ended"),
         _writer.c.deadline_ms.label("lease_end_ms"),
-        case((_IS_ATTEMPT, LAST_LOSS_MS)).label("loss_ms"),
     )
     .select_from(records)
     .outerjoin(locks, and_(locks.c.key == records.c.key, locks.c.token == records.c.token))
@@ -65,7 +65,9 @@ _ALL: Final = (
 _CURRENT: Final = _ALL.where(or_(_IS_ATTEMPT, records.c.expires_ms > now_ms()))
 # This order makes PostgreSQL use the index on both columns, which skips all done records.
 _UNSETTLED: Final = _ALL.where(_IS_ATTEMPT).order_by(records.c.expires_ms, records.c.key)
-_SELECT_BY_TOKEN: Final = _CURRENT.where(records.c.token == bindparam("a_token"))
+_SELECT_BY_TOKEN: Final = _OWN.add_columns(null().label("hold_ended")).where(
+    records.c.token == bindparam("a_token")
+)
 _SELECT_BY_KEYS: Final = _CURRENT.where(records.c.key.in_(bindparam("some_keys", expanding=True)))
 _DELETE: Final = delete(records).where(records.c.key == bindparam("a_key"))
 
@@ -94,7 +96,7 @@ def send_records_query(connection: Connection, keys: Sequence[str]) -> Rows:
 
 
 def send_attempt_query(connection: Connection, token: int) -> Rows:
-    """Send the query for the records that have a token."""
+    """Send the query for the record of a hold that lasts, which needs no other table."""
     is_usable = can_use_records_table(connection)
     return send(connection, _SELECT_BY_TOKEN, {"a_token": token}) if is_usable else ()
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import and_, bindparam, case, func, or_, select, update
+from sqlalchemy import and_, bindparam, case, func, select, update
 from sqlalchemy.dialects import postgresql, sqlite
 
 from holdfast.stores.fence_recovery import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
 from holdfast.stores.sql.schema import (
+    generations,
     locks,
     now_ms,
     numbers,
@@ -148,15 +149,16 @@ NEXT_COUNTER_VALUE: Final[dict[tuple[str, str], Any]] = {
 }
 """The statements that draw the next token or waiter number, by dialect and counter name."""
 
-DRAW_TOKEN_EARLY: Final = select(tokens.next_value()).where(
-    ~select(1)
-    .where(
-        locks.c.key.in_(bindparam("some_keys", expanding=True)),
-        or_(locks.c.ended.is_(None), locks.c.session.startswith(FLAG_SEPARATOR)),
-    )
-    .exists()
+
+def _has_no_row(table: Table, *conditions: ColumnElement[bool]) -> ColumnElement[bool]:
+    is_key = table.c.key.in_(bindparam("some_keys", expanding=True))
+    return ~select(1).where(is_key, *conditions).exists()
+
+
+DRAW_TOKEN_IF_UNUSED: Final = select(tokens.next_value()).where(
+    _has_no_row(locks, locks.c.ended.is_(None)), *map(_has_no_row, (records, queue, generations))
 )
-"""The query that draws a token on PostgreSQL if the locked rows `some_keys` look free. A wrong guess only skips a token."""
+"""The query that draws a token on PostgreSQL if the locked keys `some_keys` have no hold, record, waiter or generation."""
 
 
 def build_release_updates(which: ColumnElement[bool]) -> dict[bool, Update]:

@@ -28,7 +28,7 @@ from sqlalchemy import and_, delete, func, insert, select, update
 from holdfast.stores import base
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal, StoreAcquireRequest
 from holdfast.stores.sql import attempts, endings, generations, key_rows, outcomes, records
-from holdfast.stores.sql.migration import require_records_table
+from holdfast.stores.sql.migration import can_use_added_tables, require_records_table
 from holdfast.stores.sql.notify import notify_first_waiters
 from holdfast.stores.sql.periods import DRAW_TOKEN_AND_READ_PERIODS, STORED_PERIODS, decode_periods
 from holdfast.stores.sql.pipeline import Rows, first_row, first_value, send
@@ -37,7 +37,7 @@ from holdfast.stores.sql.session_calls import require_live_session
 from holdfast.stores.sql.statements import (
     COUNT_WAITERS,
     COUNT_WAITERS_AHEAD,
-    DRAW_TOKEN_EARLY,
+    DRAW_TOKEN_IF_UNUSED,
     GRANT_KEYS,
     NEXT_COUNTER_VALUE,
     SELECT_REQUEST,
@@ -53,25 +53,31 @@ if TYPE_CHECKING:
     from holdfast.stores.sql.record_rows import KeyRecord
     from holdfast.table.outcomes import Granted, Previous
 
-_DRAW_EARLY: Final = DRAW_TOKEN_EARLY.add_columns(STORED_PERIODS)
+_DRAW_IF_UNUSED: Final = DRAW_TOKEN_IF_UNUSED.add_columns(STORED_PERIODS)
 
 # -- acquire
 
 
 class _KeyReads:
-    """The statements that lock the keys of an acquire, and then read all that may decide it. They share one round trip."""
+    """Locks the keys of an acquire, and then reads all that may decide it.
+
+    On PostgreSQL one query first asks whether there is anything to read, which for most keys there is not.
+    """
 
     def __init__(self, connection: Connection, request: StoreAcquireRequest) -> None:
         keys = request.keys
         self.locked = key_rows.send_row_locks(connection, keys)
-        self.records = records.send_records_query(connection, keys)
-        self.waiters = send(connection, COUNT_WAITERS, {"some_keys": keys})
+        self.drawn = None
+        if connection.dialect.name == "postgresql" and can_use_added_tables(connection):
+            self.drawn = first_row(send(connection, _DRAW_IF_UNUSED, {"some_keys": keys}))
+        self.records: Rows = ()
+        self.waiters: Rows = ()
         self.generations: Rows = ()
-        if request.attempt is not None:
-            self.generations = generations.send_generation_query(connection, request.attempt.key)
-        self.tokens: Rows = ()
-        if connection.dialect.name == "postgresql":
-            self.tokens = send(connection, _DRAW_EARLY, {"some_keys": keys})
+        if self.drawn is None:
+            self.records = records.send_records_query(connection, keys)
+            self.waiters = send(connection, COUNT_WAITERS, {"some_keys": keys})
+            if request.attempt is not None:
+                self.generations = generations.send_generation_query(connection, keys[0])
 
 
 def acquire(
@@ -183,7 +189,7 @@ def _grant_acquire(
     reads: _KeyReads,
 ) -> Granted:
     draw = DRAW_TOKEN_AND_READ_PERIODS[connection.dialect.name]
-    drawn = first_row(reads.tokens) or connection.execute(draw).one()
+    drawn = reads.drawn or next(iter(send(connection, draw, {})))
     token, periods = int(drawn[0]), decode_periods(connection, drawn.periods)
     holder = {"a_session": request.session, "an_owner": owner, "a_token": token}
     send(connection, GRANT_KEYS, {"some_keys": request.keys, **holder})
