@@ -8,6 +8,7 @@ import pytest
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from sqlalchemy.orm import Session
 
 import holdfast
 from holdfast import tracing
@@ -142,3 +143,9 @@ def test_held_lock_marks_span_as_error_only_if_caller_gets_exception(holdfast_cl
     with pytest.raises(holdfast.NotAcquired):
         hf.locked("k")(lambda: "ran")()
     assert errors(spans()) == ["holdfast.acquire"]
+
+
+def test_hold_whose_result_waits_for_a_commit_is_no_error(holdfast_cluster, spans):
+    with Session() as session, session.begin():
+        holdfast_cluster.connect_sync().once("k", transaction=session)(lambda: 1)()
+    assert (outcomes(spans("hold")), errors(spans())) == (["released", "released"], [])
