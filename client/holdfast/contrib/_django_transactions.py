@@ -6,7 +6,9 @@ attribute that shows one is missing, a result waits for the commit, or a warning
 
 from __future__ import annotations
 
+import functools
 import sys
+import weakref
 from typing import TYPE_CHECKING, Any
 
 import django
@@ -14,12 +16,16 @@ from asgiref.sync import AsyncToSync, sync_to_async
 from django.conf import settings
 from django.db import connections, transaction
 
+from holdfast.contrib._statement_watch import StatementWatch, has_survived_failure, is_aborted
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 
 class DjangoTransaction:
     """The open transaction of one database alias in the calling thread."""
+
+    is_awaitable = False
 
     def __init__(self, connection: Any) -> None:
         self.owner = connection
@@ -40,7 +46,48 @@ class DjangoTransaction:
 
     def call_on_commit(self, callback: Callable[[], Any]) -> None:
         """Call `callback` after the commit, unless the transaction or a savepoint that is open now rolls back."""
-        transaction.on_commit(callback, self.owner.alias)
+        wrappers = self.owner.execute_wrappers
+        found = next((each for each in wrappers if isinstance(each, _WatchingWrapper)), None)
+        (found or _WatchingWrapper(self.owner)).call_on_commit(callback)
+
+
+class _WatchingWrapper:
+    """An execute wrapper that stays on a connection for as long as Django keeps one of its commit callbacks."""
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+        self._watch = StatementWatch()
+        self._callbacks = 0
+        # `execute_wrapper()` removes the last of the list, and a block of the caller may end before the transaction.
+        connection.execute_wrappers.insert(0, self)
+
+    def call_on_commit(self, callback: Callable[[], Any]) -> None:
+        waiting = self._watch.add(callback)
+        self._callbacks += 1
+        weakref.finalize(waiting, self._forget_callback)  # Django reports no rollback
+        if is_aborted(self._connection.connection):
+            self._watch.note_failure()
+        transaction.on_commit(functools.partial(self._watch.call, waiting), self._connection.alias)
+
+    def _forget_callback(self) -> None:
+        self._callbacks -= 1
+        if not self._callbacks and self in self._connection.execute_wrappers:
+            self._connection.execute_wrappers.remove(self)
+
+    def __call__(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
+        if not self._connection.in_atomic_block:  # in an earlier commit callback
+            return execute(sql, *arguments)
+        driver_connection = self._connection.connection
+        try:
+            result = execute(sql, *arguments)
+        except BaseException:
+            if not has_survived_failure(driver_connection):
+                self._watch.note_failure()
+            raise
+        if hasattr(sql, "as_string"):  # composed with psycopg
+            sql = sql.as_string(driver_connection)
+        self._watch.note_statement(sql.decode("latin-1") if isinstance(sql, bytes) else str(sql))
+        return result
 
 
 def find_transactions() -> list[DjangoTransaction]:

@@ -52,6 +52,10 @@ class Transaction(Protocol):
         """The connection or session."""
 
     @property
+    def is_awaitable(self) -> bool:
+        """Whether the commit can wait for the callback of an `async def`."""
+
+    @property
     def obstacle(self) -> str | None:
         """The reason why the commit cannot be observed, with a remedy, if there is one."""
 
@@ -89,6 +93,10 @@ class TransactionOption:
                 )
         elif not (isinstance(self._given, bool) or callable(given)):
             self._resolve(given)
+        if not isinstance(self._given, bool) and "sqlalchemy.orm" in sys.modules:
+            from holdfast.contrib._sqlalchemy_transactions import track_connections
+
+            track_connections()
 
     def find_session(self, arguments: Mapping[str, Any]) -> Any:
         """Return the SQLAlchemy session of a call, if it has one. Raise `TypeError` if the option gives something else."""
@@ -123,10 +131,11 @@ class TransactionOption:
             from holdfast.contrib._django_transactions import find_transactions
 
             found += find_transactions()
-        if session is not None and session.in_transaction():
-            from holdfast.contrib._sqlalchemy_transactions import SessionCommit
+        if session is not None:
+            from holdfast.contrib._sqlalchemy_transactions import SessionCommit, is_in_transaction
 
-            found.append(SessionCommit.of(session))
+            if is_in_transaction(session):
+                found.append(SessionCommit.of(session))
         return found
 
     def list_awaited(
@@ -141,7 +150,7 @@ class TransactionOption:
                     )
         awaited = []
         for each in self.list_open(session):
-            is_unawaitable = self._is_async and each.owner is not session
+            is_unawaitable = self._is_async and not each.is_awaitable
             if (obstacle := _ASYNC_IN_DJANGO if is_unawaitable else each.obstacle) is not None:
                 self._warn_of_early_result(obstacle)
                 continue

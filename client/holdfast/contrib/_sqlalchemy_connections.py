@@ -1,0 +1,172 @@
+"""The real outcome of the transactions below a SQLAlchemy session, which the session's own commit does not tell.
+
+A connection reports a commit only before it is sent. It has succeeded if no error is reported before the connection begins again
+or returns to its pool.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import weakref
+from typing import TYPE_CHECKING, Any, Final
+
+from sqlalchemy import event, util
+
+from holdfast.contrib._statement_watch import (
+    StatementWatch,
+    has_survived_failure,
+    is_aborted,
+    is_uncommitted,
+    reports_status,
+)
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection, Dialect
+    from sqlalchemy.engine import ExceptionContext
+    from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
+
+    from holdfast.contrib._statement_watch import WaitingCallback
+
+_INFO_KEY: Final = "holdfast_committing_watches"
+
+_await: Final = getattr(util, "await_", None) or util.await_only  # its name before SQLAlchemy 2.1
+
+_listeners: Final[weakref.WeakKeyDictionary[Connection, weakref.ref[_Listeners]]] = (
+    weakref.WeakKeyDictionary()
+)
+"""The values are weak too, because a callback refers to its connection, which must be collected if it is abandoned."""
+
+_dialects: Final[weakref.WeakSet[Dialect]] = weakref.WeakSet()
+"""Those whose engine has its listeners. The copies of an engine share its dialect and pool."""
+
+
+class ConnectionWatch:
+    """The connections of one transaction of a session. One that was given to the session may commit later than it does."""
+
+    def __init__(self) -> None:
+        self.statements: Final = StatementWatch()
+        self._open: weakref.WeakSet[Connection] = weakref.WeakSet()
+        self._commits_outstanding = 0
+        self._ready: list[WaitingCallback] = []
+
+    def attach(self, connection: Connection) -> None:
+        """Follow the open transaction of a connection to its end."""
+        if connection not in self._open:
+            listeners = _find_listeners(connection) or _Listeners(connection)
+            listeners.watches.append(self)
+            self._open.add(connection)
+            self._commits_outstanding += 1
+
+    def call_after_commits(self, callbacks: list[WaitingCallback]) -> None:
+        """Call the callbacks of a session that has ended: now, or after the commit of the connections that are still open."""
+        self._ready = callbacks
+        if not callbacks:
+            for listeners in filter(None, map(_find_listeners, self._open)):
+                listeners.watches = [each for each in listeners.watches if each is not self]
+        self.call_if_committed()
+
+    def note_commit(self) -> bool:
+        """Count a commit that is about to be sent. Return whether callbacks wait for its outcome, as the session has ended."""
+        self._commits_outstanding -= 1
+        return bool(self._ready)
+
+    def call_if_committed(self) -> None:
+        """Call the callbacks if no commit is outstanding."""
+        if not self._commits_outstanding:
+            ready, self._ready = self._ready, []
+            for waiting in ready:
+                if inspect.isawaitable(result := self.statements.call(waiting)):
+                    _await(result)  # asyncio's sessions and connections work in a greenlet
+
+
+class _Listeners:
+    """The listeners of one connection. They stay, because SQLAlchemy does not allow their removal during an event."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.watches: list[ConnectionWatch] = []
+        _listeners[connection] = weakref.ref(self)
+        event.listen(connection, "after_cursor_execute", self._note_statement)
+        for suffix in ("", "_twophase"):
+            event.listen(connection, f"begin{suffix}", _note_begin)
+            event.listen(connection, f"commit{suffix}", self._note_commit)
+            event.listen(connection, f"rollback{suffix}", self._note_rollback)
+        if connection.dialect not in _dialects:
+            _dialects.add(connection.dialect)
+            event.listen(connection.engine, "handle_error", _note_error)
+            event.listen(connection.engine.pool, "reset", _note_return_to_pool)
+
+    def _note_statement(self, _: Connection, __: object, statement: str, *___: object) -> None:
+        for watch in self.watches:
+            watch.statements.note_statement(statement)
+
+    def _note_rollback(self, *_: object) -> None:
+        watches, self.watches = self.watches, []
+        for watch in watches:
+            watch.statements.note_rollback()
+
+    def _note_commit(self, connection: Connection, *details: object) -> None:
+        watches, self.watches = self.watches, []
+        if not watches or _find_driver_connection(connection) is None:
+            return
+        # A transaction in two phases, whose event has details, has been prepared and admits no statement.
+        will_roll_back = not details and _will_roll_back(connection)
+        for watch in watches:
+            if will_roll_back:
+                watch.statements.note_failure()
+            if watch.note_commit():
+                connection.info.setdefault(_INFO_KEY, []).append(watch)
+
+
+def _find_listeners(connection: Connection) -> _Listeners | None:
+    reference = _listeners.get(connection)
+    return None if reference is None else reference()
+
+
+def _find_driver_connection(connection: Connection) -> object:
+    is_lost = connection.closed or connection.invalidated
+    return None if is_lost else connection.connection.driver_connection
+
+
+def _will_roll_back(connection: Connection) -> bool:
+    """Return whether PostgreSQL will turn the commit into a rollback. With a driver such as asyncpg, only a statement tells."""
+    driver_connection = _find_driver_connection(connection)
+    if connection.dialect.name != "postgresql" or reports_status(driver_connection):
+        return is_aborted(driver_connection)
+    try:
+        with contextlib.closing(connection.connection.cursor()) as cursor:
+            cursor.execute("SELECT 1")
+    except connection.dialect.loaded_dbapi.Error:
+        return True
+    return False
+
+
+def _note_error(context: ExceptionContext) -> None:
+    connection = context.connection
+    if connection is None or (listeners := _find_listeners(connection)) is None:
+        return
+    driver_connection = _find_driver_connection(connection)
+    if driver_connection is not None:
+        connection.info.pop(_INFO_KEY, None)  # the commit has failed
+    if not has_survived_failure(driver_connection):
+        for watch in listeners.watches:
+            watch.statements.note_failure()
+
+
+def _note_begin(connection: Connection, *_: object) -> None:
+    if (driver_connection := _find_driver_connection(connection)) is not None:
+        _finish_commit(connection.info.pop(_INFO_KEY, []), driver_connection)
+
+
+def _note_return_to_pool(
+    _: object, entry: ConnectionPoolEntry | None, state: PoolResetState
+) -> None:
+    if entry is not None and (watches := entry.info.pop(_INFO_KEY, None)) and state.asyncio_safe:
+        _finish_commit(watches, entry.driver_connection)
+
+
+def _finish_commit(watches: list[ConnectionWatch], driver_connection: Any) -> None:
+    # Another listener may have prevented the commit.
+    if not is_uncommitted(driver_connection):
+        for watch in watches:
+            watch.call_if_committed()
