@@ -20,7 +20,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 import holdfast
 from holdfast import flows
 from holdfast.contrib.celery import OnceTask, client_of
-from holdfast.once import flow, transactions
+from holdfast.once import commits, transactions
 from kit.cluster import run_in_background
 from kit.waiting import block_until, until
 
@@ -169,8 +169,8 @@ def shop(kind, locks):
 @pytest.fixture
 def impatient(monkeypatch):
     """Make duplicates behave as they do when a transaction has lasted too long."""
-    monkeypatch.setattr(flow, "PATIENCE_BEFORE_RECOVER_SECONDS", 0.0)
-    monkeypatch.setattr(flow, "PATIENCE_BEFORE_BODY_SECONDS", 0.0)
+    monkeypatch.setattr(commits, "PATIENCE_BEFORE_RECOVER_SECONDS", 0.0)
+    monkeypatch.setattr(commits, "PATIENCE_BEFORE_BODY_SECONDS", 0.0)
 
 
 @pytest.fixture
@@ -182,7 +182,7 @@ def paused(monkeypatch):
         event.set()
         return flows.Pause(min(seconds, 0.02))
 
-    monkeypatch.setattr(flow, "Pause", pause)
+    monkeypatch.setattr(commits, "Pause", pause)
     return event
 
 
@@ -624,7 +624,7 @@ def test_settle_before_the_commit_gets_the_result(shop, paused):
 
 @only_django
 def test_duplicate_whose_recover_finds_nothing_waits_longer(shop, paused, monkeypatch):
-    monkeypatch.setattr(flow, "PATIENCE_BEFORE_RECOVER_SECONDS", 0.0)
+    monkeypatch.setattr(commits, "PATIENCE_BEFORE_RECOVER_SECONDS", 0.0)
     collect = shop.define(recover=find_nothing)
     commit_while_duplicate_waits(shop, paused, collect, collect)
 
@@ -650,8 +650,8 @@ def test_retry_after_rollback_pauses_only_in_another_process(
     if not is_same_process:
         transactions._recent.clear()
         # One pause uses up the patience.
-        monkeypatch.setattr(flow, "_POLL_SECONDS_MIN", flow.PATIENCE_BEFORE_RECOVER_SECONDS)
-        monkeypatch.setattr(flow, "_POLL_SECONDS_MAX", flow.PATIENCE_BEFORE_RECOVER_SECONDS)
+        monkeypatch.setattr(commits, "_POLL_SECONDS_MIN", commits.PATIENCE_BEFORE_RECOVER_SECONDS)
+        monkeypatch.setattr(commits, "_POLL_SECONDS_MAX", commits.PATIENCE_BEFORE_RECOVER_SECONDS)
     assert collect("o") == {"paid": "o"}
     assert (shop.totals(), paused.is_set()) == ((1, 1, "done"), not is_same_process)
 
