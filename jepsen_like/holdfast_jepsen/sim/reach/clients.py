@@ -16,7 +16,7 @@ from holdfast.connection.open_attempts import OpenAttempts
 from holdfast.connection.requester import Requester
 from holdfast.connection.stream_transport import StreamTransport
 from holdfast.connection.transport import UnansweredAttempt
-from holdfast.once import OnceFunction
+from holdfast.once import OnceFunction, commits
 from holdfast.once.flow import OnceCall
 from holdfast.once.reconcile import KeyLookup
 from holdfast.once.serialization.errors import FinalErrorCodec
@@ -173,7 +173,7 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("recover looks up pending work", OnceCall, "run_recover", before=_was_pending),
     Probe("settle finds work that no attempt has begun", OnceCall, "store_result",
           before=lambda call, _: call.options.lookup and call.hold.response.recovering is None),
-    Probe("a result of once is stored after the caller's commit", OnceCall, "store_committed_result"),
+    Probe("a result of once is stored after the caller's commit", commits, "store_committed_result"),
     Probe("the lookup of a first attempt finds the work", holder_rules, "keys_receiving_result",
           before=_is_verifying),
     Probe("the lookup of a first attempt finds nothing, and the body runs", holder_rules, "check_mark_fits",
