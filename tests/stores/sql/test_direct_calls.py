@@ -9,6 +9,7 @@ import pytest
 
 import holdfast
 from holdfast.connection.hedging import HedgePolicy
+from holdfast.stores import threads
 from holdfast.stores.sql import direct_calls, transactions
 from holdfast.stores.threads import StoreThreadPool
 from kit.waiting import block_until
@@ -33,6 +34,7 @@ def responses(monkeypatch):
         seen.append(made and type(made[0]).__name__)
         return made
 
+    monkeypatch.setattr(threads, "has_greenlets", lambda: False)  # other tests import gevent
     monkeypatch.setattr(direct_calls.DirectCalls, "exchange", record)
     return seen
 
