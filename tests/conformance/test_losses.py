@@ -226,6 +226,12 @@ TRUNCATE_ALL = f"TRUNCATE {', '.join(TABLES)}"
 POSTGRES_HARMS = {
     "clean": ([], ["--clean"], "restore"),
     "data_only": ([TRUNCATE_ALL], ["--data-only"], "restore"),
+    "schema_only": ([], ["--clean", "--schema-only"], "missing_tables"),
+    "sequences_dropped_too": (
+        [*DROP_ALL, "DROP SEQUENCE holdfast_tokens, holdfast_numbers"],
+        None,
+        "missing_tables",
+    ),
     "only_records_restored": (
         ["TRUNCATE holdfast_records"],
         ["--data-only", "--table=holdfast_records"],
@@ -297,6 +303,7 @@ def test_live_client_reports_the_loss_of_a_store_that_a_new_client_took_for_new(
     url = as_worker(postgres_url)
     shop.pay(live := shop.connect(url), "first")
     execute(url, *DROP_ALL, "DROP SEQUENCE holdfast_tokens, holdfast_numbers")
+    execute(url, "DROP DOMAIN holdfast_origin")
     assert shop.connect(url).verification_periods() == []
     shop.assert_one_period(live, url, "restore")
 
@@ -375,6 +382,31 @@ def test_failover_to_a_lagging_replica_charges_twice_only_without_verify(shop, p
     primary.start()
     assert shop.provider.charges == (orders if verify else orders + orders[3:])
     assert (repeats == receipts) == verify
+
+
+@EITHER_CLIENT
+def test_database_that_is_replaced_by_its_copy_starts_one_period(shop, primary, is_live):
+    url, admin = primary.new_database(), primary.new_database()
+    name = make_url(url).database
+    with shop.connect(url) as client:
+        shop.pay(client, "before the copy")
+    execute(admin, f"CREATE DATABASE {name}_copy TEMPLATE {name}")
+    swap = f"DROP DATABASE {name} WITH (FORCE)", f"ALTER DATABASE {name}_copy RENAME TO {name}"
+    client = lose(shop, url, lambda: None, lambda: execute(admin, *swap), is_live=is_live)
+    shop.assert_one_period(client, url, "restore")
+
+
+def test_lost_connection_starts_a_period_only_if_the_store_has_stepped_back(postgres_url, shop):
+    """A machine that is resumed from a snapshot has the same start time and marker, and an older sequence."""
+    cut = (
+        "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
+        " WHERE datname = current_database() AND pid <> pg_backend_pid()"
+    )
+    shop.assert_no_period(client := shop.connect(postgres_url))
+    execute(postgres_url, cut)
+    shop.assert_no_period(client)
+    execute(postgres_url, f"SELECT setval('holdfast_tokens', {shop.fence - 1})", cut)
+    shop.assert_one_period(client, postgres_url, "restore")
 
 
 def test_standby_that_is_promoted_under_open_pooler_connections_starts_one_period(shop, primary):

@@ -25,7 +25,7 @@ from holdfast.connection.credentials import (
     Credentials,
     build_credentials,
 )
-from holdfast.stores.address import parse_store_address
+from holdfast.stores.address import mask_passwords, parse_store_address
 
 ENDPOINTS_DEFAULT: Final = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
 """URLs of the default local cluster that `holdfast up` starts."""
@@ -148,18 +148,42 @@ def find_sqlite_file(endpoints: str) -> Path | None:
 
 
 def require_existing_store(endpoints: str) -> None:
-    """Exit with a usage error if `endpoints` names a missing SQLite file, which connecting would create."""
+    """Exit with a usage error if `endpoints` names a SQL store that does not exist, which connecting would create."""
     if (file := find_sqlite_file(endpoints)) is not None and not file.exists():
         fail(
             f"--endpoints: there is no file {file}; check the path (an absolute one has four slashes: sqlite:////var/locks.db)",
             exit_codes.USAGE,
         )
+    if _lacks_store(endpoints):
+        fail(
+            f"--endpoints: there is no store in {mask_passwords(endpoints)}; check the address, or create the store with "
+            "`holdfast ls`",
+            exit_codes.USAGE,
+        )
 
 
 def announce_new_store(endpoints: str) -> None:
-    """Say so if `endpoints` names a missing SQLite file, since its path may be mistyped."""
+    """Say so if `endpoints` names a SQL store that does not exist, since its address may be mistyped."""
     if (file := find_sqlite_file(endpoints)) is not None and not file.exists():
         print_notice(f"there is no file {file} yet; creating a new store")
+    elif _lacks_store(endpoints):
+        print_notice(f"there is no store in {mask_passwords(endpoints)} yet; creating a new one")
+
+
+def _lacks_store(endpoints: str) -> bool:
+    """Return whether a SQL database certainly has no store. If it cannot be asked, the command's own call reports why."""
+    kind = find_store_kind(endpoints)
+    address = parse_store_address(endpoints) if kind in ("sqlite", "postgresql") else None
+    if address is None:
+        return False
+    try:
+        from holdfast.stores.sql import presence
+
+        file = find_sqlite_file(endpoints)
+        found = presence.probe_postgres(address) if file is None else presence.probe_sqlite(file)
+    except (ModuleNotFoundError, ValueError):  # `connect` explains these
+        return False
+    return found is False
 
 
 def connect_cluster(endpoints: str) -> holdfast.AsyncClient:

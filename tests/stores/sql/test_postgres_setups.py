@@ -19,14 +19,14 @@ import pytest
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from click.testing import CliRunner
-from sqlalchemy import MetaData, StaticPool, create_engine, event, make_url
+from sqlalchemy import MetaData, NullPool, StaticPool, create_engine, event, inspect, make_url
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import holdfast
 from holdfast.cli.app import command
 from holdfast.stores.address import parse_store_address
-from holdfast.stores.sql import namespaces, poolers, schema
+from holdfast.stores.sql import inspection, namespaces, poolers, schema
 from holdfast.stores.sql.database import Database
 from holdfast.stores.sql.losses import LossDetector
 from holdfast_jepsen.servers.postgres import PostgresServer
@@ -131,8 +131,8 @@ def checks(monkeypatch):
     """Record `is_new` and `created` of each check for lost data, once its transaction has committed."""
     seen, check = [], LossDetector.check
 
-    def record(self, connection, database_id, *, is_new, created):
-        report = check(self, connection, database_id, is_new=is_new, created=created)
+    def record(self, connection, database_id, *, is_new, created, **others):
+        report = check(self, connection, database_id, is_new=is_new, created=created, **others)
 
         def after_commit():
             seen.append((is_new, created, connection.closed))
@@ -295,6 +295,103 @@ def test_running_client_follows_a_renamed_schema_and_never_joins_another_set(pos
         execute(postgres_url, "DROP SCHEMA moved CASCADE")
         assert not client.read_lock("held").holders
     assert schemas_with(postgres_url, "holdfast_locks") == ["moved", "other"]
+
+
+def drop_tables(url, where):
+    execute(url, "DROP TABLE " + ", ".join(f"{where}.{name}" for name in ALL_TABLES))
+
+
+def list_causes(url):
+    with holdfast.connect_sync(url) as client:
+        return [each.cause for each in client.verification_periods()]
+
+
+@pytest.mark.parametrize(
+    "also", ["DOMAIN own.holdfast_origin", "SEQUENCE own.holdfast_tokens, own.holdfast_numbers"]
+)
+def test_any_remains_off_the_search_path_locate_the_store(postgres_url, also):
+    execute(postgres_url, print_sql("--schema", "own"))
+    assert pay(postgres_url)
+    drop_tables(postgres_url, "own")
+    execute(postgres_url, f"DROP {also}")
+    assert list_causes(postgres_url) == ["missing_tables"]
+    assert schemas_with(postgres_url, "holdfast_records") == ["own"]
+
+
+def test_error_names_the_schema_of_dropped_tables_and_new_ones_elsewhere_start_a_period(
+    postgres_url, new_role
+):
+    name, as_worker = new_role(has_schema=False)
+    execute(postgres_url, print_sql("--schema", "own", "--role", name))
+    assert list_causes(as_worker) == []
+    drop_tables(postgres_url, "own")
+    with pytest.raises(holdfast.Unsuitable, match="sql-schema --schema own"):
+        pay(as_worker)
+    execute(postgres_url, print_sql("--role", name))
+    assert list_causes(as_worker) == ["missing_tables"]
+
+
+def test_client_whose_tables_were_dropped_does_not_join_another_set(postgres_url):
+    assert pay(postgres_url)
+    drop_tables(postgres_url, "public")
+    assert list_causes(f"{postgres_url}?schema=tenant") == []
+    with pytest.raises(holdfast.Unsuitable, match=r'in "public" were dropped.*\?schema='):
+        pay(postgres_url)
+
+
+def test_origin_that_another_role_adds_belongs_to_the_owner_of_the_tables(postgres_url, new_role):
+    name, as_owner = new_role()
+    assert pay(as_owner)
+    execute(as_owner, "DROP DOMAIN holdfast_origin")
+    execute(postgres_url, print_sql("--schema", name))
+    owner = "SELECT pg_get_userbyid(typowner) FROM pg_type WHERE typname = 'holdfast_origin'"
+    assert execute(postgres_url, owner) == [name]
+
+
+@pytest.mark.parametrize("table", ["holdfast_records", "holdfast_sessions"])
+def test_missing_primary_key_is_reported_with_the_statement_that_adds_it(postgres_url, table):
+    assert pay(postgres_url)
+    execute(postgres_url, f"ALTER TABLE {table} DROP CONSTRAINT {table}_pkey")
+    with pytest.raises(holdfast.Unsuitable, match=f"primary key of {table} is missing") as caught:
+        pay(postgres_url)
+    execute(postgres_url, re.search("`(ALTER.*?)`", str(caught.value))[1])
+    assert not pay(postgres_url)
+
+
+def test_missing_column_is_reported_as_such(url):
+    assert pay(url)
+    execute(url, "ALTER TABLE holdfast_sessions DROP COLUMN settled")
+    with pytest.raises(holdfast.Unsuitable, match=r"lacks a column.*settled"):
+        pay(url)
+
+
+def test_only_the_check_after_a_loss_may_outlast_the_statement_timeout(postgres_url, monkeypatch):
+    seen, read = [], inspection.read_highest_stored_token
+
+    def note_timeout(connection):
+        seen.append(connection.exec_driver_sql("SHOW statement_timeout").scalar_one())
+        return read(connection)
+
+    monkeypatch.setattr(inspection, "read_highest_stored_token", note_timeout)
+    assert pay(postgres_url)
+    execute(postgres_url, "TRUNCATE holdfast_records")
+    database = Database(parse_store_address(postgres_url), lambda _: 1)
+    database.transact(note_timeout)
+    database.engine.dispose()
+    assert seen == ["1h", "5s"]
+
+
+@pytest.mark.parametrize("words", ["records export", "verification", "doctor"])
+def test_reading_command_reports_a_database_without_a_store_and_creates_nothing(url, words):
+    execute(url, "CREATE TABLE orders (id integer)")
+    arguments = [*words.split(), "--endpoints", url]
+    refused = CliRunner().invoke(command, arguments)
+    assert (refused.exit_code, "there is no store in" in refused.output) == (2, True)
+    assert inspect(create_engine(url, poolclass=NullPool)).get_table_names() == ["orders"]
+    start = ["verification", "start", "--reason", "new", "--operator", "ops", "--endpoints", url]
+    started = CliRunner().invoke(command, start)
+    assert (started.exit_code, "creating a new one" in started.output) == (0, True)
+    assert CliRunner().invoke(command, arguments).exit_code == 0
 
 
 def test_tables_that_are_made_again_keep_the_grants_of_other_roles(postgres_url, new_role):

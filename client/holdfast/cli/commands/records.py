@@ -78,7 +78,7 @@ def export_records(file: str, prefix: str, force: bool, endpoints: str, as_json:
     Exit codes:
       0   the export is whole
       1   refused, or FILE cannot be written
-      2   invalid arguments, FILE exists, or there is no such SQLite file
+      2   invalid arguments, FILE exists, or there is no such store
       69  the store did not respond
     """
     connection.require_existing_store(endpoints)

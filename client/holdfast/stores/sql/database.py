@@ -5,7 +5,8 @@ Invariants:
   conflict with another), refused as `overloaded` (locked, a deadlock), or `NotSent`. If the COMMIT fails, the outcome is unknown:
   `NoResponse`, except if the database reports a rollback.
 * The tables are checked whenever the store is at a new place: another file under the same path, a restarted server, or a server
-  after a failover. A new file has lost data, and the others may have (`losses.py`). They are also checked when one is missing.
+  after a failover. A new file has lost data, and the others may have (`losses.py`). They are also checked when one is missing,
+  and after a connection to PostgreSQL was lost.
 * On PostgreSQL, work gets a connection whose `schema_translate_map` names the schema of the tables (`namespaces.py`).
 """
 
@@ -16,6 +17,7 @@ import threading
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, TypeVarTuple
 
+from sqlalchemy import event
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, SQLAlchemyError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
@@ -85,6 +87,7 @@ class _Prepared:
     """The result of one check of the tables: where they are, and which of the added ones the role may use."""
 
     database_id: object
+    lost_connections: int
     placement: namespaces.Placement | None
     access: dict[str, bool | None]
 
@@ -109,6 +112,7 @@ class Database:
         self._arguments = engines.default_libpq_parameters(
             url, connect_seconds=CONNECT_SECONDS, silence_ms=IDLE_TIMEOUT_SECONDS * 1000
         )
+        self._lost_connections = 0
         is_postgres = url.get_backend_name() == "postgresql"
         self.engine: Engine = (
             self._open_postgres(url, self._arguments) if is_postgres else self._open_sqlite(url)
@@ -145,8 +149,12 @@ class Database:
         engine = engines.open_postgres(url, arguments, **self._pool_options(), **options)
         poolers.apply_connection_settings(engine, SETTINGS)
         pipeline.enable_pipelines(engine)
+        event.listen(engine, "invalidate", self._count_lost_connection)
         self._identify_database: Callable[[Connection], object] = poolers.get_server_start_time
         return engine
+
+    def _count_lost_connection(self, *_: object) -> None:
+        self._lost_connections += 1
 
     def _open_sqlite(self, url: URL) -> Engine:
         self._identify_database = engines.get_file_identity
@@ -186,6 +194,12 @@ class Database:
             f"the transaction conflicted with others {TRANSACTION_ATTEMPTS_MAX} times; retry"
         )
 
+    def has_postgres_store(self) -> bool:
+        """Return whether the database has the tables of a store, or remains of them. This creates nothing."""
+        return self._run_transaction_once(
+            lambda c: namespaces.has_any_object(c, schema.TABLE_SET, self._address.schema), None
+        )
+
     def _prepare_once(self, outdated: _Prepared | None) -> _Prepared:
         """Prepare the database, unless another thread has done so since `outdated`."""
         with self._preparing:
@@ -216,7 +230,7 @@ class Database:
 
     def _confirm_database(self, connection: Connection) -> _Preparation | None:
         """Return what `_prepare_database` would if it would change nothing, or else None. This takes no lock."""
-        database_id = self._identify_database(connection)
+        database_id, lost = self._identify_database(connection), self._lost_connections
         placement = self._placement = namespaces.find_placement(
             connection, schema.TABLE_SET, self._address.schema, self._get_earlier_placement()
         )
@@ -228,14 +242,14 @@ class Database:
             return None
         placement.log_warning()
         self._warn_if_not_flushing(connection)
-        return _Prepared(database_id, placement, migration.read_access(connection)), report
+        return _Prepared(database_id, lost, placement, migration.read_access(connection)), report
 
     def _get_earlier_placement(self) -> namespaces.Placement | None:
         return None if self._prepared is None else self._prepared.placement
 
     def _prepare_database(self, connection: Connection) -> _Preparation:
         """Prepare the tables and the token counter, while other clients are locked out."""
-        database_id = self._identify_database(connection)
+        database_id, lost = self._identify_database(connection), self._lost_connections
         placement = None
         if connection.dialect.name == "postgresql":
             placement = self._placement = namespaces.choose_schema(
@@ -245,15 +259,19 @@ class Database:
             self._warn_if_not_flushing(connection)
         is_new, created = migration.prepare_tables(connection)
         is_upgrade = not is_new and read_marker(connection) is None
-        report = self._losses.check(connection, database_id, is_new=is_new, created=created)
+        is_displaced = placement is not None and placement.is_displaced
+        report = self._losses.check(
+            connection, database_id, is_new=is_new, created=created, is_displaced=is_displaced
+        )
         if is_upgrade:
             obsolete_rows.date_first_doubts(connection)
         if placement is not None:
             placement = replace(placement, exists=True)
-        return _Prepared(database_id, placement, migration.read_access(connection)), report
+        return _Prepared(database_id, lost, placement, migration.read_access(connection)), report
 
     def _warn_if_not_flushing(self, connection: Connection) -> None:
-        is_required = self._address.requires_disk
+        known = None if self._prepared is None else self._prepared.database_id
+        is_required = self._address.requires_disk and self._identify_database(connection) != known
         if is_required and connection.exec_driver_sql("SHOW fsync").scalar_one() == "off":
             log.warning(
                 "%s runs with fsync=off, which no client can override, so durability=disk does not hold if its machine "
@@ -292,8 +310,13 @@ class Database:
             except DBAPIError as error:
                 if prepared is not None and engines.is_table_missing(error):
                     raise _TablesNotChecked from error
+                if engines.is_table_altered(error):
+                    raise self._build_lasting_error(
+                        f"a table of {self._shown} lacks a column or its primary key ({describe_driver_error(error)}); "
+                        "restore its definition, which `holdfast sql-schema` prints"
+                    ) from error
                 placement = self._placement if prepared is None else prepared.placement
-                if placement is not None and engines.get_sqlstate(error) in migration.DDL_DENIED:
+                if placement is not None and engines.get_sqlstate(error) in namespaces.DDL_DENIED:
                     denial = placement.explain_denial(describe_driver_error(error))
                     raise self._build_lasting_error(denial) from error
                 raise self._classify_error(error) from error
@@ -313,7 +336,8 @@ class Database:
             return outcome
 
     def _require_checked_tables(self, connection: Connection, prepared: _Prepared) -> None:
-        if self._identify_database(connection) != prepared.database_id:
+        now = self._identify_database(connection), self._lost_connections
+        if now != (prepared.database_id, prepared.lost_connections):
             raise _TablesNotChecked
         # A table that was there at the check is taken for granted, so that its loss is an error and leads to the next check.
         if connection.info.get(_PREPARED) is not prepared:

@@ -238,6 +238,15 @@ def is_table_missing(error: DBAPIError) -> bool:
     return get_sqlstate(error) in ("42P01", "3F000") or str(error.orig).startswith("no such table")
 
 
+def is_table_altered(error: DBAPIError) -> bool:
+    """Return whether a statement failed because a table lacks a column or its primary key."""
+    on_sqlite = ("ON CONFLICT clause does not match", "no such column", "has no column named")
+    state = get_sqlstate(error)
+    return (
+        state in ("42P10", "42703") if state else any(each in str(error.orig) for each in on_sqlite)
+    )
+
+
 def describe_driver_error(error: Exception) -> str:
     """Return the driver's error message on one line, without SQLAlchemy's additions or the statement."""
     original = getattr(error, "orig", None) or error

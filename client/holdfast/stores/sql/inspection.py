@@ -33,8 +33,14 @@ _RECOVERED_TO_SEGMENT_END: Final = (
     "SELECT mod(pg_last_wal_replay_lsn() - '0/0', bytes_per_wal_segment) = 0 FROM pg_control_init()"
 )
 _RECORDS: Final = sa.text(
-    "SELECT CAST(oid AS bigint), CAST(pg_relation_filenode(oid) AS bigint)"
+    "SELECT CAST(oid AS bigint), CAST(pg_relation_filenode(oid) AS bigint), pg_relation_filepath(oid)"
     " FROM pg_class WHERE oid = to_regclass(:name)"
+)
+_DATABASE: Final = sa.text(
+    "SELECT CAST(oid AS bigint) FROM pg_catalog.pg_database WHERE datname = current_database()"
+)
+_ALLOW_SCANS: Final = sa.text(
+    "SELECT set_config('statement_timeout', '1h', true), set_config('enable_seqscan', 'on', true)"
 )
 _REWRITE: Final = sa.text(
     "SELECT age(xmin) AS age, reltuples >= 0 AS is_counted FROM pg_class WHERE oid = to_regclass(:name)"
@@ -44,6 +50,17 @@ _REWRITE: Final = sa.text(
 def describe_server(connection: Connection, started_us: int) -> Server:
     """Return the identity of the PostgreSQL server that started at `started_us`."""
     return Server(started_us, _ask_server(connection, _SYSTEM), _ask_server(connection, _TIMELINE))
+
+
+def identify_database(connection: Connection) -> int:
+    """Return the oid of the PostgreSQL database. A copy has another one, and a renamed database has not."""
+    return int(connection.execute(_DATABASE).scalar_one())
+
+
+def allow_scans(connection: Connection) -> None:
+    """Let the rest of the transaction read whole tables. A check that timed out would be repeated for ever."""
+    if connection.dialect.name == "postgresql":
+        connection.execute(_ALLOW_SCANS)
 
 
 def has_started_from_base_backup(connection: Connection) -> bool:
@@ -65,12 +82,12 @@ def _ask_server(connection: Connection, query: str) -> Any:
         return None
 
 
-def identify_records_table(connection: Connection) -> tuple[int | None, int | None]:
-    """Return the `records` and `records_file` of a marker, as they are now."""
+def identify_records_table(connection: Connection) -> tuple[int | None, int | None, str | None]:
+    """Return the `records`, `records_file` and `records_path` of a marker, as they are now."""
     if connection.dialect.name == "sqlite":
-        return connection.exec_driver_sql(HAS_TAG_SQL).scalar(), None
+        return connection.exec_driver_sql(HAS_TAG_SQL).scalar(), None, None
     row = connection.execute(_RECORDS, {"name": qualify_name(connection, records.name)}).first()
-    return (None, None) if row is None else (row[0], row[1])
+    return (None, None, None) if row is None else (row[0], row[1], row[2])
 
 
 def tag_records_table(connection: Connection) -> None:

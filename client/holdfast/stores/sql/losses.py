@@ -1,7 +1,8 @@
 """How a SQL store notices that it may have lost data, after which it starts a verification period and raises its tokens.
 
-A client checks before its first transaction on a server or file, and whenever a transaction raises `LossSuspected`. It compares
-the store's marker (`markers.py`) with the database (`inspection.py`) and with witnesses outside it (`witnesses.py`).
+A client checks before its first transaction on a server or file, after losing a connection, and whenever a transaction raises
+`LossSuspected`. It compares the store's marker (`markers.py`) with the database (`inspection.py`, `origin.py`) and with witnesses
+outside it (`witnesses.py`).
 
 Invariants:
 * Checks that write exclude each other, and one transaction writes the period and the new marker. So a loss starts one period,
@@ -23,7 +24,7 @@ from msgspec.structs import replace
 
 from holdfast.errors import Unsuitable
 from holdfast.stores.fence_recovery import next_fence
-from holdfast.stores.sql import inspection, markers, periods, schema, token_counter
+from holdfast.stores.sql import inspection, markers, origin, periods, schema, token_counter
 from holdfast.stores.sql.markers import LossSuspected, Marker, Server, StoredMarker
 from holdfast.stores.sql.reads import read_clock_ms
 from holdfast.stores.sql.schema import store
@@ -58,6 +59,7 @@ class Loss(NamedTuple):
 
 
 _TABLES_LOST: Final = Loss("missing_tables", "the tables were dropped or emptied")
+_DISPLACED: Final = Loss("missing_tables", "the tables were dropped from another schema")
 _RECORDS_LOST: Final = Loss("missing_tables", "holdfast_records was dropped or emptied")
 
 
@@ -149,6 +151,7 @@ class LossDetector:
         *,
         is_new: bool,
         created: frozenset[str] = frozenset(),
+        is_displaced: bool = False,
     ) -> Callable[[], None]:
         """Start a period if records may be missing, and raise the tokens as needed. Call the result after the commit.
 
@@ -157,7 +160,9 @@ class LossDetector:
             database_id: On PostgreSQL, the server's start time.
             is_new: Whether the row of `holdfast_store` was missing.
             created: The names of the tables that were missing.
+            is_displaced: Whether the address may have led to tables in another schema, which were dropped.
         """
+        inspection.allow_scans(connection)
         if connection.dialect.name == "sqlite":
             path = connection.exec_driver_sql("PRAGMA database_list").all()[0].file
             self._file = WitnessFile(path) if path else None
@@ -167,6 +172,7 @@ class LossDetector:
             _find_loss(connection, found)
             or _find_step_back(found, witnesses)
             or self._find_missing_witness_file(found)
+            or (_DISPLACED if is_new and is_displaced else None)
         )
         marker, warning = _raise_tokens(connection, found, witnesses, is_lost=loss is not None)
         if not token_counter.raise_token_floor(connection, self._fence_floor):
@@ -210,12 +216,14 @@ def _inspect(
 ) -> _Findings:
     stored = markers.read_marker(connection)
     here = Marker(secrets.token_hex(8)) if stored is None else stored.marker
-    records, records_file = inspection.identify_records_table(connection)
-    here = replace(here, records=records, records_file=records_file)
-    if not isinstance(database_id, int):
-        here = replace(here, server=None)
-    elif here.server is None or here.server.started_us != database_id:
-        here = replace(here, server=inspection.describe_server(connection, database_id))
+    records, file, path = inspection.identify_records_table(connection)
+    here = replace(here, records=records, records_file=file, records_path=path)
+    if isinstance(database_id, int):
+        here = replace(here, database=inspection.identify_database(connection))
+        if here.server is None or here.server.started_us != database_id:
+            here = replace(here, server=inspection.describe_server(connection, database_id))
+    else:
+        here = replace(here, server=None, database=None)
     return _Findings(stored, here, token_counter.read_last_token(connection), is_new, created)
 
 
@@ -230,6 +238,8 @@ def _find_loss(connection: Connection, found: _Findings) -> Loss | None:
         loss = _find_loss_of_server(connection, before.server, here.server)
         if loss is not None:
             return loss
+    if before.database not in (None, here.database):
+        return Loss("restore", "the database is a copy of another one")
     if found.is_new:
         return _TABLES_LOST
     if before.records is None:
@@ -262,6 +272,8 @@ def _find_loss_without_marker(connection: Connection, found: _Findings) -> Loss 
         # The sequence outlasts DROP TABLE and TRUNCATE.
         if row.number or (found.last_token and not row.token and not has_keys):
             return _TABLES_LOST
+        if origin.were_tables_replaced(connection):
+            return Loss("missing_tables", "the tables were dropped, or restored without their rows")
     if has_keys and (found.is_new or created & schema.metadata.tables.keys()):
         return _TABLES_LOST
     if schema.records.name in created and (

@@ -3,9 +3,9 @@
 Reserved rows are in `holdfast_requests`. That needs no DDL, and earlier releases reach the rows of that table only through a
 session, so they neither list nor sweep them.
 
-On PostgreSQL, the marker's stamp is the id of the transaction that wrote its row, with the file of `holdfast_records`. It changes
-if the row is copied or replaced, and if that table is emptied, dropped or rewritten. Every grant compares it with the stamp that
-its client has checked.
+On PostgreSQL, the marker's stamp is the id of the transaction that wrote its row, with the path of `holdfast_records`. It changes
+if the row or its database is copied or replaced, and if that table is emptied, dropped or rewritten. Every grant compares it with
+the stamp that its client has checked.
 """
 
 from __future__ import annotations
@@ -52,6 +52,8 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
         loss_ms: The time of that. The row has it in `number` too, for `LAST_LOSS_MS`.
         records: The oid of `holdfast_records`, if that table exists. On SQLite it is 1.
         records_file: The number of that table's file (PostgreSQL).
+        records_path: The path of that file, which has the oid of the database (PostgreSQL).
+        database: The oid of the database (PostgreSQL).
         writer: The transaction that wrote the marker (PostgreSQL).
         server: The server (PostgreSQL).
         skipped: The tokens above the first number, up to the second, were skipped when that server began.
@@ -63,6 +65,8 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
     loss_ms: int | None = None
     records: int | None = None
     records_file: int | None = None
+    records_path: str | None = None
+    database: int | None = None
     writer: str | None = None
     server: Server | None = None
     skipped: tuple[int, int] = (0, 0)
@@ -71,7 +75,7 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def stamp(self) -> str:
         """The value of `current_stamp` for as long as nothing has changed."""
-        return f"{self.writer}/{self.records_file or ''}"
+        return f"{self.writer}/{self.records_path or ''}"
 
 
 class StoredMarker(NamedTuple):
@@ -90,7 +94,7 @@ class current_stamp(FunctionElement[str]):
 
 @compiles(current_stamp, "postgresql")
 def _stamp_postgresql(element: object, compiler: object, **options: Any) -> str:
-    return "concat(marker.xmin, '/', pg_relation_filenode(CAST(marker.token AS oid)), ' ')"
+    return "concat(marker.xmin, '/', pg_relation_filepath(CAST(marker.token AS oid)), ' ')"
 
 
 @compiles(current_stamp, "sqlite")

@@ -11,15 +11,16 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import shlex
 from typing import TYPE_CHECKING, Final
 
 from sqlalchemy import inspect, select, text
 from sqlalchemy.exc import DBAPIError
 
 from holdfast.errors import Unsuitable
-from holdfast.stores.sql import ddl, schema
+from holdfast.stores.sql import ddl, origin, schema
 from holdfast.stores.sql.engines import get_sqlstate
-from holdfast.stores.sql.namespaces import DENIED_STATE, get_schema, quote
+from holdfast.stores.sql.namespaces import DDL_DENIED, get_schema, quote
 from holdfast.stores.sql.schema import ADDED_TABLES, SEQUENCES, TABLES, generations, locks, records
 
 if TYPE_CHECKING:
@@ -28,9 +29,6 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Table
 
 log = logging.getLogger("holdfast")
-
-DDL_DENIED: Final = (DENIED_STATE, "P0001")
-"""The SQLSTATEs of denied DDL: insufficient privilege, or an exception from an event trigger."""
 
 _GRANTS: Final = text(
     "SELECT privilege_type, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(grantee)) END"
@@ -42,6 +40,12 @@ _ACCESS: Final = text(
     " FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege,"
     " unnest(CAST(:added AS text[])) AS added GROUP BY added"
 ).bindparams(added=[table.name for table in ADDED_TABLES])
+_UNIQUE_KEYS: Final = text(
+    "SELECT name, ARRAY(SELECT CAST(attname AS text) FROM pg_catalog.pg_attribute"
+    "  WHERE attrelid = indrelid AND attnum = ANY(indkey)) FROM unnest(CAST(:names AS text[])) AS name"
+    " LEFT JOIN pg_catalog.pg_index ON indrelid = to_regclass(:prefix || name) AND indisunique AND indisvalid"
+    " WHERE to_regclass(:prefix || name) IS NOT NULL"
+).bindparams(names=[table.name for table in TABLES])
 
 
 def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
@@ -52,6 +56,9 @@ def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
     before = _list_objects(connection)
     is_new = schema.prepare_database(connection)
     create_records_table(connection)
+    if (where := get_schema(connection)) is not None:
+        _require_primary_keys(connection, where)
+        origin.create(connection, where)
     created = _list_objects(connection) - before
     survivors = [table for table in TABLES if table.name in before]
     if survivors and connection.dialect.name == "postgresql":
@@ -69,7 +76,32 @@ def are_tables_ready(connection: Connection) -> bool:
     """Return whether `prepare_tables` would find nothing to do on PostgreSQL."""
     if len(_list_objects(connection)) < len(schema.TABLE_SET.privileges):
         return False
-    return connection.scalar(select(schema.store.c.version)) == schema.VERSION
+    is_current = connection.scalar(select(schema.store.c.version)) == schema.VERSION
+    return is_current and not _list_tables_without_key(connection)
+
+
+def _list_tables_without_key(connection: Connection) -> list[Table]:
+    rows = connection.execute(_UNIQUE_KEYS, {"prefix": _build_prefix(connection)})
+    keys: dict[str, list[set[str]]] = {}
+    for name, columns in rows:
+        keys.setdefault(name, []).append(set(columns))
+    present = (table for table in TABLES if table.name in keys)
+    return [each for each in present if set(each.primary_key.columns.keys()) not in keys[each.name]]
+
+
+def _require_primary_keys(connection: Connection, where: str) -> None:
+    """Raise `Unsuitable` if a table lacks its key. Adding it here would make a restore fail that is still running."""
+    if not (tables := _list_tables_without_key(connection)):
+        return
+    repairs = "; ".join(
+        f"ALTER TABLE {quote(where)}.{each.name} ADD PRIMARY KEY ({', '.join(each.primary_key.columns.keys())})"
+        for each in tables
+    )
+    raise Unsuitable(
+        f"the primary key of {', '.join(each.name for each in tables)} is missing, as during a restore or after "
+        f"`pg_restore --table`. Unless a restore is running, have the owner run `{repairs}`, and then the SQL that "
+        f"`{schema.TABLE_SET.command} --schema {shlex.quote(where)}` prints, which adds missing indexes"
+    )
 
 
 def create_records_table(connection: Connection) -> None:
@@ -84,7 +116,10 @@ def create_records_table(connection: Connection) -> None:
 
 def build_creation_script(where: str, roles: Sequence[str]) -> str:
     """Return the SQL that creates the store's tables in the PostgreSQL schema `where`, and grants `roles` their use."""
-    return ddl.build_script(schema.TABLE_SET, where, roles, tables=TABLES, sequences=SEQUENCES)
+    further = [origin.build_creation(where)]
+    return ddl.build_script(
+        schema.TABLE_SET, where, roles, tables=TABLES, sequences=SEQUENCES, further=further
+    )
 
 
 def _list_objects(connection: Connection) -> frozenset[str]:

@@ -4,7 +4,8 @@ Two sets of tables do not exclude each other, so the search path, which differs 
 
 1. A schema that the address names is used.
 2. Otherwise existing tables are used: the first on the search path, or else the only ones in the database.
-3. Only a database without any gets new tables, in the first schema of the search path.
+3. Dropped tables are made again where their sequences or types have remained.
+4. Only a database without any of these gets new tables, in the first schema of the search path.
 
 Tables are created under a lock that all clients share, and a warning names any other set. Every statement is then
 qualified, through the `schema_translate_map` of its connection.
@@ -34,6 +35,8 @@ CREATION_LOCK: Final = 0x686F6C64
 """The id (ASCII "hold") of the advisory transaction lock that serializes table creation, the same in every release."""
 DENIED_STATE: Final = "42501"
 """The SQLSTATE of a missing privilege."""
+DDL_DENIED: Final = (DENIED_STATE, "P0001")
+"""The SQLSTATEs of denied DDL: insufficient privilege, or an exception from an event trigger."""
 
 # Every role may read the catalog, also of schemas that it may not use. Temporary tables belong to somebody's session.
 _TABLES: Final = sa.text(
@@ -42,6 +45,11 @@ _TABLES: Final = sa.text(
     "  AND has_table_privilege(tables.oid, 'SELECT, INSERT, UPDATE, DELETE') AS is_usable"
     " FROM pg_catalog.pg_class AS tables JOIN pg_catalog.pg_namespace AS schemas ON schemas.oid = relnamespace"
     " WHERE relname = ANY(:names) AND relkind IN ('r', 'p') AND relpersistence <> 't'"
+)
+_REMAINS: Final = sa.text(
+    "SELECT nspname FROM pg_catalog.pg_namespace WHERE NOT starts_with(nspname, 'pg_') AND oid IN ("
+    " SELECT relnamespace FROM pg_catalog.pg_class WHERE relname = ANY(:names) AND relkind = 'S'"
+    " UNION SELECT typnamespace FROM pg_catalog.pg_type WHERE typname = ANY(:names) AND typtype = 'd')"
 )
 _SEARCH_PATH: Final = sa.text(
     "SELECT name FROM unnest(current_schemas(false)) WITH ORDINALITY AS path (name, place)"
@@ -59,12 +67,14 @@ class TableSet:
         markers: The tables, each with the columns that it must have, of which any one shows that a schema holds the set.
         privileges: What a worker needs on each object, keyed by `("TABLE" or "SEQUENCE", name)`.
         command: The command that prints their DDL.
+        remains: The sequences and domains that outlast the tables, and show where they were.
     """
 
     title: str
     markers: Mapping[str, Collection[str]]
     privileges: Mapping[tuple[str, str], str]
     command: str
+    remains: Collection[str] = ()
 
     def build_grants(self, schema: str, role: str) -> list[str]:
         """Return the statements that give `role` all that a worker needs."""
@@ -78,7 +88,10 @@ class TableSet:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The schema chosen for a set of tables, whether they were there, and the other schemas that hold such a set."""
+    """The schema chosen for a set of tables, whether they were there, and the other schemas that hold such a set.
+
+    `is_displaced` tells that the address names no schema, and that such tables were dropped from another one.
+    """
 
     tables: TableSet
     schema: str
@@ -86,6 +99,7 @@ class Placement:
     exists: bool
     others: frozenset[str]
     warning: str | None = None
+    is_displaced: bool = False
 
     def log_warning(self) -> None:
         """Log what an operator should know of the choice, if anything."""
@@ -155,14 +169,16 @@ def find_placement(
     warning = None
     role = connection.execute(sa.select(sa.func.current_user())).scalar_one()
     found = find_schemas(connection, tables.markers)
+    emptied: set[str] = set()
     if named is not None:
         schema = named
     elif earlier is None:
-        schema, warning = _choose_unnamed(connection, tables, found)
+        emptied = _find_remains(connection, tables) - found.keys()
+        schema, warning = _choose_unnamed(connection, tables, found.keys(), emptied)
     elif earlier.schema in found or not (moved := found.keys() - earlier.others):
         schema = earlier.schema
     else:
-        schema, warning = _choose_unnamed(connection, tables, {each: found[each] for each in moved})
+        schema, warning = _choose_unnamed(connection, tables, moved, set())
     placement = Placement(tables, schema, role, schema in found, frozenset(found) - {schema})
     if found.get(schema) is False:
         raise Unsuitable(placement.explain_denial("it has no access to them"))
@@ -172,7 +188,7 @@ def find_placement(
             f"there are others in {_list_names(placement.others)}. Clients of different sets do not see each "
             "other's work, so a payment can be made twice; name the right schema in every address with ?schema="
         )
-    return replace(placement, warning=warning)
+    return replace(placement, warning=warning, is_displaced=bool(emptied - {schema}))
 
 
 def enter_schema(connection: Connection, placement: Placement) -> None:
@@ -193,6 +209,18 @@ def find_schemas(connection: Connection, markers: Mapping[str, Collection[str]])
     return found
 
 
+def has_any_object(connection: Connection, tables: TableSet, named: str | None) -> bool:
+    """Return whether the tables or their remains are in the named schema, or in any if none is named."""
+    schemas = find_schemas(connection, tables.markers).keys() | _find_remains(connection, tables)
+    return bool(schemas) if named is None else named in schemas
+
+
+def _find_remains(connection: Connection, tables: TableSet) -> set[str]:
+    if not tables.remains:
+        return set()
+    return set(connection.scalars(_REMAINS, {"names": list(tables.remains)}))
+
+
 def read_search_path(connection: Connection) -> list[str]:
     """Return the schemas of the search path, without what another client of a pooler has left in the session."""
     if poolers.is_pooled(connection):
@@ -201,13 +229,23 @@ def read_search_path(connection: Connection) -> list[str]:
 
 
 def _choose_unnamed(
-    connection: Connection, tables: TableSet, found: Mapping[str, bool]
+    connection: Connection, tables: TableSet, found: Collection[str], emptied: Collection[str]
 ) -> tuple[str, str | None]:
-    """Return the schema for an address that names none, and a warning if it is not on the search path."""
+    """Return the schema for an address that names none, and a warning if it is not on the search path.
+
+    `found` are the schemas with tables, and `emptied` those with only their remains.
+    """
     path = read_search_path(connection)
     for schema in path:
-        if schema in found:
+        if schema in (found or emptied):
             return schema, None
+    if found and emptied:
+        raise Unsuitable(
+            f"the {tables.title} in {_list_names(emptied)} were dropped, and those in {_list_names(found)} are not on the "
+            "search path of this role; name the right schema in the address with ?schema=, or drop what remains of the "
+            f"former ({', '.join(tables.remains)})"
+        )
+    found = found or emptied
     if len(found) > 1:
         raise Unsuitable(
             f"there are {tables.title} in the schemas {_list_names(found)}, and none is on the search path of this role; "

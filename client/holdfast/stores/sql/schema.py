@@ -155,6 +155,8 @@ ADDED_TABLES: Final = (records, generations)
 """The tables that later releases added. `migration.py` creates them, if the role may."""
 TABLES: Final = (*metadata.sorted_tables, *ADDED_TABLES)
 SEQUENCES: Final = (tokens, numbers)
+ORIGIN: Final = "holdfast_origin"
+"""The name of the domain that `origin.py` describes."""
 
 TABLE_SET: Final = TableSet(
     title="lock tables",
@@ -163,6 +165,7 @@ TABLE_SET: Final = TableSet(
     # UPDATE allows `setval`, which raises the tokens after a restore.
     | {("SEQUENCE", sequence.name): "USAGE, SELECT, UPDATE" for sequence in SEQUENCES},
     command="holdfast sql-schema",
+    remains=(*(sequence.name for sequence in SEQUENCES), ORIGIN),
 )
 
 
