@@ -394,6 +394,12 @@ def test_reading_command_reports_a_database_without_a_store_and_creates_nothing(
     assert CliRunner().invoke(command, arguments).exit_code == 0
 
 
+def test_address_that_sqlalchemy_rejects_is_a_usage_error():
+    address = "postgresql://worker@127.0.0.1:23999/shop?port=abc"
+    result = CliRunner().invoke(command, ["doctor", "--endpoints", address])
+    assert (result.exit_code, "is not a valid address" in result.output) == (2, True)
+
+
 def test_tables_that_are_made_again_keep_the_grants_of_other_roles(postgres_url, new_role):
     name, as_worker = new_role(has_schema=False)
     execute(postgres_url, print_sql("--role", name))

@@ -5,7 +5,8 @@
   as one short transaction (`reads.py` only reads), on the rows of `key_rows.py`, `records.py`, `generations.py` and `outcomes.py`.
 * `attempts.py` applies the lock table's rules for doubts to the records that `record_rows.py` decodes.
 * `periods.py` has the verification periods, `transfer.py` the export and import, and `token_counter.py` raises the tokens.
-* `losses.py` notices lost data, from `markers.py`, `inspection.py` and `witnesses.py`.
+* `losses.py` notices lost data, from `markers.py`, `inspection.py`, `origin.py` and `witnesses.py`.
+* `presence.py` tells commands whether a database has a store.
 * `store.py` runs the transactions on threads, through `database.py`, which classifies their errors.
 * `sweeping.py` schedules the batches that remove what `obsolete_rows.py` finds.
 * `listener.py` and `notify.py` wake waiters on PostgreSQL.

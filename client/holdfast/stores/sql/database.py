@@ -19,7 +19,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, TypeVarTuple
 
 from sqlalchemy import event
 from sqlalchemy.engine import make_url
-from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, SQLAlchemyError
+from sqlalchemy.exc import (
+    ArgumentError,
+    DBAPIError,
+    IntegrityError,
+    InvalidRequestError,
+    SQLAlchemyError,
+)
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from holdfast.connection.transport import NoResponse, NotSent
@@ -146,7 +152,10 @@ class Database:
         options: dict[str, Any] = {}
         if url.get_driver_name() == "psycopg":
             options["use_native_hstore"] = False  # saves a catalog query per connection
-        engine = engines.open_postgres(url, arguments, **self._pool_options(), **options)
+        try:
+            engine = engines.open_postgres(url, arguments, **self._pool_options(), **options)
+        except ArgumentError as error:
+            raise ValueError(f"{self._shown} is not a valid address: {error}") from error
         poolers.apply_connection_settings(engine, SETTINGS)
         pipeline.enable_pipelines(engine)
         event.listen(engine, "invalidate", self._count_lost_connection)
