@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import json
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 from msgspec import UNSET
@@ -142,12 +142,20 @@ def payload_mismatch_refusal() -> Refusal:
     return convert_table_refusal(refusals.payload_mismatch())
 
 
+class Work(NamedTuple):
+    """The key of an attempt, which alone gets its result, and the digest of its arguments."""
+
+    key: str
+    digest: str | None
+
+
 @dataclass(frozen=True, slots=True)
 class DoneResult:
-    """The result of finished work, and how long to keep it."""
+    """The result of finished work, and how long to keep it. `work` is what the client knows if the hold is an attempt."""
 
     result: str
     retain_ms: int
+    work: Work | None = None
 
 
 @dataclass(frozen=True, slots=True)

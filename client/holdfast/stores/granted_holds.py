@@ -15,13 +15,18 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from holdfast.stores.base import Work
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from holdfast.table.operations import Attempt
     from holdfast.table.outcomes import Granted
 
 SESSIONS_MAX: Final = 1_000
 """The maximum number of sessions tracked. A client has one, plus one per time-limited hold."""
+ATTEMPTS_MAX: Final = 10_000
+"""The maximum number of attempts remembered. Only those that were not completed or released stay."""
 
 
 class GrantedHolds:
@@ -60,3 +65,28 @@ class GrantedHolds:
     def filter_unreleased_tokens(self, session: str, missing: Iterable[int]) -> set[int]:
         """Return the tokens in `missing` that the client has not released in the meantime."""
         return set(missing) & self.keys_by_token(session).keys()
+
+
+class RunningAttempts:
+    """The work of a client's attempts, by token, until their end is acknowledged.
+
+    A store may lose the record of an attempt and keep its hold. Its result must not close its further keys, such as a customer's.
+    """
+
+    def __init__(self) -> None:
+        self._work: dict[int, Work] = {}
+
+    def add(self, token: int, attempt: Attempt | None) -> None:
+        """Remember a granted hold, if it is an attempt."""
+        if attempt is not None:
+            self._work[token] = Work(attempt.key, None if attempt.any_digest else attempt.digest)
+            if len(self._work) > ATTEMPTS_MAX:
+                self.forget(next(iter(self._work.copy())))
+
+    def find(self, token: int) -> Work | None:
+        """Return the work of a hold, or None if it is no attempt."""
+        return self._work.get(token)
+
+    def forget(self, token: int) -> None:
+        """Forget a hold that has ended."""
+        self._work.pop(token, None)

@@ -6,6 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import sqlalchemy as sa
 
 import holdfast
 from holdfast.connection.hedging import HedgePolicy
@@ -157,3 +158,21 @@ def test_interrupted_acquire_strands_no_lock_and_loses_no_other(hf, monkeypatch,
         block_until(lambda: not hf.read_lock("k").holders)
         granted = hf._ensure_loop_thread().client._transport._store._granted
         assert [list(granted.keys_by_token(each)) for each in granted._sessions] == [[other.token]]
+
+
+@pytest.mark.parametrize("is_direct", [True, False])
+def test_attempt_whose_record_is_lost_while_it_runs_completes_only_its_own_key(
+    hf, url, monkeypatch, is_direct
+):
+    monkeypatch.setattr(StoreThreadPool, "is_ready", is_direct)
+
+    @hf.once("payments/{payment}", lock="customers/1")
+    def collect(payment: str, amount: int) -> str:
+        with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
+            connection.exec_driver_sql("DROP TABLE holdfast_records")
+        return "paid"
+
+    assert collect("p", 1) == collect("p", 1) == "paid"
+    assert [each.key for each in hf.all_closures()] == ["payments/p"]
+    with pytest.raises(holdfast.PayloadMismatch):
+        collect("p", 2)

@@ -19,7 +19,7 @@ from holdfast.errors import Unsuitable
 from holdfast.protocol import operations
 from holdfast.protocol import stream_entries as entries
 from holdfast.protocol.problems import Problem
-from holdfast.stores.base import DoneResult, Refusal
+from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.sql import endings, transactions
 from holdfast.stores.sql.database import DiskFull
 from holdfast.stores.transport import LIMITS, convert_acquire, raise_session_required
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from holdfast.protocol.stream_entries import Entry
     from holdfast.runtime.clock import Clock
-    from holdfast.stores.granted_holds import GrantedHolds
+    from holdfast.stores.granted_holds import GrantedHolds, RunningAttempts
     from holdfast.stores.threads import StoreThreadPool
 
 log = logging.getLogger("holdfast")
@@ -50,11 +50,13 @@ class DirectCalls:
         transact: Callable[..., Any],
         pool: StoreThreadPool,
         granted: GrantedHolds,
+        attempts: RunningAttempts,
         clock: Clock,
     ) -> None:
         self._transact = transact
         self._pool = pool
         self._granted = granted
+        self._attempts = attempts
         self._now = clock.now
         self._paused_until = -math.inf
 
@@ -88,11 +90,12 @@ class DirectCalls:
             )
             if request is None:
                 return None
-            return partial(self._transact, transactions.acquire, request, True)
+            return partial(self._acquire, request)
         if kind is entries.ShortCompleteEntry:
             whole = entries.CompleteEntry(*astuple(entry))
             operations.parse_complete_request(whole)
-            end: tuple[Any, ...] = (DoneResult(entry.result, entry.retain_ms), None)
+            done = DoneResult(entry.result, entry.retain_ms, self._attempts.find(entry.token))
+            end: tuple[Any, ...] = (done, None)
             work: Callable[..., object] = endings.complete_hold
         elif kind is entries.ShortReleaseEntry:
             work, end = endings.release_hold, ()
@@ -101,8 +104,15 @@ class DirectCalls:
         self._granted.forget_token(entry.session, entry.token)
         return partial(self._transact, work, entry.session, entry.token, *end)
 
+    def _acquire(self, request: StoreAcquireRequest) -> object:
+        outcome = self._transact(transactions.acquire, request, True)
+        if type(outcome) is Granted:
+            self._attempts.add(outcome.token, request.attempt)
+        return outcome
+
     def _build_response(self, entry: Any, outcome: Any) -> Entry | None:
         if type(entry) is entries.ShortCompleteEntry:
+            self._attempts.forget(entry.token)
             return entries.CompletedEntry(0, outcome)
         if type(entry) is entries.ShortReleaseEntry:
             return entries.ReleasedEntry(0)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
-from holdfast.stores.base import Refusal, Resolution, convert_table_refusal, not_held_refusal
+from holdfast.stores.base import Refusal, Resolution, Work, convert_table_refusal, not_held_refusal
 from holdfast.stores.sql import attempts, generations, key_rows, outcomes, reads, records
 from holdfast.stores.sql.migration import can_use_records_table, require_records_table
 from holdfast.stores.sql.notify import notify_all_waiters, notify_first_waiters
@@ -116,7 +116,8 @@ def complete_hold(
     if not keys:
         return _replay_completion(connection, session, token, done)
     now_ms = _read_time_of_live_hold(holder)
-    allowed = keys if attempt is None else [attempt.key]
+    work = done.work if attempt is None else Work(attempt.key, read_attempt_digest(attempt.hold))
+    allowed = keys if work is None else [work.key]
     closed = named or allowed
     for key in closed:
         if key not in allowed:
@@ -131,7 +132,7 @@ def complete_hold(
         closed,
         token=token,
         session=session,
-        digest=None if attempt is None else read_attempt_digest(attempt.hold),
+        digest=None if work is None else work.digest,
         result=done.result.encode(),
         expires_ms=now_ms + done.retain_ms,
     )

@@ -13,12 +13,13 @@ import asyncio
 import contextlib
 import logging
 import threading
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
 
 from holdfast.stores import base
 from holdfast.stores.base import DoneResult, Refusal, Resolution, StoreAcquireRequest
-from holdfast.stores.granted_holds import GrantedHolds
+from holdfast.stores.granted_holds import GrantedHolds, RunningAttempts
 from holdfast.stores.sql import (
     endings,
     obsolete_rows,
@@ -84,7 +85,10 @@ class SqlStore:
         self._pools = threading.Lock()
         self._notify_closed: Callable[[], object] = lambda: None
         self._granted = GrantedHolds()
-        self.direct_calls = DirectCalls(self._transact, self._work, self._granted, clock)
+        self._attempts = RunningAttempts()
+        self.direct_calls = DirectCalls(
+            self._transact, self._work, self._granted, self._attempts, clock
+        )
         self._wakes = WaiterWakeups()
         self._listener = self._database.create_listener(self._wakes, clock)
 
@@ -147,6 +151,7 @@ class SqlStore:
             request, poll, self._wakes, self._ensure_listening, self._clock, self._draw
         )
         self._granted.add(request.session, request.request_id, granted)
+        self._attempts.add(granted.token, request.attempt)
         self._sweeper.start_if_due()
         return granted
 
@@ -159,6 +164,7 @@ class SqlStore:
     ) -> None:
         """Release a hold, recording the outcome of its work and the class of its error if given."""
         self._granted.forget_token(session, token)
+        self._attempts.forget(token)
         await self._write_txn(endings.release_hold, session, token, outcome, error)
 
     async def mark_attempt(self, operation: MarkAttempt) -> None:
@@ -170,7 +176,10 @@ class SqlStore:
     ) -> int:
         """End a hold, store its result, and return the remaining retention in milliseconds."""
         self._granted.forget_token(session, token)
-        return await self._write_txn(endings.complete_hold, session, token, done, keys)
+        done = replace(done, work=self._attempts.find(token))
+        left_ms = await self._write_txn(endings.complete_hold, session, token, done, keys)
+        self._attempts.forget(token)
+        return left_ms
 
     async def resolve_closed_key(
         self, key: str, token: int, done: DoneResult | None, is_renewed: bool = False
