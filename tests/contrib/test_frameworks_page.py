@@ -131,7 +131,7 @@ def test_documented_session_example_books_the_charge_after_a_rollback(
         session.execute(text("CREATE TABLE paid (id text PRIMARY KEY)"))
         session.commit()
         for end in (session.rollback, session.commit):
-            assert page["collect"](session, "o-1") == {"id": "ch-1"}
+            assert page["collect"](session, "o-1", 1999) == {"id": "ch-1"}
             end()
         assert session.scalars(text("SELECT id FROM paid")).all() == ["o-1"]
     engine.dispose()

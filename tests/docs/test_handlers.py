@@ -11,7 +11,7 @@ import asyncio
 import inspect
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,9 @@ import pytest
 from celery import Task
 from page_handlers import Handler, find_handlers
 from page_provider import AsyncProvider, CardDeclined, Provider
+from sqlalchemy import StaticPool, create_engine
+from sqlalchemy import text as sql_text
+from sqlalchemy.orm import Session
 
 import holdfast
 from holdfast.contrib.celery import client_of
@@ -66,6 +69,13 @@ class Trial:
             stack.callback(lambda: self.runner.run(hf.aclose()))
         else:
             hf = stack.enter_context(holdfast.connect_sync(address))
+        self.session = None
+        if handler.mentions("Session"):
+            engine = create_engine("sqlite://", poolclass=StaticPool)
+            stack.callback(engine.dispose)
+            self.session = stack.enter_context(Session(engine))
+            with self.session.begin():
+                self.session.execute(sql_text("CREATE TABLE paid (id text PRIMARY KEY)"))
         names = {
             "__name__": f"page_{uuid.uuid4().hex}",  # Celery shares tasks of the same name between applications
             "holdfast": holdfast,
@@ -121,7 +131,8 @@ class Trial:
 
     def deliver(self, message: dict[str, Any]) -> object:
         try:
-            result = call(self.function, message)
+            with nullcontext() if self.session is None else self.session.begin():
+                result = call(self.function, message | {"session": self.session})
             return self.runner.run(result) if self.handler.is_async else result
         except holdfast.InDoubt:
             return IN_DOUBT
@@ -166,6 +177,10 @@ class Trial:
         else:  # a refusal that a failure has hidden is not repeated
             assert result not in (PENDING, DECLINED), f"no result: {story}"
             assert paid == [AMOUNT], f"never paid: {story}"
+        if self.session is not None:
+            with self.session.begin():
+                booked = self.session.scalars(sql_text("SELECT id FROM paid")).all()
+            assert payment in booked, f"not booked: {story}"
         if self.handler.mentions("ledger."):
             bookings = (self.ledger.refunds if is_refund else self.ledger.captures)(payment)
             booked = [each.amount for each in bookings if not each.reversed]
