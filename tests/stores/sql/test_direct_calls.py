@@ -176,3 +176,22 @@ def test_attempt_whose_record_is_lost_while_it_runs_completes_only_its_own_key(
     assert [each.key for each in hf.all_closures()] == ["payments/p"]
     with pytest.raises(holdfast.PayloadMismatch):
         collect("p", 2)
+
+
+@pytest.mark.needs("postgres_server")
+@pytest.mark.parametrize("url", ["postgres"], indirect=True)
+def test_kept_connection_is_idle_on_the_server_and_replaced_when_it_breaks(hf, url, responses):
+    others = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+    engine = sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
+    database = hf._ensure_loop_thread().client._transport._store._database
+    fences = []
+    with engine.connect() as admin:
+        for _ in range(3):
+            for _ in range(2):
+                with hf.lock("k") as grant:
+                    fences.append(grant.fence)
+            assert len(database._kept) == 1
+            assert set(admin.scalars(sa.text(f"SELECT state {others}"))) == {"idle"}
+            admin.execute(sa.text(f"SELECT pg_terminate_backend(pid, 60000) {others}"))
+    assert fences == sorted(set(fences))
+    assert None in responses

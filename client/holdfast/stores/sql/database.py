@@ -119,6 +119,7 @@ class Database:
             url, connect_seconds=CONNECT_SECONDS, silence_ms=IDLE_TIMEOUT_SECONDS * 1000
         )
         self._lost_connections = 0
+        self._kept: list[tuple[Connection, _Prepared | None]] = []
         is_postgres = url.get_backend_name() == "postgresql"
         self.engine: Engine = (
             self._open_postgres(url, self._arguments) if is_postgres else self._open_sqlite(url)
@@ -187,13 +188,17 @@ class Database:
         work: Callable[[Connection, *Arguments], T],
         *args: *Arguments,
         read_only: bool = False,
+        keeps_connection: bool = False,
     ) -> T:
-        """Run `work` in a transaction, retrying after an insert conflict or after preparing the schema."""
+        """Run `work` in a transaction, retrying after an insert conflict or after preparing the schema.
+
+        With `keeps_connection`, a pipelined connection stays out of the pool for the next such call, which saves CPU.
+        """
         for _ in range(TRANSACTION_ATTEMPTS_MAX):
             prepared = self._prepared or self._prepare_once(None)
             try:
                 return self._run_transaction_once(
-                    lambda c: work(c, *args), prepared, read_only=read_only
+                    lambda c: work(c, *args), prepared, read_only=read_only, keeps=keeps_connection
                 )
             except (_TablesNotChecked, LossSuspected):
                 self._prepare_once(prepared)
@@ -294,55 +299,101 @@ class Database:
         prepared: _Prepared | None,
         *,
         read_only: bool = False,
+        keeps: bool = False,
     ) -> T:
         """Run `work` on the tables that `prepared` describes. None is for the work that prepares them."""
+        connection = self._take_kept_connection(prepared if keeps else None)
+        connection = connection or self._connect(prepared, read_only=read_only)
+        is_kept = False
+        try:
+            outcome, commit_error = self._run_work(work, connection, prepared)
+            if prepared is not None and not read_only:
+                self._may_have_written = True
+            is_kept = keeps and commit_error is None and pipeline.has_committed(connection)
+            if not is_kept:
+                self._commit(connection, commit_error)
+        finally:
+            if is_kept:
+                self._kept.append((connection, prepared))
+            else:
+                connection.close()  # which rolls back
+        self._losses.note_outcome(outcome)
+        return outcome
+
+    def _take_kept_connection(self, prepared: _Prepared | None) -> Connection | None:
+        """Return a connection that was kept under `prepared`. Those that do not fit go back to the pool."""
+        while self._kept:
+            try:
+                connection, kept_under = self._kept.pop()
+            except IndexError:  # another thread was faster
+                break
+            if kept_under is None or kept_under.lost_connections != self._lost_connections:
+                connection.detach()  # it is probably broken too, and its pool may have been replaced
+            elif kept_under is prepared:
+                return connection
+            try:
+                connection.close()
+            except DBAPIError as error:
+                log.debug("an idle connection was broken: %s", error.orig)
+        return None
+
+    def close(self) -> None:
+        """Close all connections. No transaction may be running."""
+        self._take_kept_connection(None)
+        self.engine.dispose()
+
+    def _connect(self, prepared: _Prepared | None, *, read_only: bool) -> Connection:
         options: dict[str, Any] = {READ_ONLY_OPTION: read_only}
         if prepared is not None and prepared.placement is not None:
             options["schema_translate_map"] = {None: prepared.placement.schema}
         try:
-            connection = self.engine.connect().execution_options(**options)
+            return self.engine.connect().execution_options(**options)
         except (DBAPIError, PoolTimeoutError, InvalidRequestError, OSError) as error:
             reason = engines.diagnose_open_failure(self.engine.url)
             raise NotSent(
                 f"{self._shown} cannot be reached: {reason or describe_driver_error(error)}",
                 is_lasting=reason is not None or engines.is_configuration_error(error),
             ) from error
-        with connection:
-            try:
-                transaction = connection.begin()
-                if prepared is not None:
-                    self._require_checked_tables(connection, prepared)
-                outcome = work(connection)
-                commit_error = pipeline.send_commit(connection)
-            except IntegrityError:
-                raise  # leaving the block rolls back
-            except DBAPIError as error:
-                if prepared is not None and engines.is_table_missing(error):
-                    raise _TablesNotChecked from error
-                if engines.is_table_altered(error):
-                    raise self._build_lasting_error(
-                        f"a table of {self._shown} lacks a column or its primary key ({describe_driver_error(error)}); "
-                        "restore its definition, which `holdfast sql-schema` prints"
-                    ) from error
-                placement = self._placement if prepared is None else prepared.placement
-                if placement is not None and engines.get_sqlstate(error) in namespaces.DDL_DENIED:
-                    denial = placement.explain_denial(describe_driver_error(error))
-                    raise self._build_lasting_error(denial) from error
-                raise self._classify_error(error) from error
-            if prepared is not None and not read_only:
-                self._may_have_written = True
-            try:
-                if commit_error is not None:
-                    raise commit_error
-                transaction.commit()
-            except SQLAlchemyError as error:
-                if isinstance(error, DBAPIError) and engines.is_commit_rolled_back(error):
-                    raise self._classify_error(error) from error
-                raise NoResponse(
-                    f"{self._shown}, in the middle of COMMIT: {describe_driver_error(error)}"
+
+    def _run_work(
+        self, work: Callable[[Connection], T], connection: Connection, prepared: _Prepared | None
+    ) -> tuple[T, DBAPIError | None]:
+        """Return the outcome of `work`, and the error of a commit that was sent with its last statements."""
+        try:
+            if connection.in_transaction():  # a kept one, whose commit SQLAlchemy has not seen
+                poolers.begin_transaction(connection)
+            else:
+                connection.begin()
+            if prepared is not None:
+                self._require_checked_tables(connection, prepared)
+            return work(connection), pipeline.send_commit(connection)
+        except IntegrityError:
+            raise
+        except DBAPIError as error:
+            if prepared is not None and engines.is_table_missing(error):
+                raise _TablesNotChecked from error
+            if engines.is_table_altered(error):
+                raise self._build_lasting_error(
+                    f"a table of {self._shown} lacks a column or its primary key ({describe_driver_error(error)}); "
+                    "restore its definition, which `holdfast sql-schema` prints"
                 ) from error
-            self._losses.note_outcome(outcome)
-            return outcome
+            placement = self._placement if prepared is None else prepared.placement
+            if placement is not None and engines.get_sqlstate(error) in namespaces.DDL_DENIED:
+                denial = placement.explain_denial(describe_driver_error(error))
+                raise self._build_lasting_error(denial) from error
+            raise self._classify_error(error) from error
+
+    def _commit(self, connection: Connection, commit_error: DBAPIError | None) -> None:
+        try:
+            if commit_error is not None:
+                raise commit_error
+            connection.commit()
+        except SQLAlchemyError as error:
+            if isinstance(error, DBAPIError) and engines.is_commit_rolled_back(error):
+                raise self._classify_error(error) from error
+            raise NoResponse(
+                f"{self._shown}, in the middle of COMMIT: {describe_driver_error(error)}"
+            ) from error
 
     def _require_checked_tables(self, connection: Connection, prepared: _Prepared) -> None:
         now = self._identify_database(connection), self._lost_connections

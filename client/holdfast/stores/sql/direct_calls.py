@@ -53,7 +53,7 @@ class DirectCalls:
         attempts: RunningAttempts,
         clock: Clock,
     ) -> None:
-        self._transact = transact
+        self._transact = partial(transact, keeps_connection=True)
         self._pool = pool
         self._granted = granted
         self._attempts = attempts

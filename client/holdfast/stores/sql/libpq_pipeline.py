@@ -125,6 +125,11 @@ class LibpqPipeline:
         self._queue.append(queued)
         return queued
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the server has no open transaction on this connection."""
+        return self._pgconn.transaction_status == _IDLE
+
     def clear(self) -> None:
         """Drop the statements of an abandoned transaction."""
         self._queue = []
@@ -145,7 +150,7 @@ class LibpqPipeline:
         queue, self._queue = self._queue, []
         if not queue:
             return None
-        if self._pgconn.transaction_status == _IDLE:
+        if self.is_idle:
             queue.insert(0, _QueuedStatement(self, connection, _BEGIN, None))
         if commits:
             queue.append(_QueuedStatement(self, connection, _COMMIT, None))

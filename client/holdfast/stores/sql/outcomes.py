@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from sqlalchemy import and_, bindparam, delete, insert, select, update
 
 from holdfast.stores import base
@@ -30,6 +31,7 @@ SETTLE_BATCH_SIZE: Final = 16
 SETTLED_KEPT: Final = 100
 """The number of acknowledged outcomes retained to answer retried releases."""
 
+_encode_json: Final = msgspec.json.Encoder().encode
 _INSERT: Final = insert(requests).values(bind_all_columns(requests))
 _BLANK: Final = dict.fromkeys(requests.c.keys())
 _MATCHES_HOLD: Final = and_(
@@ -95,7 +97,7 @@ def encode_grant(granted: Granted) -> str:
         (None, None) if each is None else (each.token, each.ended, each.resolved, each.failed)
         for each in granted.previous
     ]
-    return json.dumps({"previous": previous, "horizon": granted.previous_horizon})
+    return _encode_json({"previous": previous, "horizon": granted.previous_horizon}).decode()
 
 
 def _decode_previous_hold(
@@ -144,7 +146,7 @@ def insert_request(
         "session": request.session,
         "request_id": request.request_id,
         "fingerprint": request.fingerprint,
-        "names": json.dumps(request.keys, ensure_ascii=False),
+        "names": _encode_json(request.keys).decode(),
         "state": state,
     }
     send(connection, _INSERT, _BLANK | row | values)

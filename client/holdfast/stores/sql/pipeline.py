@@ -32,6 +32,10 @@ class Pipeline(Protocol):
     def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:
         """Run the queue. Raise an error that has rolled the transaction back, or return that of its commit."""
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the server has no open transaction on this connection."""
+
     def clear(self) -> None:
         """Drop the statements of an abandoned transaction."""
 
@@ -63,6 +67,12 @@ def send_commit(connection: Connection) -> DBAPIError | None:
     """
     pipeline: Pipeline | None = connection.info.get(_PIPELINE)
     return None if pipeline is None else pipeline.run(connection, commits=True)
+
+
+def has_committed(connection: Connection) -> bool:
+    """Return whether a successful `send_commit` has left nothing to commit."""
+    pipeline: Pipeline | None = connection.info.get(_PIPELINE)
+    return pipeline is not None and pipeline.is_idle
 
 
 def enable_pipelines(engine: Engine) -> None:

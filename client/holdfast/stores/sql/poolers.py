@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 _SERVER: Final = "holdfast_server"
 _POOLED: Final = "holdfast_pooled"
+"""The key in `Connection.info` of the statement that begins each transaction behind a pooler, or of None."""
 _TRANSACTIONS: Final = "holdfast_transactions"
 
 TRANSACTIONS_PER_REVIEW: Final = 100
@@ -65,20 +66,23 @@ def apply_connection_settings(engine: Engine, settings: Mapping[str, str]) -> No
         is_direct, entry.info[_SERVER], _ = cursor.fetchone()
         cursor.close()
         connection.commit()
-        entry.info[_POOLED] = not is_direct
+        entry.info[_POOLED] = None if is_direct else f"SELECT {_STARTED}, {set_all(True)}"
         entry.info[_TRANSACTIONS] = 0
         if not is_direct and hasattr(connection, "prepare_threshold"):
             connection.prepare_threshold = None
 
-    @event.listens_for(engine, "begin")
-    def on_begin(connection: Connection) -> None:
-        if connection.info[_POOLED]:
-            result = connection.exec_driver_sql(f"SELECT {_STARTED}, {set_all(True)}")
-            connection.info[_SERVER] = result.one()[0]
-            return
-        connection.info[_TRANSACTIONS] += 1
-        if connection.info[_TRANSACTIONS] % TRANSACTIONS_PER_REVIEW == 0:
-            connection.exec_driver_sql(_ADOPT_REMOTE_APPLY)
+    event.listen(engine, "begin", begin_transaction)
+
+
+def begin_transaction(connection: Connection) -> None:
+    """Apply the settings that are due at the start of a transaction."""
+    info = connection.info
+    if info[_POOLED] is not None:
+        info[_SERVER] = connection.exec_driver_sql(info[_POOLED]).one()[0]
+        return
+    info[_TRANSACTIONS] += 1
+    if info[_TRANSACTIONS] % TRANSACTIONS_PER_REVIEW == 0:
+        connection.exec_driver_sql(_ADOPT_REMOTE_APPLY)
 
 
 def is_pooled(connection: Connection) -> bool:

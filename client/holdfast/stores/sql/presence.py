@@ -29,7 +29,7 @@ def probe_postgres(address: StoreAddress) -> bool | None:
         log.debug("could not look for a store in %s: %s", address.shown, error)
         return None
     finally:
-        database.engine.dispose()
+        database.close()
 
 
 def probe_sqlite(file: Path) -> bool | None:

@@ -261,7 +261,7 @@ class SqlStore:
             self._pools_left -= 1
             is_last = self._pools_left == 0
         if is_last:
-            self._engine.dispose()
+            self._database.close()
             with contextlib.suppress(RuntimeError):  # the event loop has already closed
                 self._notify_closed()
 
