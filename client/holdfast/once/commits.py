@@ -10,7 +10,7 @@ import functools
 import logging
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast import wire
 from holdfast.errors import AlreadyDone, InDoubt, NotAcquired, NotAllowed
@@ -26,8 +26,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from holdfast.flows import Flow
-    from holdfast.once.flow import OnceCall
-    from holdfast.once.transactions import CommitClient, Transaction
+    from holdfast.once.transactions import CommitClient, Transaction, TransactionOption
+    from holdfast.options import AttemptOptions
+    from holdfast.sessions.hold import Hold
 
 log: Final = logging.getLogger("holdfast")
 
@@ -44,7 +45,37 @@ _POLL_SECONDS_MIN: Final = 0.02
 _POLL_SECONDS_MAX: Final = 0.25
 
 
-def take_key_after_commit(call: OnceCall) -> Flow:
+class _Function(Protocol):
+    name: str
+    retain_ms: int
+    transaction: TransactionOption
+
+
+class CallState(Protocol):
+    """The members of `OnceCall` that these steps use."""
+
+    arguments: dict[str, Any]
+    client: CommitClient | None
+    digest: str
+    has_run_body: bool
+    hold: Hold
+    keys: tuple[str, ...]
+    options: AttemptOptions
+    session: Any
+    waited: float
+
+    @property
+    def function(self) -> _Function:
+        """The `once` function."""
+
+    def take_key(self) -> Flow:
+        """Acquire the keys."""
+
+    def copy_for_own_key(self, options: AttemptOptions) -> CallState:
+        """Return a new call with the same arguments that takes no further lock."""
+
+
+def take_key_after_commit(call: CallState) -> Flow:
     """Acquire the keys. Without `recover`, a doubt that waits for a commit gets a moment to become a result."""
     try:
         return (yield from call.take_key())
@@ -55,7 +86,7 @@ def take_key_after_commit(call: OnceCall) -> Flow:
     yield from call.take_key()
 
 
-def give_way_to_commit(call: OnceCall, *, is_before_body: bool = False) -> Flow:
+def give_way_to_commit(call: CallState, *, is_before_body: bool = False) -> Flow:
     """Leave the key and wait if its doubt has just begun to wait for a commit. Return whether the call must begin again.
 
     Before the body, raise `NotAcquired` if the option `wait` ends before the patience does.
@@ -83,7 +114,7 @@ def give_way_to_commit(call: OnceCall, *, is_before_body: bool = False) -> Flow:
     )
 
 
-def _wait_for_commit(call: OnceCall, patience: float, *, is_expected: bool = False) -> Flow:
+def _wait_for_commit(call: CallState, patience: float, *, is_expected: bool = False) -> Flow:
     is_expected = is_expected or (yield from _is_commit_expected(call, patience))
     while is_expected and call.waited < _wait_max(call):
         pause = min(max(call.waited / 2, _POLL_SECONDS_MIN), _POLL_SECONDS_MAX)
@@ -92,7 +123,7 @@ def _wait_for_commit(call: OnceCall, patience: float, *, is_expected: bool = Fal
         is_expected = yield from _is_commit_expected(call, patience)
 
 
-def _is_commit_expected(call: OnceCall, patience: float) -> Flow:
+def _is_commit_expected(call: CallState, patience: float) -> Flow:
     if call.client is None or call.waited >= patience:
         return False
     try:
@@ -104,11 +135,11 @@ def _is_commit_expected(call: OnceCall, patience: float) -> Flow:
     return age is not None and age < patience
 
 
-def _wait_max(call: OnceCall) -> float:
+def _wait_max(call: CallState) -> float:
     return math.inf if call.options.wait is None else call.options.wait
 
 
-def complete_now_or_after_commit(call: OnceCall, text: str) -> Flow:
+def complete_now_or_after_commit(call: CallState, text: str) -> Flow:
     """Store an encoded result, or leave that to the commit of the caller's transactions."""
     client, option = call.client, call.function.transaction
     if client and (awaited := option.list_awaited(call.session, call.arguments, client)):
@@ -118,7 +149,7 @@ def complete_now_or_after_commit(call: OnceCall, text: str) -> Flow:
 
 
 def _leave_in_doubt_until_commit(
-    call: OnceCall, text: str, awaited: list[Transaction], client: CommitClient
+    call: CallState, text: str, awaited: list[Transaction], client: CommitClient
 ) -> Flow:
     """Let the attempt end in doubt, and have the commit store its result. No lock is held while the transaction lasts."""
     hold = call.hold
@@ -136,7 +167,7 @@ def _leave_in_doubt_until_commit(
     UncommittedResult(text, call.digest, store).wait_for(awaited, _name_in(call, client), token)
 
 
-def store_committed_result(call: OnceCall, text: str, own_tokens: tuple[int | None, ...]) -> Flow:
+def store_committed_result(call: CallState, text: str, own_tokens: tuple[int | None, ...]) -> Flow:
     """Take over the doubt that an attempt has left until its commit, and store the result.
 
     A key that was reopened meanwhile gets the result too, because the work has happened.
@@ -151,7 +182,7 @@ def store_committed_result(call: OnceCall, text: str, own_tokens: tuple[int | No
     yield Complete(text, call.function.retain_ms)
 
 
-def find_uncommitted_result(call: OnceCall) -> str | None:
+def find_uncommitted_result(call: CallState) -> str | None:
     """Return the result of the same call earlier in the caller's open transaction, if no rollback has undone it."""
     if call.client is None:
         return None
@@ -159,7 +190,7 @@ def find_uncommitted_result(call: OnceCall) -> str | None:
     return found.text if found is not None and found.digest == call.digest else None
 
 
-def _name_in(call: OnceCall, client: CommitClient) -> tuple[object, ...]:
+def _name_in(call: CallState, client: CommitClient) -> tuple[object, ...]:
     """Return what identifies the call's key among all stores."""
     settings = client._settings  # noqa: SLF001 - see `CommitClient`
     return settings.endpoints, settings.store and settings.store.url, call.keys[0]

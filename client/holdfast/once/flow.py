@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import copy
 import enum
-import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
 
@@ -38,8 +37,6 @@ if TYPE_CHECKING:
     from holdfast.once.transactions import CommitClient, TransactionOption
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import Hold
-
-log: Final = logging.getLogger("holdfast")
 
 Outcome: TypeAlias = Literal["executed", "recovered", "already_done", "not_done"]
 """The source of a call's result: the body, `recover` or the store. `settle` may also find none."""

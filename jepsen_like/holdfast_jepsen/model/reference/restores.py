@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 from zlib import crc32
 
 from holdfast.table.redis_keys import BUCKETS
 from holdfast_jepsen.model.reference import doubts
+from holdfast_jepsen.model.reference.transfer import TOKENS_PER_INCARNATION
 
 if TYPE_CHECKING:
     from holdfast_jepsen.model.reference.machine import ReferenceModel
-
-TOKENS_PER_INCARNATION: Final = 2**40
 
 
 def begin_incarnation(model: ReferenceModel, incarnation: int, *, keep_holds: bool) -> None:

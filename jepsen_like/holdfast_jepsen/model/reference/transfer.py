@@ -16,12 +16,14 @@ from holdfast.table.outcomes import Imported
 from holdfast.table.records import VerificationPeriod
 from holdfast_jepsen.model.reference import attempts, doubts, periods
 from holdfast_jepsen.model.reference.records import ModelClosure, ModelHoldEnd, refused
-from holdfast_jepsen.model.reference.restores import TOKENS_PER_INCARNATION
 
 if TYPE_CHECKING:
     from holdfast.table import Outcome, Refused
     from holdfast.table.operations import ImportRecords
     from holdfast_jepsen.model.reference.table import Table
+
+
+TOKENS_PER_INCARNATION: Final = 2**40
 
 
 def export_records(table: Table) -> list[PortableRecord]:

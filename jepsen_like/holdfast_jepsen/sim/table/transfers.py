@@ -9,8 +9,7 @@ from msgspec.structs import replace
 from holdfast import wire
 from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.table.operations import ImportRecords, SetVerification
-from holdfast_jepsen.model.reference.restores import TOKENS_PER_INCARNATION
-from holdfast_jepsen.model.reference.transfer import export_records
+from holdfast_jepsen.model.reference.transfer import TOKENS_PER_INCARNATION, export_records
 
 if TYPE_CHECKING:
     import random
