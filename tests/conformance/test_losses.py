@@ -417,9 +417,9 @@ def test_standby_that_is_promoted_under_open_pooler_connections_starts_one_perio
         standby.fall_behind()
         shop.pay(client, "second")
         pooled = f"{on_server(url, bouncer)}?target_session_attrs=any"
-        with holdfast.connect_sync(pooled, timeout=1.0) as early:
-            with pytest.raises(holdfast.HoldfastError):
-                early.verification_periods()
+        with holdfast.connect_sync(pooled, timeout=30.0) as early:
+            (failure,) = early.statuses().values()  # one attempt, without retries
+            assert isinstance(failure, holdfast.HoldfastError)
             standby.take_over()
             shop.assert_one_period(early, pooled, "failover")
         shop.close()

@@ -60,7 +60,10 @@ class DjangoDatabase:
     savepoint = begin
 
     def disconnect(self):
+        driver_connection = connections[self.alias].connection
         connections[self.alias].close()
+        if driver_connection is not None:  # Django leaves a database in memory open
+            driver_connection.close()
 
     def close(self):
         self.disconnect()

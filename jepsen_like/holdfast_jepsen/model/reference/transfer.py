@@ -6,7 +6,7 @@ An import is first applied to a copy of the closed keys, and is refused if that 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
