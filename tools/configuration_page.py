@@ -156,6 +156,11 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         _SNAPSHOTS_RANGE,
         "Entries that stay in the journal after a snapshot, so that a node that was briefly disconnected needs no snapshot.",
     ),
+    "snapshots.scrub_seconds": SettingDoc(
+        "s",
+        ValueRange(1, bounds.SCRUB_SECONDS_MAX),
+        "Time between two [scrubs](../internals/storage.md#damage) of the store. Each reads it whole, within half of that time.",
+    ),
     "history": SettingDoc(
         "section", None, "How much [history](../guide/watch-and-history.md) a node keeps on disk. Nodes can differ."
     ),

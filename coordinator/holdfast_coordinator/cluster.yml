@@ -71,6 +71,7 @@ redis_databases: separate
 #   after_entries: 100000
 #   after_mib: 64
 #   keep_entries: 10000       # stay in the journal, for nodes that were briefly disconnected
+#   scrub_seconds: 21600      # between two verifications of all stored files
 
 # How much history each node keeps on disk. The oldest events are deleted when either bound is reached.
 # history:

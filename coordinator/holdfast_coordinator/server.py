@@ -25,6 +25,7 @@ from holdfast_coordinator.bootstrap_check import explain_ignored_bootstrap
 from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.config.certificates import CertificateError
 from holdfast_coordinator.http import HttpListenError, HttpServer, Metrics, start_http
+from holdfast_coordinator.http.server.connections import ConnectionListener
 from holdfast_coordinator.node import Node, compaction
 from holdfast_coordinator.node.gc_tuning import GcTuner
 from holdfast_coordinator.node.initial_limits import InitialLimitsHost
@@ -55,6 +56,9 @@ ENGINE_STALL_SECONDS_MAX = 10.0
 
 Even installing a snapshot proceeds in steps of milliseconds.
 """
+
+LAST_RESPONSES_SECONDS = 0.05
+"""Time in which a damaged node sends the responses to its waiting callers, before it disconnects them."""
 
 EXIT_OK = 0
 EXIT_FAILED = 1
@@ -149,7 +153,9 @@ async def _serve(
     watchdog.start()
     readiness = ReadinessLog(node)
     readiness.start()
-    await node.readable_table()
+    listeners = [http.listener] if redis is None else [http.listener, redis.listener]
+    node.damage_observer = lambda: _disconnect_clients_soon(listeners)
+    await node.table_for_diagnostics()
     keeper = LimitsKeeper(node, reloader.config)
     reloader.listeners.append(keeper.set_config)
     reloading = asyncio.create_task(reloader.reload_on_request(reload_requested), name="reload")
@@ -174,6 +180,12 @@ async def _serve(
     await node.stop()
     log.info("stopped", node=name)
     return EXIT_OK if reason is None else EXIT_FAILED
+
+
+def _disconnect_clients_soon(listeners: list[ConnectionListener | None]) -> None:
+    """End a damaged node's watches, streams and subscriptions, so that their clients move to another node."""
+    for listener in filter(None, listeners):
+        asyncio.get_running_loop().call_later(LAST_RESPONSES_SECONDS, listener.disconnect_clients)
 
 
 def choose_start_exit_code(failure: Exception) -> int:
@@ -261,6 +273,7 @@ def build_node(
             after_entries=config.snapshots.after_entries,
             after_bytes=config.snapshots.after_mib << 20,
             keep_entries=config.snapshots.keep_entries,
+            scrub_seconds=config.snapshots.scrub_seconds,
         ),
         why_not_readable=lambda payload: explain_unsupported_entry(payload, levels),
     )
@@ -284,7 +297,6 @@ def build_node(
         addresses=addresses,
         levels=levels,
     )
-    node.on_store_damaged = engines[0].fail
     node.initial_limits_observer = engines[0].on_peer_limits
     return node, engines[0]
 

@@ -58,6 +58,7 @@ class FakeNode:
     def __init__(self, limits: Limits | None = None, *, waits_end_at_once: bool = False) -> None:
         self.machine = Machine(limits or Limits())
         self.is_ready = True
+        self.is_damaged = False
         self.is_full = False
         self.with_room: set[str] = set()
         """Tenants that have less than their share while it is full."""
@@ -154,6 +155,9 @@ class FakeNode:
         copy.state.origins.last.clear()
         copy.state.totals.deadlocks = 0
         return copy.state_hash()
+
+    async def table_for_diagnostics(self) -> Machine:
+        return await self.readable_table()
 
     async def readable_table(self) -> Machine:
         return self.machine

@@ -96,6 +96,11 @@ class OneNode:
         self.machine.state.cluster_time_ms += ms
         self.apply(Barrier())
 
+    is_damaged = False
+
+    async def table_for_diagnostics(self) -> Machine:
+        return await self.readable_table()
+
     async def readable_table(self) -> Machine:
         await until(lambda: self.is_table_readable)
         return self.machine

@@ -7,7 +7,11 @@ from holdfast_coordinator.node.node_store import NodeStore
 from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION, ENTRY_NO_OP
 from holdfast_coordinator.raft.snapshot.attachments import split_manifest
 from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, build_snapshot
-from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore, file_name
+from holdfast_coordinator.raft.snapshot.snapshots import (
+    SnapshotStore,
+    file_name,
+    read_verified_snapshot,
+)
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
 
@@ -82,7 +86,7 @@ class StoredNode:
 def read_whole_state(snapshots):
     """Return the canonical state of a data directory's newest snapshot, with every record of its store."""
     index = snapshots.newest.index
-    machine = Machine.restore(split_manifest(snapshots.load(index, thoroughly=True)[1])[1])
+    machine = Machine.restore(split_manifest(read_verified_snapshot(snapshots.path(index))[1])[1])
     store = NodeStore(print)
     store.switch(machine, snapshots.attachments_path(file_name(index)))
     try:

@@ -36,6 +36,8 @@ HEARTBEAT_MS_MIN: Final = 10
 TIMING_MS_MAX: Final = 60_000
 
 SNAPSHOTS_MAX: Final = 1_000_000
+SCRUB_SECONDS_MAX: Final = 43_200
+"""Half a day, so that every file is read at least daily."""
 """Upper bound of each `validate_snapshots` setting; a journal of a million entries or a TiB takes too long to replay."""
 
 RETENTION_DAYS_MAX: Final = 36_500
@@ -66,10 +68,11 @@ def validate_timing(path: Path, raw: RaftTiming) -> RaftTiming:
 
 
 def validate_snapshots(path: Path, raw: SnapshotThresholds) -> SnapshotThresholds:
-    """Validate the `validate_snapshots` section, or raise `ConfigError`."""
+    """Validate the `snapshots` section, or raise `ConfigError`."""
     for name in SnapshotThresholds.__struct_fields__:
         value = getattr(raw, name)
-        check_range(path, f"$.snapshots.{name}", value, 1, SNAPSHOTS_MAX)
+        highest = SCRUB_SECONDS_MAX if name == "scrub_seconds" else SNAPSHOTS_MAX
+        check_range(path, f"$.snapshots.{name}", value, 1, highest)
     return raw
 
 

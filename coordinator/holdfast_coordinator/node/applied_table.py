@@ -5,6 +5,9 @@ election. Entries are therefore applied in slices of a few milliseconds.
 
 The table may be read only between entries. Readers await `readable_table`, and the next entry starts after all waiting
 readers have run.
+
+While the node's store is damaged the table is suspended: readers wait until a snapshot replaces it, and diagnostics see an
+empty one.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ class LockTableReplica:
         self._steps: Steps | None = None
         """The remaining steps of the log entry being applied."""
         self._is_readable = True
+        self.is_suspended = False
         # Copied after each entry, so these can be read at any time.
         self.cluster_time_ms = machine.cluster_time_ms
         self.level = machine.level
@@ -75,7 +79,7 @@ class LockTableReplica:
     @property
     def machine(self) -> Machine:
         """The lock table; access raises `HalfAppliedError` while an entry is partly applied."""
-        if not self._is_readable:
+        if not (self._is_readable or self.is_suspended):
             raise HalfAppliedError(
                 "the lock table cannot be read while a log entry is half applied; await `readable_table()` first"
             )
@@ -84,13 +88,22 @@ class LockTableReplica:
     async def readable_table(self) -> Machine:
         """Wait until no entry is partly applied and return the lock table; read it before the next `await`."""
         while not self._is_readable:
-            woken = asyncio.get_running_loop().create_future()
-            self._waiting_readers.add(woken)
-            try:
-                await woken
-            finally:
-                self._waiting_readers.discard(woken)
+            await self._wait_for_change()
         return self._machine
+
+    async def table_for_diagnostics(self) -> Machine:
+        """Return the lock table as `readable_table` does, or an empty one while it is suspended."""
+        while not (self._is_readable or self.is_suspended):
+            await self._wait_for_change()
+        return self._machine
+
+    async def _wait_for_change(self) -> None:
+        woken = asyncio.get_running_loop().create_future()
+        self._waiting_readers.add(woken)
+        try:
+            await woken
+        finally:
+            self._waiting_readers.discard(woken)
 
     @property
     def machine_in_any_state(self) -> Machine:
@@ -132,14 +145,27 @@ class LockTableReplica:
     def replace_table(self, machine: Machine) -> None:
         """Replace the lock table with a later state, dropping any partly applied entry, which that state includes."""
         self._machine, self._steps = _prepare_for_store(machine), None
+        self.is_suspended = False
         self._mark_readable()
 
+    def suspend(self) -> None:
+        """Discard the lock table, which may be half applied, and make readers wait for `replace_table`."""
+        self._machine, self._steps = Machine(self._machine.limits), None
+        self._is_readable, self.is_suspended = False, True
+        self._wake_readers()
+
     def _mark_readable(self) -> None:
+        if self.is_suspended:
+            return
         machine = self._machine
         state = machine.state
         self.cluster_time_ms, self.level = state.cluster_time_ms, state.level
         self.has_deadlines = bool(state.sessions) or machine.has_deadlines
         self._is_readable = True
+        if self._waiting_readers:
+            self._wake_readers()
+
+    def _wake_readers(self) -> None:
         for woken in self._waiting_readers:
             if not woken.done():
                 woken.set_result(None)

@@ -39,7 +39,12 @@ from holdfast_coordinator.node.members import MembershipView
 from holdfast_coordinator.node.node_store import CHANGES_BEFORE_SNAPSHOT, NodeStore
 from holdfast_coordinator.node.orphans import OrphanCleaner
 from holdfast_coordinator.node.report import NodeReport, ProcessHealth
-from holdfast_coordinator.node.submissions import NO_LEADER, FutureSubmission, SubmissionTracker
+from holdfast_coordinator.node.submissions import (
+    DAMAGED,
+    NO_LEADER,
+    FutureSubmission,
+    SubmissionTracker,
+)
 from holdfast_coordinator.node.types import (
     AdminRefused,
     ClusterStatus,
@@ -50,6 +55,7 @@ from holdfast_coordinator.node.types import (
     removed_node_refusal,
 )
 from holdfast_coordinator.raft import EngineFailure
+from holdfast_coordinator.raft.errors import AttachmentsDamaged
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.ports import (
     UNFINISHED,
@@ -57,6 +63,7 @@ from holdfast_coordinator.raft.ports import (
     PartlyAppliedMarker,
     SnapshotPayloadReader,
 )
+from holdfast_coordinator.store.database import StoreDamaged
 
 log = structlog.get_logger("holdfast.node")
 
@@ -100,6 +107,10 @@ class Node:
         "Any", property(attrgetter("_table.readable_table"))
     )
     """A coroutine function that returns the lock table once no entry is partly applied."""
+    table_for_diagnostics: Callable[[], Coroutine[Any, Any, Machine]] = cast(
+        "Any", property(attrgetter("_table.table_for_diagnostics"))
+    )
+    is_damaged: bool = cast("Any", property(attrgetter("_table.is_suspended")))
 
     def __init__(
         self,
@@ -142,9 +153,9 @@ class Node:
         """A callback that supplies process health data for `report`."""
         self.initial_limits_observer: Callable[[str, bytes | None], None] | None = None
         """A callback that receives a peer's name and the initial limits in its version report."""
-        self.on_store_damaged: Callable[[Exception], None] = _raise_error
-        """A callback that stops the node when a read finds its store damaged."""
-        self._store = NodeStore(lambda error: self.on_store_damaged(error))  # noqa: PLW0108 - set later
+        self.damage_observer: Callable[[], None] | None = None
+        """A callback that runs when the store is found damaged, once the waiting callers have been answered."""
+        self._store = NodeStore(lambda error: self.engine.report_damage(str(error)))
         self.engine = engine = engine_factory(self)
         self._batcher = LogEntryBatcher(
             clock_ns, wall_ms, engine.request_round, self._last_applied_sequence
@@ -333,8 +344,8 @@ class Node:
 
     @property
     def is_ready(self) -> bool:
-        """Whether this node knows a leader and lags by at most `LAG_MS_MAX`."""
-        lag_ms = self.lag_ms
+        """Whether this node knows a leader, is not damaged, and lags by at most `LAG_MS_MAX`."""
+        lag_ms = None if self.is_damaged else self.lag_ms
         return self.leader is not None and lag_ms is not None and lag_ms <= LAG_MS_MAX
 
     @property
@@ -411,7 +422,11 @@ class Node:
     def apply(self, index: int, term: int, payload: bytes) -> set[str] | PartlyAppliedMarker:
         """Apply a committed entry and return the peers that await its outcomes, or `UNFINISHED` if work remains."""
         table = self._table
-        if not table.apply_next_slice(index, payload):
+        try:
+            if table.is_suspended or not table.apply_next_slice(index, payload):
+                return UNFINISHED
+        except StoreDamaged as damage:
+            self.engine.report_damage(str(AttachmentsDamaged.because(damage)))
             return UNFINISHED
         if self.apply_observer is not None:
             self.apply_observer(table.last_apply_seconds)
@@ -466,7 +481,34 @@ class Node:
 
     def use_attachments(self, directory: Path) -> None:
         """Read done records and history from the newest snapshot's store."""
-        self._store.switch(self._table.machine_in_any_state, directory)
+        try:
+            self._store.switch(self._table.machine_in_any_state, directory)
+        except AttachmentsDamaged as damage:
+            self.engine.report_damage(str(damage))
+
+    def suspend(self, reason: str) -> None:
+        """Stop serving until `load_snapshot` has replaced the damaged state."""
+        del reason  # the engine logs and reports it
+        self._table.suspend()
+        # The failed read may be in progress, within an entry or a response.
+        asyncio.get_running_loop().call_soon(self._end_service_if_damaged)
+
+    def _end_service_if_damaged(self) -> None:
+        if self.is_damaged:
+            self._store.close()
+            self._time_out_requests()
+            if self.damage_observer is not None:
+                self.damage_observer()
+
+    def can_repair_from(self, peer: str) -> bool:
+        """Return whether a peer has reported that it sends its snapshot to a damaged node."""
+        report = self._levels.get_report(peer)
+        return report is not None and report.can_repair
+
+    def on_attachment_damaged(self, path: str, reason: str) -> None:
+        """Start a repair, because the scrub has found the store's file `path` damaged."""
+        del path
+        self.engine.report_damage(str(AttachmentsDamaged.because(reason)))
 
     @property
     def wants_snapshot(self) -> bool:
@@ -574,6 +616,8 @@ class Node:
         """Admit an operation and return None, or return the refusal that keeps it out of the log."""
         if not self._members.includes_this_node:
             return removed_node_refusal(self.name)
+        if self._table.is_suspended:
+            return DAMAGED
         if self._is_cut_off:
             return NO_LEADER
         if required_level(operation) > self._table.level:
@@ -641,12 +685,12 @@ class Node:
             self._orphans.reset_disconnect_times()
 
     def _time_out_requests(self) -> None:
-        """Time out overdue requests, or all requests if this node is cut off or was removed, and so applies no entries."""
+        """Time out overdue requests, or all requests if this node is cut off, damaged or removed, and so applies no entries."""
         self._members.refresh(self.engine)
         now_ns, pending = self._clock_ns(), self._submissions
         self._is_cut_off = self._leader_loss.is_overdue(now_ns)
-        if self._is_cut_off or not self._members.includes_this_node:
-            orphans = pending.give_up_all()
+        if self._is_cut_off or self.is_damaged or not self._members.includes_this_node:
+            orphans = pending.give_up_all(is_damaged=self.is_damaged)
         else:  # requests get as much more time as the timeouts have backed off
             orphans = pending.time_out_overdue(now_ns - self.engine.timing.backoff_ms * 1_000_000)
         for orphan in orphans:
@@ -656,10 +700,6 @@ class Node:
         self.run_housekeeping()
         loop = asyncio.get_running_loop()
         self._housekeeping = loop.call_later(TICK_INTERVAL_MS / 1000, self._on_timer)
-
-
-def _raise_error(error: Exception) -> None:
-    raise error
 
 
 def explain_unsupported_entry(payload: bytes, levels: FormatLevelRange) -> str | None:

@@ -48,6 +48,8 @@ class VersionReport:
     version: str
     initial_limits: bytes | None = None
     """The encoded limits with which the peer replays the log, or None if its version does not report them."""
+    can_repair: bool = False
+    """Whether the peer sends its snapshot to a damaged node that asks for it."""
 
 
 class InvalidVersionReport(ValueError):
@@ -75,7 +77,7 @@ class FormatLevelTracker:
         limits = None if initial_limits is None else encode_limits(initial_limits)
         own = self.supported
         packed: bytes = msgpack.packb(
-            [MESSAGE_VERSION, own.lowest, own.highest, level, self._version, limits]
+            [MESSAGE_VERSION, own.lowest, own.highest, level, self._version, limits, True]
         )
         return packed
 
@@ -126,4 +128,4 @@ def decode_version_report(payload: bytes) -> VersionReport:
             "a peer's version report has an invalid message tag or version string"
         )
     limits = later[0] if later and type(later[0]) is bytes else None
-    return VersionReport(lowest, highest, level, version, limits)
+    return VersionReport(lowest, highest, level, version, limits, later[1:2] == [True])

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from holdfast_coordinator.raft.membership.peers import explain_refusal
+from holdfast_coordinator.raft.snapshot.repair import WAITING_FOR_COPY
 
 if TYPE_CHECKING:
     from holdfast_coordinator.node.types import NodePort
@@ -25,6 +26,9 @@ def why_not_ready(node: NodePort) -> str | None:
     status = node.status()
     if (verdict := status.storage.refused_directories.get(status.node)) is not None:
         return explain_refusal(status.node, verdict)
+    if (damage := status.storage.damage) is not None:
+        is_waiting = status.storage.is_waiting_for_copy
+        return f"{damage}; {WAITING_FOR_COPY if is_waiting else 'fetching a copy from the leader'}"
     if status.leader is None:
         unreachable = [each.name for each in status.nodes if each.state == "unreachable"]
         suffix = f"; not connected: {', '.join(sorted(unreachable))}" if unreachable else ""

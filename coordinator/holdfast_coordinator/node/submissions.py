@@ -32,6 +32,10 @@ UNKNOWN_AFTER_MS: Final = 5_000
 
 NO_LEADER: Final = Refused("no_leader", "the cluster has no leader that this node can reach")
 
+DAMAGED: Final = Refused(
+    "no_leader", "this node's store is damaged, and awaits a repair from a peer; use another node"
+)
+
 
 class FutureSubmission(Submission):
     """A submitted operation whose outcome is delivered through an asyncio future."""
@@ -229,13 +233,16 @@ class SubmissionTracker:
                 orphans.append(OrphanedAcquire(submission, may_be_repeated=True))
         return orphans
 
-    def give_up_all(self) -> list[OrphanedAcquire]:
-        """Respond to every caller, because this node is cut off, and return the waiters that it must withdraw."""
+    def give_up_all(self, *, is_damaged: bool = False) -> list[OrphanedAcquire]:
+        """Respond to every caller, because this node is cut off or damaged, and return the waiters that it must withdraw."""
         while self.admitted:
-            self.admitted.popleft().respond_if_pending(NO_LEADER)
+            self.admitted.popleft().respond_if_pending(DAMAGED if is_damaged else NO_LEADER)
+        reason = "this node has lost contact with the leader or the quorum"
+        if is_damaged:
+            reason = "this node's store is damaged"
         waiters = [each for each in self.waiting.values() if not each.abandoned]
         for submission in (*self.outstanding.values(), *waiters):
-            _give_up(submission, "this node has lost contact with the leader or the quorum")
+            _give_up(submission, reason)
         return [OrphanedAcquire(each, may_be_repeated=True) for each in waiters]
 
 

@@ -179,8 +179,15 @@ class NodePort(Protocol):
     async def readable_table(self) -> Machine:
         """Wait until no entry is partly applied, and return the local replica of the lock table.
 
-        Read the table before the next `await`, and never modify it.
+        Read the table before the next `await`, and never modify it. On a damaged node, this waits for the repair.
         """
+
+    async def table_for_diagnostics(self) -> Machine:
+        """Return the lock table as `readable_table` does, or an empty one, without waiting, while `is_damaged`."""
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether this node serves no clients until a peer's snapshot has replaced its damaged store."""
 
     @property
     def leader(self) -> str | None:

@@ -175,6 +175,8 @@ class AdminCommands:
         store, journal = resources.snapshots, resources.journal
         if kernel is None or store is None or journal is None:
             raise AdminRefused("no_leader", f"{self._node} is not running; try another node")
+        if kernel.damage is not None:
+            raise AdminRefused("no_leader", f"{self._node} is damaged: {kernel.damage}")
         applied = kernel.applied_index
         await self._wait_until(
             lambda: journal.durable_index >= applied, BACKUP_SYNC_TIMEOUT_SECONDS

@@ -25,11 +25,12 @@ from holdfast_coordinator.raft.core.pysyncobj_adapter import check_library_compa
 from holdfast_coordinator.raft.dispatcher import PeerEventDispatcher
 from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.engine_stats import EngineStats
-from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.ports import StorageStatus, TimingStatus
 from holdfast_coordinator.raft.resources import EngineResources
 from holdfast_coordinator.raft.scheduler import RoundScheduler
+from holdfast_coordinator.raft.snapshot.scrub import ScrubStats
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotReader
 from holdfast_coordinator.raft.transport.peer_connection import SEND_BUFFER_HIGH_BYTES
 
@@ -179,7 +180,8 @@ class Engine:
         journal, kernel, store = resources.journal, resources.kernel, resources.snapshots
         if journal is None or kernel is None or store is None:
             return StorageStatus()
-        newest = store.newest
+        newest, now = store.newest, self._clock()
+        scrub = ScrubStats(now) if resources.scrubber is None else resources.scrubber.stats
         return StorageStatus(
             journal_bytes=journal.disk_bytes,
             journal_segments=journal.segment_count,
@@ -191,6 +193,12 @@ class Engine:
             snapshots=self.stats.snapshots.counts_by_outcome(),
             snapshots_sent=kernel.stats.snapshots_sent,
             snapshots_installed=kernel.stats.snapshots_installed,
+            damage=kernel.damage,
+            is_waiting_for_copy=kernel.is_waiting_for_copy,
+            repairs=kernel.stats.repairs,
+            scrub_age_seconds=now - scrub.finished_at,
+            scrub_passes=scrub.passes,
+            scrub_damaged_files=scrub.damaged_files,
         )
 
     @property
@@ -296,9 +304,16 @@ class Engine:
         """Return the header of an up-to-date snapshot, and a payload reader that the caller must close."""
         return await self._admin.open_backup()
 
-    def fail(self, error: Exception) -> None:
-        """Stop the engine permanently, because its host has met an error after which continuing is unsafe."""
-        self._fail(error)
+    def report_damage(self, reason: str) -> None:
+        """Suspend the host until a peer's snapshot has replaced its damaged one.
+
+        Raises:
+            AttachmentsDamaged: The engine is still starting, and begins the repair itself.
+        """
+        if (kernel := self._resources.kernel) is None:
+            raise AttachmentsDamaged(reason)
+        kernel.report_damage(reason)
+        self._scheduler.schedule_round()
 
     def _fail(self, error: Exception) -> None:
         """Stop the engine permanently, so that it sends and receives no more messages."""

@@ -46,15 +46,12 @@ class SnapshotFileError(ValueError):
 
 
 class AttachmentsDamaged(SnapshotError):
-    """The files attached to this node's snapshot are missing or corrupt, so the node must stop."""
+    """This node's snapshot, or a file attached to it, is missing or corrupt, so the node needs a peer's (snapshot/repair.py)."""
 
     @classmethod
     def because(cls, cause: object) -> AttachmentsDamaged:
-        """Build the error for a cause, with the remedy."""
-        return cls(
-            f"the store of done records and history is damaged: {cause}. This node cannot tell which payments are done. "
-            "Start it with an empty data directory, and run: holdfast replace-node NAME"
-        )
+        """Build the error for a cause."""
+        return cls(f"the store of done records is damaged: {cause}")
 
 
 class AttachedFileError(SnapshotFileError):

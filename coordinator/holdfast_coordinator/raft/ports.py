@@ -32,6 +32,12 @@ class StorageStatus:
         snapshots_installed: Snapshots received from a leader since the start.
         store_bytes: Size of the newest snapshot's attachments: done records, unclean ends and history.
         refused_directories: The members whose data directory is refused, each with the handshake verdict.
+        damage: What is damaged, while the node needs a peer's snapshot; otherwise None.
+        is_waiting_for_copy: Whether the node is damaged, and no peer is sending it a snapshot.
+        repairs: Repairs finished since the start.
+        scrub_age_seconds: Time since the last complete scrub, or since the start.
+        scrub_passes: Complete scrubs since the start.
+        scrub_damaged_files: Damaged files that the scrub has found since the start.
     """
 
     journal_bytes: int = 0
@@ -44,6 +50,12 @@ class StorageStatus:
     snapshots_installed: int = 0
     store_bytes: int = 0
     refused_directories: Mapping[str, str] = field(default_factory=dict)
+    damage: str | None = None
+    is_waiting_for_copy: bool = False
+    repairs: int = 0
+    scrub_age_seconds: float = 0.0
+    scrub_passes: int = 0
+    scrub_damaged_files: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +150,20 @@ class AttachmentHost(Protocol):
     @property
     def wants_snapshot(self) -> bool:
         """Whether so much belongs in attachments that a snapshot is due, however short the journal is."""
+
+
+@runtime_checkable
+class RepairableHost(Protocol):
+    """A host that survives damage to its snapshot (snapshot/repair.py). With any other host, damage stops the engine."""
+
+    def suspend(self, reason: str) -> None:
+        """Stop serving, and discard the state. No entry is applied or proposed until `load_snapshot` has finished."""
+
+    def can_repair_from(self, peer: str) -> bool:
+        """Return whether a connected peer's version understands a request for a repair."""
+
+    def on_attachment_damaged(self, path: str, reason: str) -> None:
+        """Handle a damaged file that the scrub has found; call `EnginePort.report_damage` if the state needs it."""
 
 
 class SnapshotPayloadReader(Protocol):
@@ -243,6 +269,9 @@ class EnginePort(Protocol):
 
     async def open_backup(self) -> tuple[bytes, SnapshotPayloadReader]:
         """Return the header and a payload reader of a snapshot that covers every applied entry."""
+
+    def report_damage(self, reason: str) -> None:
+        """Suspend the host until a peer's snapshot has replaced its damaged one."""
 
     def request_round(self) -> None:
         """Request a call of `Host.next_entry_payload` soon, if this node is the leader."""

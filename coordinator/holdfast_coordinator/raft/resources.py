@@ -19,6 +19,7 @@ from holdfast_coordinator.raft.membership.directory_gate import DirectoryIdPeerP
 from holdfast_coordinator.raft.membership.limits_agreement import LimitsAgreement
 from holdfast_coordinator.raft.membership.rollback import RollbackGuard
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
+from holdfast_coordinator.raft.snapshot.scrub import Scrubber
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
@@ -59,6 +60,7 @@ class EngineResources:
         self.guard: RollbackGuard | None = None
         self.network: PeerNetwork | None = None
         self.compactor: Compactor | None = None
+        self.scrubber: Scrubber | None = None
         self.healthy_kernel: Kernel | None = None
         """The kernel, or None once the engine has failed and must process no more messages."""
 
@@ -141,10 +143,20 @@ class EngineResources:
                 fail=self._fail,
             )
             stats.snapshots = self.compactor.stats
+            self.scrubber = Scrubber(
+                self.snapshots,
+                self.kernel,
+                config.compaction.scrub_seconds,
+                clock=self._clock,
+                fail=self._fail,
+            )
         return stats
 
     async def stop_compactor(self) -> None:
-        """Stop taking snapshots, including one that is in progress."""
+        """Stop taking and scrubbing snapshots, including one that is in progress."""
+        scrubber, self.scrubber = self.scrubber, None
+        if scrubber is not None:
+            await scrubber.stop()
         compactor, self.compactor = self.compactor, None
         if compactor is not None:
             await compactor.stop()

@@ -204,3 +204,5 @@ class RoundScheduler:
         self._journal_timer_at = self._clock() + JOURNAL_TIMER_SECONDS
         if self._resources.compactor is not None:
             self._resources.compactor.start_if_due()
+        if self._resources.scrubber is not None:
+            self._resources.scrubber.start_if_due()

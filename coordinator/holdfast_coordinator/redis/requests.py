@@ -26,6 +26,7 @@ from holdfast.table.levels import REDIS_KEYS_LEVEL
 from holdfast.table.operations import Barrier, Operation
 from holdfast.table.outcomes import Closed, Overloaded, Refused
 from holdfast.wire import Code
+from holdfast_coordinator.node.submissions import DAMAGED
 from holdfast_coordinator.node.types import Submission, Unknown
 from holdfast_coordinator.redis.errors import CommandError, RequestRefused
 from holdfast_coordinator.redis.legacy_writes import translate_transaction
@@ -147,6 +148,12 @@ class PendingCommands(Submission):
     def begin(self) -> None:
         """Start an attempt at the next group, first waiting for a partly applied log entry to finish."""
         if self.abandoned:
+            return
+        if self._services.node.is_damaged:
+            error = _describe_failure(DAMAGED, has_written=False)
+            self._replies = [error if callable(each) else each for each in self._commands]
+            self._log_lines = []
+            self._finish_group()
             return
         if not (self._writable.is_set() and self._services.node.is_table_readable):
             self._waiting = asyncio.create_task(self._begin_when_possible())
@@ -297,7 +304,7 @@ class PendingCommands(Submission):
 
     async def _begin_when_possible(self) -> None:
         await self._writable.wait()
-        await self._services.node.readable_table()
+        await self._services.node.table_for_diagnostics()
         self._waiting = None
         self.begin()
 

@@ -27,6 +27,7 @@ from holdfast_coordinator.http.routes.report_views import (
     build_node_report_view,
 )
 from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
+from holdfast_coordinator.node.submissions import DAMAGED
 from holdfast_coordinator.raft.membership.peers import explain_refusal
 
 if TYPE_CHECKING:
@@ -67,7 +68,9 @@ class ClusterHandlers:
         wants_hash = queries.wants_state_hash(values)
         if wants_hash and not get_identity(request).can_access_all_keys(Right.ADMIN):
             raise build_forbidden_error()  # hashing blocks the node
-        machine = await self._context.node.readable_table()
+        machine = await self._context.node.table_for_diagnostics()
+        if wants_hash and self._context.node.is_damaged:
+            raise Problem(Code.NO_LEADER, DAMAGED.detail)
         state_hash = _compute_state_hash(machine) if wants_hash else None
         # Do not await here: the hash must match the reported applied index.
         return build_response(request, build_cluster_view(self._context.node.status(), state_hash))
@@ -123,6 +126,8 @@ class ClusterHandlers:
         status = self._context.node.status()
         if (verdict := status.storage.refused_directories.get(status.node)) is not None:
             raise Problem(Code.NO_LEADER, f"not ready: {explain_refusal(status.node, verdict)}")
+        if self._context.node.is_damaged:
+            raise Problem(Code.NO_LEADER, f"not ready: {DAMAGED.detail}")
         if status.leader is None:
             raise Problem(Code.NO_LEADER, "not ready: this node knows no leader; try another node")
         raise Problem(
@@ -133,7 +138,7 @@ class ClusterHandlers:
     async def get_metrics(self, request: web.Request) -> web.Response:
         """Respond with the node's Prometheus metrics."""
         self._context.metrics.doubts = await self._context.doubts.read_summary()
-        await self._context.node.readable_table()  # the collectors read the lock table
+        await self._context.node.table_for_diagnostics()  # the collectors read the lock table
         accept = request.headers.get(hdrs.ACCEPT, "")
         body, content_type = self._context.metrics.render(accept)
         return web.Response(body=body, headers={"Content-Type": content_type})
@@ -142,7 +147,7 @@ class ClusterHandlers:
 async def read_node_report(context: HandlerContext) -> NodeReportView:
     """Return this node's diagnostic report, read while no log entry is partly applied."""
     doubts = await context.doubts.read_summary()
-    return build_node_report_view(context, await context.node.readable_table(), doubts)
+    return build_node_report_view(context, await context.node.table_for_diagnostics(), doubts)
 
 
 def _compute_state_hash(machine: Machine) -> bytes:

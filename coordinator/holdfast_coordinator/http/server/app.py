@@ -46,6 +46,7 @@ from holdfast_coordinator.http.server.rate_limits import RateLimiter, tenant_lab
 from holdfast_coordinator.http.stream.connection import StreamContext
 from holdfast_coordinator.http.stream.endpoint import StreamEndpoint
 from holdfast_coordinator.http.stream.watchers import WatcherRegistry
+from holdfast_coordinator.node.submissions import DAMAGED
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -67,6 +68,20 @@ KEEPALIVE_SECONDS: Final = 75.0
 
 SHUTDOWN_GRACE_SECONDS: Final = 1.0
 """Time that in-flight requests get to finish at shutdown; lock waiters retry on another node."""
+
+_ROUTES_WITHOUT_LOCK_TABLE: Final = frozenset(
+    f"/v1/{path}"
+    for path in (
+        "cluster",
+        "cluster/node",
+        "cluster/findings",
+        "cluster/reload",
+        "cluster/step-down",
+        "cluster/replace-node",
+        "openapi.yaml",
+    )
+)
+"""The API routes that a damaged node still serves."""
 
 _UNMATCHED_ROUTE_LABEL: Final = "(none)"
 
@@ -126,7 +141,7 @@ def create_app(
     in_flight = InFlightCounter(limits.requests_in_flight_max)
     app = web.Application(
         middlewares=[
-            _create_middleware(metrics, in_flight),
+            _create_middleware(node, metrics, in_flight),
             create_auth_middleware(rules, audit),
         ],
         client_max_size=limits.body_bytes_max,
@@ -189,7 +204,7 @@ def _check_routes_have_access_rules(app: web.Application) -> None:
             )
 
 
-def _create_middleware(metrics: Metrics, in_flight: InFlightCounter) -> Middleware:
+def _create_middleware(node: NodePort, metrics: Metrics, in_flight: InFlightCounter) -> Middleware:
     """Create the middleware that records metrics, limits concurrency and converts exceptions to error responses."""
 
     @web.middleware
@@ -206,6 +221,8 @@ def _create_middleware(metrics: Metrics, in_flight: InFlightCounter) -> Middlewa
                     Code.OVERLOADED,
                     f"this node has too many requests in progress (limit {in_flight.count_max}); retry later or on another node",
                 )
+            if node.is_damaged and _needs_lock_table(_get_route_label(request)):
+                raise Problem(Code.NO_LEADER, DAMAGED.detail)
             response = await handler(request)
             status = response.status
         except Exception as error:
@@ -234,6 +251,10 @@ def _create_middleware(metrics: Metrics, in_flight: InFlightCounter) -> Middlewa
             )
 
     return handle_request
+
+
+def _needs_lock_table(route: str) -> bool:
+    return route.startswith("/v1/") and route not in _ROUTES_WITHOUT_LOCK_TABLE
 
 
 def _is_client_disconnected(request: web.Request) -> bool:

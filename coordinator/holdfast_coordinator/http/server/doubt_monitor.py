@@ -39,7 +39,7 @@ class DoubtMonitor:
 
     async def read_summary(self) -> DoubtSummary:
         """Return the summary of doubts, which for a large table may be `AGE_SECONDS_MAX` old."""
-        state = (await self._node.readable_table()).state
+        state = (await self._node.table_for_diagnostics()).state
         count = len(state.closures) + len(state.recoveries)
         if count <= doubt_summary.KEYS_PER_STEP and (summary := DoubtScan(state).step()):
             self._last = None
@@ -62,7 +62,7 @@ class DoubtMonitor:
         scan, summary = None, None
         while summary is None:
             await self._time_slices.wait_for_slice()
-            state = (await self._node.readable_table()).state
+            state = (await self._node.table_for_diagnostics()).state
             began = self._now()
             if scan is None:
                 scan = DoubtScan(state)

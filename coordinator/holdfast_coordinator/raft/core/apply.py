@@ -2,6 +2,8 @@
 
 An entry is marked as applied before the host receives it, so an exception stops the node and never applies the entry
 twice (D12, D13). A long entry may take several ticks (`ports.UNFINISHED`).
+
+A damaged node applies nothing, but still follows the changes of the membership, because it votes and may lead.
 """
 
 from __future__ import annotations
@@ -15,13 +17,16 @@ from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.ports import UNFINISHED
 
 if TYPE_CHECKING:
-    from holdfast_coordinator.raft.core.replica import Replica
+    from holdfast_coordinator.raft.core.replica import Damage, Replica
     from holdfast_coordinator.raft.core.replication import Replication
     from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
     from holdfast_coordinator.raft.membership.reconfiguration import Membership
 
 APPLY_PER_TICK_MAX = 1024
 """Maximum number of entries applied per tick, so that a node stays responsive during a long replay."""
+
+ENTRY_OVERHEAD_BYTES = 200
+"""The approximate memory of a log entry besides its command."""
 
 
 @dataclass(eq=False, repr=False)
@@ -36,6 +41,9 @@ class EntryApplier:
     def apply_committed(self, *, before_acks: bool = False) -> None:
         """Apply up to `APPLY_PER_TICK_MAX` committed entries; a follower first sends its acknowledgements by default."""
         replica, raft = self._replica, self._replica.raft
+        if replica.damage is not None:
+            self._skip_committed(replica.damage)
+            return
         is_leader = raft.state == LEADER
         if replica.outbox and not (is_leader or before_acks):
             return  # send the acknowledgements first; the kernel applies right afterwards
@@ -60,16 +68,31 @@ class EntryApplier:
                     break
                 if waiting_peers:
                     awaited_at.update(waiting_peers)
-            elif command[:1] == messages.ENTRY_ADMIT:
-                name, directory = messages.decode_directory_admission_entry(command)
-                self._admission.on_entry_committed(name, index, directory)
-            elif command[:1] == messages.ENTRY_MEMBERS:
-                self._membership.on_entry_committed(index)
-            elif command != messages.ENTRY_NO_OP:
-                raise EngineFailure(
-                    f"log entry {index} is of a type that this version does not know; start the "
-                    "newer version of holdfast that wrote it"
-                )
+            else:
+                self._apply_internal_entry(index, command)
             replica.bytes_since_snapshot += len(command)
         if end > applied and is_leader:
             self._replication.schedule_commit_notice(awaited_at)
+
+    def _skip_committed(self, damage: Damage) -> None:
+        log, commit_index = self._replica.journal, self._replica.raft.commit_index
+        first = log[0][1]
+        for index in range(damage.skipped_index + 1, commit_index + 1):
+            command = log[index - first][0]
+            damage.skipped_index = index
+            damage.skipped_bytes += len(command) + ENTRY_OVERHEAD_BYTES
+            if command[:1] != messages.ENTRY_APPLICATION:
+                self._apply_internal_entry(index, command)
+
+    def _apply_internal_entry(self, index: int, command: bytes) -> None:
+        """Apply an entry of the engine itself, which may be repeated after a restart or a repair."""
+        if command[:1] == messages.ENTRY_ADMIT:
+            name, directory = messages.decode_directory_admission_entry(command)
+            self._admission.on_entry_committed(name, index, directory)
+        elif command[:1] == messages.ENTRY_MEMBERS:
+            self._membership.on_entry_committed(index)
+        elif command != messages.ENTRY_NO_OP:
+            raise EngineFailure(
+                f"log entry {index} is of a type that this version does not know; start the "
+                "newer version of holdfast that wrote it"
+            )

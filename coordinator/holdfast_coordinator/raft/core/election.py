@@ -49,6 +49,9 @@ STAND_AGAIN_SYNCS = 2
 That candidate probably loses. If it wins, its first entry takes one sync.
 """
 
+DAMAGED_TIMEOUT_FACTOR = 5
+"""The factor on a damaged node's election timeout, with which it leads only if no other node can (snapshot/repair.py)."""
+
 YIELD_DELAYS = 6
 """Number of message delays for which a candidate yields after a split vote: enough for a pre-vote and a vote request."""
 
@@ -109,7 +112,9 @@ class Election:
     def random_timeout(self) -> float:
         """Return a random election timeout, in seconds."""
         shortest, longest = self._replica.config.election_s
-        if self._replica.clock() < self._early_election_until:
+        if self._replica.damage is not None:
+            shortest, longest = DAMAGED_TIMEOUT_FACTOR * shortest, DAMAGED_TIMEOUT_FACTOR * longest
+        elif self._replica.clock() < self._early_election_until:
             shortest, longest = (fraction * shortest for fraction in EARLY_RETRY_TIMEOUT_FRACTIONS)
         timeout = shortest + (longest - shortest) * self._replica.rng.random()
         return timeout * self._timeouts.election_factor
@@ -148,6 +153,8 @@ class Election:
             return
         shortest = replica.config.election_s[0] * self._timeouts.leader_lease_factor
         self._leader_heard_at = float("-inf")
+        if replica.damage is not None:
+            return
         self._early_election_until = replica.clock() + shortest
         low, high = (fraction * shortest for fraction in EARLY_ELECTION_TIMEOUT_FRACTIONS)
         at = replica.clock() + low + (high - low) * replica.rng.random()
@@ -232,6 +239,7 @@ class Election:
             (is_alone or replica.connected)
             and replica.voter_set.is_voter
             and self._admission.may_vote(raft.term + 1)
+            and (replica.damage is None or replica.damage.knows_members)
         )
         if not raft.is_leader and not can_campaign:
             if raft.election_deadline < replica.clock():
@@ -310,6 +318,8 @@ class Election:
             return self._replica.count_dropped_message("call to stand by another than the leader")
         if not self._replica.voter_set.is_voter:
             return self._replica.count_dropped_message("call to stand to a node that has no vote")
+        if self._replica.damage is not None:
+            return self._replica.count_dropped_message("call to stand to a damaged node")
         self._transfer_term = raft.term + 1
 
     # As a voter.

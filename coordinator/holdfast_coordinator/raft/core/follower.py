@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
     from holdfast_coordinator.raft.membership.reconfiguration import Membership
 
+SKIPPED_BYTES_MAX = 128 << 20
+"""The memory of unapplied entries at which a damaged node accepts no more, because it cannot compact its log."""
+
 
 @dataclass(eq=False, repr=False)
 class Follower:
@@ -62,8 +65,13 @@ class Follower:
         commit_index = replica.raft.commit_index
         self._append_stamp = append.stamp
         self._leader_commit = append.term, peer, append.commit_index
-        plan = message_filter.compare_append_with_log(append, replica.journal, commit_index)
         message: dict[str, Any] = {"type": "append_entries", "term": append.term}
+        if replica.damage is not None and replica.damage.skipped_bytes > SKIPPED_BYTES_MAX:
+            # A rejection would make the leader send its whole backlog again.
+            replica.port.deliver(peer, message | {"commit_index": commit_index})
+            replica.count_dropped_message("append to a damaged node with a full log")
+            return
+        plan = message_filter.compare_append_with_log(append, replica.journal, commit_index)
         match plan:
             case message_filter.NewEntries():
                 message |= {

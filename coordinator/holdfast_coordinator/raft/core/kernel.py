@@ -18,6 +18,7 @@ The kernel's components share one `Replica`:
     proposal_pause       the leader's pause between long syncs
     follower             the follower's side: appends and acknowledgements
     install_snapshot     replacing the local log with a leader's snapshot
+    repair               replacing a damaged snapshot with the leader's
     apply                passing committed entries to the host
     admission            replaced data directories
     reconfiguration      adding, promoting and removing members
@@ -37,11 +38,16 @@ from holdfast_coordinator.raft.core.replica import KernelConfig, KernelStats, Re
 from holdfast_coordinator.raft.core.replication import Replication
 from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
 from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
-from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure, SnapshotError
 from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
-from holdfast_coordinator.raft.ports import TimingStatus
-from holdfast_coordinator.raft.snapshot.install_snapshot import SnapshotInstaller, begin_restore
+from holdfast_coordinator.raft.ports import RepairableHost, TimingStatus
+from holdfast_coordinator.raft.snapshot.install_snapshot import (
+    SnapshotInstaller,
+    begin_restore,
+    read_members,
+)
+from holdfast_coordinator.raft.snapshot.repair import StoreRepair
 from holdfast_coordinator.raft.snapshot.snapshots import file_name
 from holdfast_coordinator.raft.storage import recovery
 
@@ -95,7 +101,10 @@ class Kernel:
         )
         self._replication = Replication(replica, self._admission, self._transfer, snapshots)
         self._follower = Follower(replica, self._election, self._admission, self._membership)
-        self._installer = SnapshotInstaller(replica, self._election, self._membership, snapshots)
+        self._repair = StoreRepair(replica, self._transfer, snapshots)
+        self._installer = SnapshotInstaller(
+            replica, self._election, self._membership, self._repair, snapshots
+        )
         self._applier = EntryApplier(replica, self._admission, self._membership, self._replication)
         self._library_ticks_at = 0.0
         """Time after which a follower no longer skips pysyncobj's tick."""
@@ -106,20 +115,48 @@ class Kernel:
         """Removed or replaced peers whose connections the caller must close."""
         self.change_responses: dict[int, messages.MemberChangeResponse | None] = {}
         """The leader's responses to forwarded membership changes, by request number; None while pending."""
-        restored = None if snapshots is None else recovery.recover_from_snapshot(journal, snapshots)
-        members = None
-        if snapshots is not None and restored is not None:
-            directory = snapshots.attachments_path(file_name(restored.info.index))
-            members, steps = begin_restore(host, restored.info, restored.payload, directory)
-            for _ in steps:
-                pass  # no peer is connected yet, so there is no need to pause
+        index, members, damaged = (0, None, None) if snapshots is None else self._restore(snapshots)
         self._raft = self._open_raft()
-        if restored is not None:
-            self._raft.advance_to_snapshot(restored.info.index)
+        self._raft.advance_to_snapshot(index)
+        if damaged is not None:
+            knows_members = damaged.payload is not None
+            self._repair.begin(
+                damaged.reason, after_index=damaged.index, knows_members=knows_members
+            )
+            self._election.postpone_election()
         self._membership.load_from_log(members, journal[:])
         for command, index, _ in journal[:] if book is not None else ():
             if command[:1] == messages.ENTRY_ADMIT:
                 self._admission.on_entry_appended(index, command)
+
+    def _restore(
+        self, store: SnapshotStore
+    ) -> tuple[int, Configuration | None, recovery.DamagedSnapshot | None]:
+        """Load the stored snapshot into the host, and return the index to continue from, the membership, and any damage."""
+        journal, host = self._journal, self._replica.host
+        restored = None
+        try:
+            if (restored := recovery.recover_from_snapshot(journal, store)) is None:
+                return 0, None, None
+            directory = store.attachments_path(file_name(restored.info.index))
+            members, steps = begin_restore(host, restored.info, restored.payload, directory)
+            for _ in steps:
+                pass  # no peer is connected yet, so there is no need to pause
+        except SnapshotError as error:
+            if restored is not None and isinstance(error, AttachmentsDamaged):
+                damaged = recovery.DamagedSnapshot(
+                    restored.info.index, str(error), restored.payload
+                )
+            elif (found := recovery.find_repairable_damage(journal, store)) is not None:
+                damaged = found
+            else:
+                raise
+            if not isinstance(host, RepairableHost):
+                raise
+            store.remove_temporary_files()
+            members = None if damaged.payload is None else read_members(damaged.payload)
+            return journal[0][1], members, damaged
+        return restored.info.index, members, None
 
     def _open_raft(self) -> pysyncobj_adapter.Raft:
         replica, config = self._replica, self._replica.config
@@ -236,6 +273,22 @@ class Kernel:
         self._replica.bytes_since_snapshot = count
 
     @property
+    def damage(self) -> str | None:
+        """What is damaged, while this node waits for a peer's snapshot; otherwise None."""
+        damage = self._replica.damage
+        return None if damage is None else damage.reason
+
+    @property
+    def is_waiting_for_copy(self) -> bool:
+        """Whether this node is damaged, and no peer is sending it a snapshot."""
+        return self._repair.is_waiting
+
+    @property
+    def wanted_snapshot_index(self) -> int:
+        """The index that this leader's next snapshot must reach because a peer waits for it, or 0."""
+        return self._replication.wanted_snapshot_index
+
+    @property
     def is_election_due(self) -> bool:
         """Whether the next tick would begin an election."""
         return self._election.is_election_due
@@ -285,6 +338,7 @@ class Kernel:
         self._replication.on_peer_disconnected(peer)
         replica.port.mark_disconnected(peer)
         self._follower.on_peer_disconnected(peer)
+        self._repair.on_peer_disconnected(peer)
         replica.outbox = [item for item in replica.outbox if item[0] != peer]
         if peer == self.leader:
             self._election.on_leader_disconnected()
@@ -351,7 +405,9 @@ class Kernel:
             case messages.SnapshotOffer() | messages.SnapshotChunk():
                 self._installer.on_snapshot_message(peer, message)
             case messages.SnapshotResponse():
-                self._replication.on_snapshot_response(peer, message)
+                self._run_sender(self._replication.on_snapshot_response, peer, message)
+            case messages.RepairRequest():
+                self._run_sender(self._replication.on_repair_request, peer, message)
         self._notify_host_of_leader_change()
         return True
 
@@ -380,6 +436,8 @@ class Kernel:
         self._replication.update_commit_notice_due()
         raft.doTick(0)
         self._notify_host_of_leader_change()
+        if self._replica.damage is not None:
+            self._repair.advance()
         self._transfer.advance()
         self._admission.enable_voting_if_caught_up()
         self._membership.promote_learner_if_ready()
@@ -417,7 +475,8 @@ class Kernel:
             return self._slow_leader.probe_deadline
         if self._was_tick_deferred:
             return 0.0
-        if raft.commit_index > raft.last_applied or self._installer.installation is not None:
+        has_entries_to_apply = raft.commit_index > raft.last_applied and not self._replica.damage
+        if has_entries_to_apply or self._installer.installation is not None:
             return 0.0
         if raft.state == pysyncobj_adapter.LEADER:
             if not raft.voters and raft.commit_index < self.last_index:
@@ -441,6 +500,12 @@ class Kernel:
     def postpone_election(self) -> None:
         """Postpone the election after an event loop stall, because a heartbeat may still be unread."""
         self._election.postpone_election()
+
+    def report_damage(self, reason: str) -> None:
+        """Suspend the host until a peer's snapshot has replaced this node's, or raise `SnapshotError` if it cannot be."""
+        self._is_tick_due = True
+        self._replication.cancel_snapshot_transfers()
+        self._repair.begin(reason)
 
     def propose_directory_admission(self, node: str, directory: str) -> bool:
         """Append a log entry that admits a new data directory for `node`; return False if that is not allowed now."""
@@ -528,12 +593,19 @@ class Kernel:
             case "response_vote":
                 self._replica.send(peer, messages.Vote(message["term"]))
             case "append_entries" if "serialized" in message:
-                self._replication.offer_snapshot(peer)
+                self._run_sender(self._replication.offer_snapshot, peer)
             case _:
                 # Pickled chunks and forwarded commands (D15, D34).
                 self._replica.count_dropped_message("outgoing")
 
     # Helpers.
+
+    def _run_sender(self, step: Callable[..., None], *arguments: object) -> None:
+        """Run a step of sending this node's snapshot, which may find it damaged."""
+        try:
+            step(*arguments)
+        except AttachmentsDamaged as error:
+            self.report_damage(str(error))
 
     def _write_and_measure(self, write: Callable[[], None]) -> None:
         """Call a journal method that may sync, and adapt the node's timing if the disk is or was slow."""

@@ -81,9 +81,12 @@ class LeadershipTransfer:
             replica.send(target, TimeoutNow(raft.term))
 
     def _choose_target(self, required: str | None) -> str | None:
-        """Return the `required` voter or else the one with the highest match index, or None if none is connected."""
-        matches, peers = self._replica.raft.match_index, self._replica.peers
-        connected = sorted(self._replica.connected & self._replica.voter_set.other_voters)
+        """Return the `required` voter or else the one with the highest match index, or None if none is connected and undamaged."""
+        replica = self._replica
+        matches, peers = replica.raft.match_index, replica.peers
+        connected = sorted(
+            (replica.connected - replica.damaged_peers) & replica.voter_set.other_voters
+        )
         if required is not None:
             return required if required in connected else None
         return max(connected, key=lambda name: matches[peers[name]], default=None)

@@ -237,6 +237,14 @@ class SnapshotResponse:
     refused: bool
 
 
+@dataclass(frozen=True, slots=True)
+class RepairRequest:
+    """A damaged follower's request for a snapshot of entry `index_min` or later, repeated like a heartbeat; 0 withdraws it."""
+
+    term: int
+    index_min: int
+
+
 Message = (
     Append
     | Ack
@@ -255,6 +263,7 @@ Message = (
     | SnapshotOffer
     | SnapshotChunk
     | SnapshotResponse
+    | RepairRequest
 )
 
 _APPEND, _ACK, _VOTE_REQUEST, _VOTE, _TERM_NOTICE, _PRE_VOTE_REQUEST, _PRE_VOTE = range(7)
@@ -262,6 +271,8 @@ _TIMEOUT_NOW, _LEADERSHIP_TRANSFER_REQUEST, _ADMIT_REQUEST, _ADMISSIONS = 7, 8, 
 _SNAPSHOT_OFFER, _SNAPSHOT_CHUNK, _SNAPSHOT_RESPONSE = 10, 11, 12
 _MEMBERS, _CHANGE_REQUEST, _CHANGE_RESPONSE = 14, 15, 16
 """Kinds of the membership messages, which are sent only once every node supports format level 4."""
+_REPAIR_REQUEST = 17
+"""Sent only to a peer that has said that it knows this kind."""
 
 REFUSAL_CHARS_MAX = 2_000
 """Maximum length of the code or detail text in a refused membership change."""
@@ -326,6 +337,8 @@ def encode(message: Message) -> list[Any]:
             return [_SNAPSHOT_CHUNK, term, stamp, index, offset, data]
         case SnapshotResponse(term, stamp, index, received, refused):
             return [_SNAPSHOT_RESPONSE, term, stamp, index, received, refused]
+        case RepairRequest():
+            return [_REPAIR_REQUEST, message.term, message.index_min]
 
 
 def decode(raw: object, entry_bytes_max: int) -> Message:
@@ -382,6 +395,8 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
             return SnapshotResponse(term, stamp, index, received, fields[4])
         case 14 | 15 | 16:
             return _decode_membership_message(kind, fields)
+        case 17:
+            return RepairRequest(*_validate_number_fields(fields, 2))
     raise MessageError(f"unknown message kind {kind}")
 
 

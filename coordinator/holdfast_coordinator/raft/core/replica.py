@@ -81,6 +81,23 @@ class KernelStats:
     snapshots_installed: int = 0
     snapshots_sent: int = 0
     """The number of snapshot transfers that a follower has acknowledged."""
+    repairs: int = 0
+    """The number of times that a peer's snapshot has replaced a damaged one."""
+
+
+@dataclass(slots=True)
+class Damage:
+    """The state of a node that applies no entries until it has a peer's snapshot (snapshot/repair.py)."""
+
+    reason: str
+    index_min: int
+    """The lowest index of a snapshot that can replace the damaged state."""
+    skipped_index: int
+    """The last committed entry that was passed over. Of these entries, only changes of the membership take effect."""
+    knows_members: bool = True
+    """False if the snapshot's membership is unreadable, so that this node must not lead."""
+    skipped_bytes: int = 0
+    """The memory that the entries passed over occupy."""
 
 
 class Replica:
@@ -118,6 +135,9 @@ class Replica:
         """Timestamp of the latest append, snapshot offer or snapshot chunk that this node created."""
         self.bytes_since_snapshot = 0
         """The total size of the entries applied since the newest snapshot."""
+        self.damage: Damage | None = None
+        self.damaged_peers: set[str] = set()
+        """The followers that have asked this leader for a repair."""
 
     def register_peers(self, names: Iterable[str]) -> None:
         """Create pysyncobj identifiers for the peers that have none yet."""

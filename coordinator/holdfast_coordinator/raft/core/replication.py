@@ -16,7 +16,14 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator.raft.core import message_filter
-from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION, Ack, Append, SnapshotResponse
+from holdfast_coordinator.raft.core.messages import (
+    ENTRY_APPLICATION,
+    ENTRY_NO_OP,
+    Ack,
+    Append,
+    RepairRequest,
+    SnapshotResponse,
+)
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotSender
 
@@ -139,7 +146,7 @@ class Replication:
 
     def on_peer_disconnected(self, peer: str) -> None:
         """Discard a disconnected peer's queued appends, snapshot transfer and flow control state."""
-        for peers in (self._paused, self._blocked, self._deferred):
+        for peers in (self._paused, self._blocked, self._deferred, self._replica.damaged_peers):
             peers.discard(peer)
         self._probe_stamp.pop(peer, None)
         if self._snapshots is not None:
@@ -195,8 +202,14 @@ class Replication:
         """Forget the append rejections of earlier terms when this node becomes leader."""
         self._reset_stamp.clear()
         self._probe_stamp.clear()
+        self._replica.damaged_peers.clear()
 
-    # Snapshots, for peers whose next entry the log no longer has.
+    # Snapshots, for peers that are damaged, or whose next entry the log no longer has.
+
+    @property
+    def wanted_snapshot_index(self) -> int:
+        """The index that this leader's next snapshot must reach because a peer waits for it, or 0."""
+        return 0 if self._snapshots is None else self._snapshots.wanted_index
 
     def offer_snapshot(self, peer: str) -> None:
         """Offer a snapshot to a peer whose next entry was compacted away.
@@ -204,20 +217,40 @@ class Replication:
         The peer is marked as disconnected for the rest of the tick; otherwise pysyncobj would repeat the request in a
         loop.
         """
-        replica = self._replica
         self._deferred.add(peer)
-        replica.port.mark_disconnected(peer)
-        if self._snapshots is None:
+        self._replica.port.mark_disconnected(peer)
+        self._send_offer_if_due(peer, 0)
+
+    def on_repair_request(self, peer: str, request: RepairRequest) -> None:
+        """Offer a snapshot to a damaged follower, which keeps receiving appends, or end that transfer."""
+        replica, raft = self._replica, self._replica.raft
+        if request.term > raft.term:
+            return replica.adopt_term(peer, request.term)
+        if not request.index_min:
+            if peer in replica.damaged_peers:
+                replica.damaged_peers.remove(peer)
+                self._finish_snapshot_transfer(peer, raft.commit_index)
+            return None
+        if request.term < raft.term or not raft.is_leader:
+            return replica.count_dropped_message("request for a repair of an older term")
+        replica.damaged_peers.add(peer)
+        return self._send_offer_if_due(peer, request.index_min)
+
+    def _send_offer_if_due(self, peer: str, index_min: int) -> None:
+        replica, sender = self._replica, self._snapshots
+        if sender is None or replica.damage is not None:
             return replica.count_dropped_message("outgoing")
-        offer = self._snapshots.next_offer(
+        offer = sender.next_offer(
             peer,
             term=replica.raft.term,
-            first_index=replica.journal[0][1],
+            index_min=index_min,
             now=replica.clock(),
             new_stamp=replica.next_timestamp,
         )
         if offer is not None:
             replica.send(peer, offer)
+        elif message_filter.last_index(replica.journal) + 1 == sender.wanted_index:
+            replica.append_internal_entry(ENTRY_NO_OP)  # a quiet log has no later snapshot
         return None
 
     def on_snapshot_response(self, peer: str, response: SnapshotResponse) -> None:
@@ -233,6 +266,8 @@ class Replication:
         node = replica.peers[peer]
         if self._admission.can_count_ack(peer, raft.match_index[node]):
             raft.heard_at[node] = max(raft.heard_at[node], response.stamp / 1_000_000)
+        if response.refused:
+            return self._snapshots.on_refusal(peer, response.index, replica.clock())
         for chunk in self._snapshots.next_chunks(
             peer, response, term=raft.term, new_stamp=replica.next_timestamp
         ):
@@ -245,7 +280,9 @@ class Replication:
             self._snapshots.cancel_all_transfers()
 
     def _finish_snapshot_transfer(self, peer: str, index: int) -> None:
-        """End a peer's snapshot transfer if its acknowledged `index` covers the snapshot."""
+        """End a peer's snapshot transfer if its acknowledged `index` covers the snapshot, unless it needs that for a repair."""
+        if peer in self._replica.damaged_peers:
+            return
         if self._snapshots is not None and self._snapshots.finish_if_caught_up(peer, index):
             self._replica.stats.snapshots_sent += 1
 
@@ -257,7 +294,7 @@ class Replication:
         config = replica.config
         last = last_before = message_filter.last_index(replica.journal)
         limit = raft.commit_index + config.max_uncommitted_entries
-        while last < limit and not self._transfer.is_in_progress:
+        while last < limit and not self._transfer.is_in_progress and replica.damage is None:
             payload = replica.host.next_entry_payload(raft.term)
             if payload is None:
                 break

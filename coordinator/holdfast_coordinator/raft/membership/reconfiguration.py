@@ -101,7 +101,7 @@ class Membership:
     def load_from_log(
         self, snapshot: Configuration | None, entries: Iterable[tuple[bytes, int, int]]
     ) -> None:
-        """Load the membership from the snapshot and the log entries at startup."""
+        """Load the membership from the snapshot and the log entries, at startup and after a repair."""
         self._history = [snapshot or self._founders]
         for command, index, _ in entries:
             if command[:1] == messages.ENTRY_MEMBERS and index > self._history[-1].index:

@@ -3,7 +3,7 @@
 * A subprocess (compactor.py) builds the snapshot, so the event loop never waits. The node only starts it, renames one
   file and trims the journal.
 * One snapshot is taken at a time. A failure is counted, logged and retried with backoff, while the journal grows.
-  Only damaged attachments stop the node.
+  Damage starts a repair (repair.py), during which no snapshot is taken.
 * The node kills the subprocess before their container runs out of memory (memory_limits.py).
 * The journal is not trimmed while the subprocess reads it, and the job covers only committed, durable entries. A
   leader's snapshot installed meanwhile supersedes the result.
@@ -75,6 +75,7 @@ class CompactionConfig:
         after_bytes: The size of applied entries that triggers a snapshot.
         keep_entries: The maximum number of entries retained before a snapshot.
         keep_bytes: The maximum size of the entries retained before a snapshot.
+        scrub_seconds: The interval between the starts of two scrubs (scrub.py).
     """
 
     command: tuple[str, ...]
@@ -83,6 +84,7 @@ class CompactionConfig:
     after_bytes: int = 64 << 20
     keep_entries: int = 10_000
     keep_bytes: int = 16 << 20
+    scrub_seconds: float = 21_600
 
 
 @dataclass(slots=True)
@@ -171,12 +173,17 @@ class Compactor:
 
     def start_if_due(self) -> None:
         """Start taking a snapshot if one is due; called about once a second."""
-        if self._task is not None or self._clock() < self._retry_at:
+        if self._task is not None or self._clock() < self._retry_at or self._kernel.damage:
             return
         entries = self._durable_applied_index() - self._last_snapshot_index()
         host, size = self._kernel.host, self._kernel.bytes_since_snapshot
         is_wanted = entries > 0 and isinstance(host, AttachmentHost) and host.wants_snapshot
-        if is_wanted or is_snapshot_due(self._config, entries=entries, size=size):
+        wanted_by_peer = self._kernel.wanted_snapshot_index - self._last_snapshot_index()
+        if (
+            is_wanted
+            or 0 < wanted_by_peer <= entries
+            or is_snapshot_due(self._config, entries=entries, size=size)
+        ):
             self._start_snapshot()
 
     async def take_snapshot_now(self) -> SnapshotInfo | None:
@@ -184,7 +191,8 @@ class Compactor:
 
         If a snapshot is already in progress, wait for that one. Failures are logged.
         """
-        if self._task is None and self._durable_applied_index() > self._last_snapshot_index():
+        has_entries = self._durable_applied_index() > self._last_snapshot_index()
+        if self._task is None and has_entries and not self._kernel.damage:
             self._start_snapshot()
         return None if self._task is None else await asyncio.shield(self._task)
 
@@ -231,7 +239,7 @@ class Compactor:
             return None
         if self._stopped.is_set():
             return None
-        if info.index <= self._last_snapshot_index():
+        if info.index <= self._last_snapshot_index() or self._kernel.damage:
             self._store.remove_temporary(job.output)
             self.stats.superseded += 1
             return None
@@ -267,7 +275,8 @@ class Compactor:
             self.stats.superseded += 1
             return  # the leader's snapshot replaced the files that the subprocess was reading
         if isinstance(error, AttachmentsDamaged):
-            raise error
+            self._kernel.report_damage(str(error))
+            return
         self.stats.failed += 1
         self._retry_at = self._clock() + self._retry_seconds
         log.error(

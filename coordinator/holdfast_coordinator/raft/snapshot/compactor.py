@@ -35,7 +35,7 @@ from holdfast_coordinator.raft.core.messages import (
     MessageError,
     decode_members_entry,
 )
-from holdfast_coordinator.raft.errors import AttachedFileError, AttachmentsDamaged, SnapshotError
+from holdfast_coordinator.raft.errors import AttachmentsDamaged, SnapshotError
 from holdfast_coordinator.raft.membership.configuration import (
     Configuration,
     build_snapshot_payload,
@@ -193,7 +193,7 @@ def _load_base(
         return (), None, new_replayer(job.parameters, None)
     try:
         manifest, payload = attachments.split_manifest(store.load(job.base)[1])
-    except AttachedFileError as error:
+    except SnapshotFileError as error:
         raise AttachmentsDamaged.because(f"{store.path(job.base)}: {error}") from error
     members, payload = split_snapshot_payload(payload)
     state = new_replayer(job.parameters, payload)

@@ -2,7 +2,7 @@
 
 The old state stays intact until the new one is complete. In order: the snapshot is received and verified, the state
 machine (the host) loads it, it becomes durable, the log is reset to it, and it is acknowledged (D10 and D11 in
-docs/internals/engine.md).
+docs/internals/engine.md). A damaged node also installs a snapshot that its log covers, and then keeps the log (repair.py).
 
 The leader's side is in core/replication.py. storage/recovery.py finishes an interrupted installation.
 """
@@ -18,7 +18,7 @@ from holdfast_coordinator.raft.core.messages import (
     SnapshotOffer,
     SnapshotResponse,
 )
-from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure
 from holdfast_coordinator.raft.membership import configuration
 from holdfast_coordinator.raft.ports import AttachmentHost
 from holdfast_coordinator.raft.snapshot import attachments
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.membership.configuration import Configuration
     from holdfast_coordinator.raft.membership.reconfiguration import Membership
     from holdfast_coordinator.raft.ports import Host
+    from holdfast_coordinator.raft.snapshot.repair import StoreRepair
     from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 
 
@@ -53,6 +54,11 @@ def begin_restore(
     manifest, payload = attachments.split_manifest(payload)
     members, state = configuration.split_snapshot_payload(payload)
     return members, _restore_in_steps(host, info, state, directory if manifest else None)
+
+
+def read_members(payload: bytes) -> Configuration | None:
+    """Return the membership that a snapshot stores, if any."""
+    return configuration.split_snapshot_payload(attachments.split_manifest(payload)[1])[0]
 
 
 def announce_attachments(host: Host, store: SnapshotStore) -> None:
@@ -104,8 +110,10 @@ class SnapshotInstaller:
         replica: Replica,
         election: Election,
         membership: Membership,
+        repair: StoreRepair,
         store: SnapshotStore | None,
     ) -> None:
+        self._repair = repair
         self._replica = replica
         self._election = election
         self._membership = membership
@@ -124,12 +132,12 @@ class SnapshotInstaller:
         term, receiver = replica.raft.term, self._receiver
         if receiver is None:
             return replica.count_dropped_message("snapshot where none is kept")
-        if isinstance(message, SnapshotOffer) and replica.log_matches_up_to(
-            message.index, message.last_term
-        ):
-            # Installing this snapshot would discard later entries that were already acknowledged (D10).
+        if isinstance(message, SnapshotOffer) and not self._needs(message.index, message.last_term):
             receiver.discard()
+            if not replica.log_matches_up_to(message.index, message.last_term):
+                return replica.count_dropped_message("snapshot too old for a repair")
             return replica.send(peer, Ack(term, message.index + 1, True, False, message.stamp))
+        self._repair.record_progress()
         received = (
             self._on_offer(peer, message, receiver)
             if isinstance(message, SnapshotOffer)
@@ -147,6 +155,13 @@ class SnapshotInstaller:
         return replica.send(
             peer, SnapshotResponse(term, message.stamp, message.index, received, False)
         )
+
+    def _needs(self, index: int, term: int) -> bool:
+        """Return whether a snapshot is of use. A healthy node whose log covers it gains nothing from it (D10)."""
+        replica = self._replica
+        if replica.damage is not None:
+            return index >= replica.damage.index_min
+        return not replica.log_matches_up_to(index, term)
 
     def _on_offer(self, peer: str, offer: SnapshotOffer, receiver: SnapshotReceiver) -> int:
         """Handle a snapshot offer and return how many of its bytes were already received."""
@@ -177,13 +192,18 @@ class SnapshotInstaller:
         if installation is None:
             return
         info = installation.snapshot.info
-        if replica.log_matches_up_to(info.index, info.term):
+        if not self._needs(info.index, info.term):
             # Another leader had the entries, and sent them meanwhile (D10).
             return self._abandon_installation()
         try:
             return next(installation.steps)
         except StopIteration:
             self.installation = None
+        except AttachmentsDamaged:
+            # The files match their digests, so they were damaged before the sender hashed them.
+            self._abandon_installation()
+            refusal = SnapshotResponse(installation.term, installation.stamp, info.index, 0, True)
+            return replica.send(installation.peer, refusal)
         self._install(installation)
         term = replica.raft.term
         if installation.term == term:
@@ -203,7 +223,7 @@ class SnapshotInstaller:
             self._store.remove_temporary(installation.snapshot.name)
 
     def _install(self, installation: PendingInstallation) -> None:
-        """Make a loaded snapshot durable and reset the log to it.
+        """Make a loaded snapshot durable, and reset the log to it unless the log covers it.
 
         The state machine loads the snapshot first, because it may be unable to read it. A crash in between leaves
         either the old state or an installation that `recovery` finishes.
@@ -212,9 +232,16 @@ class SnapshotInstaller:
         info = snapshot.info
         assert store is not None  # noqa: S101 - a receiver has a store
         store.commit_temporary(snapshot.name, info)
-        recovery.reset_log_to_snapshot(replica.journal, info)
-        replica.raft.advance_to_snapshot(info.index)
-        self._membership.on_snapshot_installed(installation.members)
+        if replica.log_matches_up_to(info.index, info.term):
+            # Later entries may have been acknowledged, and be needed for a quorum.
+            replica.raft.advance_to_snapshot(info.index)
+            self._membership.load_from_log(installation.members, replica.journal[:])
+        else:
+            recovery.reset_log_to_snapshot(replica.journal, info)
+            replica.raft.advance_to_snapshot(info.index)
+            self._membership.on_snapshot_installed(installation.members)
+        if replica.damage is not None:
+            self._repair.finish(installation.peer, info.index)
         announce_attachments(replica.host, store)
         store.remove_older_snapshots()
         replica.bytes_since_snapshot = 0

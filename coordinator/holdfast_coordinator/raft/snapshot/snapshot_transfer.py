@@ -11,6 +11,7 @@ The messages:
   where to resume: fewer bytes than were sent before that offer means loss. The partial file survives a broken
   connection (D11 in docs/internals/engine.md).
 * Nothing is replaced until the whole snapshot has arrived with the offered length and SHA-256.
+* After a refusal the leader verifies its own files, and offers that peer only a later snapshot.
 * At most `WINDOW_CHUNKS` chunks are in flight to a peer, and a peer receives one snapshot at a time.
 
 The caller checks terms and passes in only the current leader's messages. install_snapshot.py installs the result.
@@ -18,6 +19,7 @@ The caller checks terms and passes in only the current leader's messages. instal
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeVar
 
@@ -27,13 +29,18 @@ from holdfast_coordinator.raft.core.messages import (
     SnapshotOffer,
     SnapshotResponse,
 )
-from holdfast_coordinator.raft.errors import SnapshotError
+from holdfast_coordinator.raft.errors import AttachmentsDamaged, SnapshotError
 from holdfast_coordinator.raft.snapshot import snapshots
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 T = TypeVar("T")
+
+log = logging.getLogger("holdfast_coordinator.raft.transfer")
+
+REFUSAL_PAUSE_SECONDS_MAX = 300.0
+"""The limit of the pause after a refused transfer, which starts at a second and doubles with each further refusal."""
 
 WINDOW_CHUNKS = 4
 """The maximum number of unacknowledged snapshot chunks per peer.
@@ -56,6 +63,15 @@ class _PeerTransfer:
     offered_at: float = float("-inf")
 
 
+@dataclass(frozen=True, slots=True)
+class _Refusal:
+    """The last snapshot that a peer has refused, and the pause before the next offer."""
+
+    index: int
+    pause_seconds: float
+    retry_at: float
+
+
 @dataclass(slots=True)
 class SnapshotSender:
     """The leader's snapshot transfers to all peers; call `close` when leadership ends."""
@@ -63,25 +79,37 @@ class SnapshotSender:
     store: snapshots.SnapshotStore
     offer_every_s: float
     transfers: dict[str, _PeerTransfer] = field(default_factory=dict)
+    wanted_index: int = 0
+    """The index of a snapshot that a peer waits for, if it is above the newest one's."""
+    _refusals: dict[str, _Refusal] = field(default_factory=dict)
 
     def next_offer(
-        self, peer: str, *, term: int, first_index: int, now: float, new_stamp: Callable[[], int]
+        self, peer: str, *, term: int, index_min: int, now: float, new_stamp: Callable[[], int]
     ) -> SnapshotOffer | None:
-        """Return a snapshot offer for a peer that needs entries before the log's `first_index`.
+        """Return the offer of a snapshot of entry `index_min` or later, or None if there is none or it is too early.
 
-        Return None if there is no snapshot, or the last offer was too recent.
+        Raises:
+            AttachmentsDamaged: As `on_refusal` does.
         """
         transfer = self.transfers.get(peer)
-        if transfer is not None and transfer.reader.info.index < first_index:
-            # The log no longer continues from this snapshot, so a newer one exists. Send that instead.
+        if transfer is not None and transfer.reader.info.index < index_min:
             self.cancel(peer)
             transfer = None
         if transfer is None:
-            if self.store.newest is None:
+            newest = self.store.newest
+            if (refusal := self._refusals.get(peer)) is not None:
+                if self.store.is_suspect or now < refusal.retry_at:
+                    return None
+                index_min = max(index_min, refusal.index + 1)
+            if newest is None or newest.index < index_min:
+                self.wanted_index = max(self.wanted_index, index_min)
                 return None
-            transfer = self.transfers[peer] = _PeerTransfer(
-                self.store.open_reader(self.store.newest)
-            )
+            try:
+                reader = self.store.open_reader(newest)
+            except SnapshotError as error:
+                self._pause_offers(peer, newest.index, now, str(error))
+                return None
+            transfer = self.transfers[peer] = _PeerTransfer(reader)
         if now < transfer.offered_at + self.offer_every_s:
             return None
         transfer.offered_at = now
@@ -99,24 +127,51 @@ class SnapshotSender:
         if transfer is None or transfer.reader.info.index != response.index:
             return []
         info = transfer.reader.info
-        if response.refused:
-            self._verify_local_snapshot(transfer)
-            transfer.sent = 0
-        elif response.stamp == transfer.offer_stamp and response.received < transfer.offer_sent:
+        if response.stamp == transfer.offer_stamp and response.received < transfer.offer_sent:
             transfer.sent = min(transfer.sent, response.received)
         # The peer may be ahead, having kept data from an earlier connection.
         transfer.sent = max(transfer.sent, min(response.received, info.length))
         chunks = []
         end = min(info.length, response.received + WINDOW_CHUNKS * SNAPSHOT_CHUNK_BYTES)
         while transfer.sent < end:
-            data = transfer.reader.read(transfer.sent, SNAPSHOT_CHUNK_BYTES)
+            try:
+                data = transfer.reader.read(transfer.sent, SNAPSHOT_CHUNK_BYTES)
+            except (OSError, SnapshotError):
+                data = b""  # the verification names the file and the error
             if not data:
-                raise SnapshotError(
-                    f"snapshot {self.store.path(info.index)} was truncated while being sent; check the disk"
-                )
+                self.on_refusal(peer, info.index, transfer.offered_at, "a file cannot be read")
+                return []
             chunks.append(SnapshotChunk(term, new_stamp(), info.index, transfer.sent, data))
             transfer.sent += len(data)
         return chunks
+
+    def on_refusal(
+        self, peer: str, index: int, now: float, reason: str = "the peer found a wrong checksum"
+    ) -> None:
+        """End a transfer whose data was wrong, and have this node's files verified before the next one.
+
+        Raises:
+            AttachmentsDamaged: The snapshot has no attachments, so it was verified now, and is corrupt.
+        """
+        transfer = self.transfers.get(peer)
+        if transfer is None or transfer.reader.info.index != index:
+            return
+        self.cancel(peer)
+        self._pause_offers(peer, index, now, reason)
+
+    def _pause_offers(self, peer: str, index: int, now: float, reason: str) -> None:
+        store, last = self.store, self._refusals.get(peer)
+        pause = 1.0 if last is None else min(2 * last.pause_seconds, REFUSAL_PAUSE_SECONDS_MAX)
+        self._refusals[peer] = _Refusal(index, pause, now + pause)
+        fields = {"peer": peer, "index": index, "reason": reason, "pause_seconds": pause}
+        log.error("snapshot_transfer_refused", extra=fields)
+        if store.manifest:
+            store.suspect()
+        elif store.newest is not None:
+            try:
+                store.load(store.newest.index)
+            except snapshots.SnapshotFileError as error:
+                raise AttachmentsDamaged(f"{store.path(store.newest.index)}: {error}") from error
 
     def finish_if_caught_up(self, peer: str, index: int) -> bool:
         """End a peer's snapshot transfer if its acknowledged log index has reached the snapshot.
@@ -127,6 +182,7 @@ class SnapshotSender:
         if transfer is None or index < transfer.reader.info.index:
             return False
         self.cancel(peer)
+        self._refusals.pop(peer, None)
         return transfer.sent == transfer.reader.info.length
 
     def cancel(self, peer: str) -> None:
@@ -139,22 +195,7 @@ class SnapshotSender:
         """Cancel all snapshot transfers."""
         for peer in list(self.transfers):
             self.cancel(peer)
-
-    def _verify_local_snapshot(self, transfer: _PeerTransfer) -> None:
-        """Verify the local snapshot file after a peer rejected its contents.
-
-        With a corrupt file this node could not restart, and must not keep offering it.
-        """
-        index = transfer.reader.info.index
-        if self.store.newest is None or self.store.newest.index != index:
-            return
-        try:
-            self.store.load(index, thoroughly=True)
-        except snapshots.SnapshotFileError as unreadable:
-            raise SnapshotError(
-                f"{self.store.path(index)}: {unreadable}. A peer refused this corrupt snapshot. Replace this node, "
-                "starting it with an empty data directory"
-            ) from unreadable
+        self.wanted_index = 0
 
 
 @dataclass(slots=True)

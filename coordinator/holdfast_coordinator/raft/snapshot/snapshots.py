@@ -207,7 +207,7 @@ def read_verified_snapshot(
         SnapshotFileError: The file is not a valid snapshot.
         OSError: The file cannot be read.
     """
-    file = _ReadOnlyFile(path)
+    file = ReadOnlyFile(path)
     is_backup = not has_attachments_beside(path)
     header = verify_snapshot_file(file, is_backup=is_backup)
     if is_backup:
@@ -220,7 +220,7 @@ def read_verified_snapshot(
 
 def has_attachments_beside(path: Path) -> bool:
     """Return whether `path` is a data directory's snapshot file, which ends before its attachments, rather than a backup."""
-    file = _ReadOnlyFile(path)
+    file = ReadOnlyFile(path)
     info = decode_header(file.read(0, HEADER_BYTES)).info
     length = _read_payload_length(file, info)
     is_named = parse_snapshot_index(path.name) > 0
@@ -381,10 +381,23 @@ class SnapshotStore:
         """The current snapshot, from which the journal continues."""
         self.attached_bytes = 0
         """The size of the current snapshot's attachments."""
+        self.manifest: Manifest = ()
+        """The current snapshot's attachments."""
+        self.suspicions = self.verified_suspicions = 0
+        """The number of calls of `suspect`, and of those that a complete scrub has followed."""
         self._files = files
         self._cluster = cluster
         self._boot = life
         self._temporary_count = 0
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether a copy of the snapshot was wrong, and its files have not been verified since."""
+        return self.suspicions > self.verified_suspicions
+
+    def suspect(self) -> None:
+        """Have the scrub verify the snapshot's files at once."""
+        self.suspicions += 1
 
     def path(self, index: int) -> Path:
         """Return the path of the snapshot at log index `index`."""
@@ -398,6 +411,7 @@ class SnapshotStore:
         """Make an existing snapshot the current one."""
         with closing(self._files.open(file_name(info.index))) as file:
             self.newest, self.attached_bytes = info, HEADER_BYTES + info.length - file.size()
+            self.manifest = _read_manifest(file)
 
     def snapshot_indices(self) -> list[int]:
         """Return the log indexes of the completed snapshots, newest first."""
@@ -405,10 +419,10 @@ class SnapshotStore:
             filter(None, map(parse_snapshot_index, self._files.list_files())), reverse=True
         )
 
-    def load(self, index: int, *, thoroughly: bool = False) -> tuple[SnapshotHeader, bytes]:
+    def load(self, index: int, *, checks_attachments: bool = True) -> tuple[SnapshotHeader, bytes]:
         """Read and verify the snapshot at `index`, returning its header and payload.
 
-        Of large attachments only the size is checked, unless `thoroughly` is set.
+        Of large attachments only the size is checked; the scrub reads them.
 
         Raises:
             SnapshotFileError: The file or an attachment is damaged, or the file is misnamed or from another cluster.
@@ -428,8 +442,9 @@ class SnapshotStore:
             raise SnapshotFileError(
                 f"the snapshot holds the state at entry {header.info.index}, but its file name says {index}"
             )
-        directory = self.attachments_path(file_name(index))
-        attachments.verify_directory(directory, manifest, thoroughly=thoroughly)
+        if checks_attachments:
+            directory = self.attachments_path(file_name(index))
+            attachments.verify_directory(directory, manifest, thoroughly=False)
         return header, payload
 
     def open_reader(self, info: SnapshotInfo) -> SnapshotReader:
@@ -475,6 +490,7 @@ class SnapshotStore:
             with closing(self._files.open(name)) as file:
                 header = decode_header(file.read(0, HEADER_BYTES))
                 size, length = file.size(), _read_payload_length(file, header.info)
+                manifest = _read_manifest(file)
             if (header.info, header.cluster) != (info, self._cluster):
                 raise SnapshotFileError(f"{name} contains another snapshot than the one expected")
             if size != HEADER_BYTES + length:
@@ -494,6 +510,7 @@ class SnapshotStore:
                 f"snapshot {where} cannot be renamed to its final name: {error}; check the disk"
             ) from error
         self.newest, self.attached_bytes = info, info.length - length
+        self.manifest = manifest
 
     def remove_older_snapshots(self) -> None:
         """Remove all snapshots older than the current one, with their attachments; trim or reset the journal first."""
@@ -554,16 +571,18 @@ def write_snapshot(
     return info
 
 
-class _ReadOnlyFile:
+class ReadOnlyFile:
     """A read-only file that is reopened for every read, so it needs no closing."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def size(self) -> int:
+        """Return the file size in bytes."""
         return self._path.stat().st_size
 
     def read(self, offset: int, length: int) -> bytes:
+        """Read up to `length` bytes at `offset`."""
         with self._path.open("rb") as file:
             file.seek(offset)
             return file.read(length)

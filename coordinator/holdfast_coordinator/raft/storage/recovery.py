@@ -14,6 +14,9 @@ Each point at which a crash can occur, and how startup handles it (D1, D8 and D1
 
 The last entry of a locally taken snapshot is therefore always in the journal. That of a leader's snapshot may be
 missing, in which case the snapshot determines what is committed. Any other state means data loss, and stops startup.
+
+If only the snapshot is damaged, the journal is still this node's whole Raft state, and the node may start in repair
+(snapshot/repair.py).
 """
 
 from __future__ import annotations
@@ -33,8 +36,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast_coordinator.raft.recovery")
 
 _RECOVERY_ADVICE = (
-    "Nothing was changed. Restore the data directory from a copy made after this node last ran, or replace "
-    "the node, starting it with an empty data directory"
+    "Nothing was changed. Restore the data directory from a copy made after this node last ran. Or, only while "
+    "`holdfast status` shows a ready majority without this node, replace it, starting it with an empty data directory"
 )
 
 
@@ -46,6 +49,30 @@ class RestoredSnapshot:
     payload: bytes
     replaces_journal: bool = False
     """Whether the snapshot's installation was interrupted, so that the journal still holds the superseded log."""
+
+
+@dataclass(frozen=True, slots=True)
+class DamagedSnapshot:
+    """A newest snapshot that cannot be used, although the journal continues from it."""
+
+    index: int
+    reason: str
+    payload: bytes | None
+    """The payload, if only attachments are damaged."""
+
+
+def find_repairable_damage(journal: Any, store: SnapshotStore) -> DamagedSnapshot | None:
+    """Return the newest snapshot's damage if the journal has that snapshot's last entry; change no file."""
+    index = next(iter(store.snapshot_indices()), 0)
+    if not len(journal) or not journal[0][1] <= index <= message_filter.last_index(journal):
+        return None
+    payload = None
+    try:
+        payload = store.load(index, checks_attachments=False)[1]
+        store.load(index)
+    except SnapshotFileError as error:
+        return DamagedSnapshot(index, f"{store.path(index)}: {error}", payload)
+    return None
 
 
 def recover_from_snapshot(journal: Any, store: SnapshotStore) -> RestoredSnapshot | None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, cast
 
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
-from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
 from holdfast_coordinator.raft.ports import StorageStatus, TimingStatus
@@ -237,6 +237,13 @@ class MessageEngine:
         if peer not in self.epochs:
             return False
         return self._transmit(peer, "application", payload)
+
+    def report_damage(self, reason: str) -> None:
+        """Start a repair, or raise `AttachmentsDamaged` if the Raft core is still starting."""
+        if self.kernel is None:
+            raise AttachmentsDamaged(reason)
+        self.kernel.report_damage(reason)
+        self.request_round()
 
     def transfer_leadership(self) -> None:
         """Transfer leadership to another node, if this node is the leader."""

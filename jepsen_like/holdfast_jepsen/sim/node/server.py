@@ -332,7 +332,6 @@ class Server:
                 self.host = ObservedStoreHost(self.invariants, self, node)
                 self.subprocesses.install(self.actor, self.host)
             self.engine = self.settings.engine_class(self, self.host)
-            node.on_store_damaged = self.engine.fail
             return self.engine
 
         self.invariants.on_process_start(self)

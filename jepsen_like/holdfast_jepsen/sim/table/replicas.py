@@ -70,6 +70,7 @@ class LaggingNode:
     """
 
     is_ready = True
+    is_damaged = False
 
     def __init__(self, name: str, log: SharedLog, rng: Rng, failure_share: float) -> None:
         self.name = name
@@ -102,6 +103,10 @@ class LaggingNode:
         """The replica of the lock table."""
         assert self.is_table_readable, "the lock table was read while an entry was partly applied"
         return self._machine
+
+    async def table_for_diagnostics(self) -> Machine:
+        """Return the lock table, which is never damaged."""
+        return await self.readable_table()
 
     async def readable_table(self) -> Machine:
         """Wait until no log entry is partly applied, and return this node's copy of the lock table."""

@@ -1,0 +1,115 @@
+"""Repair of a node whose snapshot or attachments are damaged, from the leader's snapshot.
+
+The journal and the vote are intact, so the node stays a full member of the quorum ("Protocol-Aware Recovery for
+Consensus-Based Storage", FAST 2018). Only its state machine is suspended:
+
+    time 0  a read, the scrub, a snapshot or the start finds damage; the host stops serving
+    time 1  if the node leads, it proposes nothing more and hands its leadership to a node that is not damaged
+    time 2  it asks the leader for a snapshot that is later than its own state, and keeps acknowledging entries
+    time 3  the snapshot arrives as any other does (install_snapshot.py), but the journal is kept and replayed onto it
+
+A damaged node stands for election only long after the others could have. It may have to, because a healthy node with a
+shorter log cannot get its vote; as the leader, it replicates its log and then hands over.
+
+Damage is not recorded on disk. After a restart the node finds it again, and until then checksums guard every read.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+from holdfast_coordinator.raft.core.messages import RepairRequest
+from holdfast_coordinator.raft.core.replica import Damage
+from holdfast_coordinator.raft.errors import SnapshotError
+from holdfast_coordinator.raft.ports import RepairableHost
+
+if TYPE_CHECKING:
+    from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
+    from holdfast_coordinator.raft.core.replica import Replica
+    from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
+
+log = logging.getLogger("holdfast_coordinator.raft.repair")
+
+WAITING_AFTER_SECONDS: Final = 10.0
+"""The time without a message of a snapshot transfer after which a damaged node reports that it is waiting."""
+
+REMINDER_SECONDS: Final = 60.0
+"""The interval at which a waiting node repeats that in its log."""
+
+WAITING_FOR_COPY: Final = (
+    "no healthy copy is reachable; start or reconnect the other nodes, and keep this node and its data directory, "
+    "because it still votes. Only if no healthy node is left, restore the cluster from a backup"
+)
+
+
+class StoreRepair:
+    """The component that suspends a damaged node's state machine and asks the leader for a snapshot."""
+
+    def __init__(
+        self, replica: Replica, transfer: LeadershipTransfer, store: SnapshotStore | None
+    ) -> None:
+        self._replica = replica
+        self._transfer = transfer
+        self._store = store
+        self._began_at = self._progress_at = self._remind_at = self._request_at = 0.0
+        self._asked: set[str] = set()
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether this node is damaged, and no peer is sending it a snapshot."""
+        replica = self._replica
+        silence = replica.clock() - self._progress_at
+        return replica.damage is not None and silence >= WAITING_AFTER_SECONDS
+
+    def begin(self, reason: str, *, after_index: int = 0, knows_members: bool = True) -> None:
+        """Start a repair, unless one is in progress. The snapshot will be later than `after_index` and all applied entries.
+
+        Raises:
+            SnapshotError: The host cannot be repaired, so the node must stop.
+        """
+        replica, host = self._replica, self._replica.host
+        if replica.damage is not None:
+            return
+        if self._store is None or not isinstance(host, RepairableHost):
+            raise SnapshotError(reason)
+        applied = replica.raft.last_applied
+        replica.damage = Damage(reason, max(applied, after_index) + 1, applied, knows_members)
+        self._began_at = self._progress_at = self._remind_at = replica.clock()
+        log.error("store_damaged", extra={"reason": reason})
+        host.suspend(reason)
+
+    def advance(self) -> None:
+        """Hand over a damaged leader's role, or repeat a follower's request; called in every tick of a damaged node."""
+        replica, now = self._replica, self._replica.clock()
+        damage, leader, host = replica.damage, replica.raft.leader, replica.host
+        if damage is None or now < self._request_at:
+            return
+        self._request_at = now + replica.config.heartbeat_s
+        if replica.raft.is_leader:
+            self._transfer.begin()
+        elif leader and isinstance(host, RepairableHost) and host.can_repair_from(leader):
+            self._asked.add(leader)
+            replica.send(leader, RepairRequest(replica.raft.term, damage.index_min))
+        if self.is_waiting and now >= self._remind_at:
+            self._remind_at = now + REMINDER_SECONDS
+            log.error("store_repair_waiting", extra={"reason": WAITING_FOR_COPY})
+
+    def record_progress(self) -> None:
+        """Note that a peer has sent a part of a snapshot."""
+        self._progress_at = self._replica.clock()
+
+    def on_peer_disconnected(self, peer: str) -> None:
+        """Forget a request to a peer, which forgets it too and may return as an older version."""
+        self._asked.discard(peer)
+
+    def finish(self, peer: str, index: int) -> None:
+        """End the repair, because the host has loaded the snapshot of entry `index` from `peer`."""
+        replica = self._replica
+        replica.damage = None
+        replica.stats.repairs += 1
+        for name in sorted(self._asked):
+            replica.send(name, RepairRequest(replica.raft.term, 0))
+        self._asked.clear()
+        seconds = round(replica.clock() - self._began_at, 3)
+        log.info("store_repaired", extra={"peer": peer, "index": index, "seconds": seconds})
