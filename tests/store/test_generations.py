@@ -172,21 +172,21 @@ def test_every_file_and_directory_is_synced_before_the_commit(node, tmp_path, mo
     ],
     ids=["no store", "no table", "short table", "wrong manifest"],
 )
-def test_node_with_damaged_database_files_refuses_to_start_and_to_take_a_snapshot(node, damage):
+def test_damaged_database_files_are_found_by_a_snapshot_and_at_the_start(node, damage):
     node.complete("more")
     damage(node)
-    with pytest.raises(AttachmentsDamaged, match="holdfast replace-node"):
+    with pytest.raises(AttachmentsDamaged, match="store of done records is damaged"):
         node.build_snapshot()
     with pytest.raises(SnapshotError, match=r"its store file .*/store-.*empty data directory"):
         restart(node)
 
 
-def test_a_read_of_a_corrupt_block_stops_the_node(node):
+def test_a_read_of_a_corrupt_block_reports_damage_and_gives_no_answer(node):
     flip_bit(table_file(node), 100)
     node.store.switch(node.machine, node.store_path)
     with pytest.raises(StoreDamaged):
         node.machine.lock("pay/0")
-    assert "cannot tell which payments are done" in str(node.damage[0])
+    assert table_file(node).name in str(node.damage[0])
     with pytest.raises(StoreDamaged):
         node.acquire("pay/0")
 

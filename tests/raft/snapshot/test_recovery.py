@@ -240,7 +240,7 @@ def test_d16_startup_fails_when_the_only_snapshot_is_corrupt_and_the_journal_is_
     life.take_snapshot()
     flip(life, life.names[0], at)
     before = life.disk.copy_after_power_cut()
-    with pytest.raises(SnapshotError, match=r"snapshot-0.*Nothing was changed.*replace the node"):
+    with pytest.raises(SnapshotError, match=r"snapshot-0.*Nothing was changed.*ready majority"):
         alone(life.disk.copy_after_power_cut())
     assert before.file_contents(PATH, life.names[0]) == life.disk.file_contents(PATH, life.names[0])
 

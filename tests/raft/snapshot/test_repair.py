@@ -1,0 +1,217 @@
+"""A node with a damaged snapshot stays in the quorum, applies nothing, and resumes from the leader's snapshot."""
+
+from __future__ import annotations
+
+import pytest
+import snapshot_lives
+from snapshot_lives import PATH, ListHost, Nodes
+
+from holdfast_coordinator.raft.core import follower
+from holdfast_coordinator.raft.core.messages import RepairRequest
+from holdfast_coordinator.raft.errors import SnapshotError
+from holdfast_coordinator.raft.snapshot.repair import WAITING_AFTER_SECONDS
+from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES, file_name
+
+
+class RepairableListHost(ListHost):
+    understands_repairs = True
+
+    def __init__(self):
+        super().__init__()
+        self.is_suspended = False
+
+    def suspend(self, reason):
+        self.is_suspended, self.state = True, []
+
+    def can_repair_from(self, peer):
+        return self.understands_repairs
+
+    def on_attachment_damaged(self, path, reason):
+        raise AssertionError("this host has no attachments")
+
+    def next_entry_payload(self, term):
+        assert not self.is_suspended
+        return super().next_entry_payload(term)
+
+    def apply(self, index, term, payload):
+        assert not self.is_suspended
+        return super().apply(index, term, payload)
+
+    def load_snapshot(self, index, term, payload):
+        yield from super().load_snapshot(index, term, payload)
+        self.is_suspended = False
+
+
+class RepairingNodes(Nodes):
+    """Three nodes with ten entries each, of which a snapshot covers five. `first` leads."""
+
+    def __init__(self, seed):
+        super().__init__(seed=seed)
+        self.first = self.elect()
+        self.second, self.third = (name for name in self.names if name != self.first)
+        self.commit(5, *self.names)
+        for life in self.lives.values():
+            life.take_snapshot()
+        self.commit(5, *self.names)
+
+    def commit(self, count, *names):
+        self.propose(self.elect(), *[b"entry"] * count)
+        self.settle(*names)
+
+    def damage(self, *names):
+        for name in names:
+            self.lives[name].kernel.report_damage("a flipped bit")
+
+    def run_with_snapshots(self, seconds):
+        """Take the snapshots that peers wait for, as the compactor does."""
+        for _ in range(round(seconds / 0.5)):
+            self.cluster.run_for(0.5)
+            for life in self.lives.values():
+                kernel, newest = life.kernel, life.store.newest
+                wanted = kernel.wanted_snapshot_index
+                if not kernel.damage and newest.index < wanted <= kernel.applied_index:
+                    life.take_snapshot()
+
+    def assert_healed(self, entries):
+        self.run_with_snapshots(10)
+        assert [life.kernel.damage for life in self.lives.values()] == [None] * len(self.lives)
+        self.commit(1, *self.lives)
+        first, *others = (life.host.state for life in self.lives.values())
+        assert len(first) == entries + 1
+        assert all(state == first for state in others)
+
+
+@pytest.fixture(params=range(2))
+def nodes(request, monkeypatch):
+    monkeypatch.setattr(snapshot_lives, "ListHost", RepairableListHost)
+    return RepairingNodes(request.param)
+
+
+def test_damaged_follower_of_a_quiet_cluster_is_repaired_and_removes_its_snapshot(nodes):
+    life = nodes.lives[nodes.second]
+    (damaged_file,) = life.names
+    nodes.damage(nodes.second)
+    nodes.assert_healed(10)
+    assert life.kernel.stats.repairs == 1
+    assert damaged_file not in life.names
+    assert nodes.lives[nodes.first].kernel.stats.snapshots_sent == 1
+
+
+def test_damaged_follower_completes_the_quorum_and_keeps_its_entries_through_the_repair(nodes):
+    nodes.crash(nodes.third)
+    nodes.damage(nodes.second)
+    nodes.commit(5)
+    nodes.lives[nodes.first].take_snapshot()
+    nodes.propose(nodes.first, b"after the snapshot")
+    life, acknowledged = nodes.lives[nodes.second], nodes.lives[nodes.first].kernel.last_index
+    nodes.cluster.run_until(lambda: life.kernel.damage is None, within=5)
+    assert life.store.newest.index < acknowledged == life.kernel.last_index
+    nodes.assert_healed(16)
+
+
+def test_damaged_leader_hands_over_to_the_healthy_node_and_votes_for_it(nodes):
+    nodes.crash(nodes.third)
+    nodes.damage(nodes.first)
+    nodes.cluster.run_until(lambda: nodes.leader() == nodes.second, within=0.3)
+    nodes.assert_healed(10)
+
+
+def test_two_damaged_nodes_are_repaired_from_the_third(nodes):
+    nodes.damage(nodes.first, nodes.second)
+    nodes.assert_healed(10)
+    assert nodes.leader() == nodes.third
+
+
+def test_damaged_node_with_the_only_complete_log_leads_until_a_healthy_node_has_it(nodes):
+    nodes.cluster.isolate(nodes.third)
+    nodes.commit(5, nodes.second)
+    nodes.crash(nodes.first)
+    nodes.damage(nodes.second)
+    nodes.cluster.heal_all()
+    nodes.assert_healed(15)
+    assert nodes.leader() == nodes.third
+
+
+def test_damaged_node_leaves_an_election_to_a_healthy_one(nodes):
+    nodes.damage(nodes.second)
+    nodes.crash(nodes.first)
+    assert nodes.elect() == nodes.third
+    assert nodes.lives[nodes.second].kernel.stats.elections == 0
+
+
+def test_damaged_node_behind_the_leaders_log_is_repaired(nodes):
+    nodes.cluster.isolate(nodes.third)
+    nodes.damage(nodes.third)
+    nodes.commit(10, nodes.second)
+    nodes.lives[nodes.first].take_snapshot()
+    nodes.cluster.heal_all()
+    nodes.assert_healed(20)
+
+
+def test_without_a_healthy_copy_nodes_wait_and_say_so_until_one_returns(nodes, caplog):
+    nodes.crash(nodes.third)
+    nodes.damage(nodes.first, nodes.second)
+    nodes.run_with_snapshots(WAITING_AFTER_SECONDS + 2)
+    assert all(life.kernel.is_waiting_for_copy for life in nodes.lives.values())
+    assert caplog.messages.count("store_repair_waiting") == 2
+    nodes.cluster.start(nodes.third)
+    nodes.assert_healed(10)
+
+
+@pytest.mark.parametrize("offset", [0, 20, HEADER_BYTES + 3])
+def test_node_with_a_corrupt_snapshot_starts_in_repair_with_its_log(nodes, offset):
+    name = file_name(nodes.lives[nodes.second].store.newest.index)
+    last_index = nodes.lives[nodes.second].kernel.last_index
+    nodes.crash(nodes.second)
+    disk = nodes.disks[nodes.second]
+    content = bytearray(disk.file_contents(PATH, name))
+    content[offset] ^= 1
+    disk.corrupt_file(PATH, name, bytes(content))
+    nodes.cluster.start(nodes.second)
+    kernel = nodes.lives[nodes.second].kernel
+    assert name in kernel.damage
+    assert kernel.last_index == last_index
+    nodes.assert_healed(10)
+    nodes.crash(nodes.second)
+    nodes.cluster.start(nodes.second)
+    nodes.assert_healed(11)
+    assert nodes.lives[nodes.second].kernel.stats.repairs == 0
+
+
+def test_leader_whose_snapshot_a_peer_refuses_is_repaired_too(nodes, caplog):
+    nodes.cluster.isolate(nodes.third)
+    nodes.commit(10, nodes.second)
+    name = file_name(nodes.lives[nodes.first].take_snapshot().index)
+    disk = nodes.lives[nodes.first].disk
+    disk.corrupt_file(PATH, name, disk.file_contents(PATH, name)[:-1] + b"x")
+    nodes.cluster.heal_all()
+    nodes.assert_healed(20)
+    assert nodes.lives[nodes.first].kernel.stats.repairs == 1
+    assert caplog.messages.count("snapshot_transfer_refused") == 1
+
+
+def test_damaged_node_stops_accepting_entries_at_its_memory_bound(nodes, monkeypatch):
+    monkeypatch.setattr(follower, "SKIPPED_BYTES_MAX", 1_000)
+    nodes.damage(nodes.second)
+    kernel = nodes.lives[nodes.second].kernel
+    before = kernel.last_index
+    for _ in range(20):
+        nodes.commit(1, nodes.third)
+    assert before < kernel.last_index < before + 10
+    nodes.assert_healed(30)
+
+
+def test_damaged_node_sends_no_request_to_a_version_that_would_disconnect_it(nodes):
+    sent = []
+    nodes.carry = lambda message: sent.append(type(message)) or message
+    nodes.lives[nodes.second].host.understands_repairs = False
+    nodes.damage(nodes.second)
+    nodes.run_with_snapshots(2)
+    assert sent
+    assert RepairRequest not in sent
+
+
+def test_damage_stops_a_node_whose_host_cannot_be_repaired():
+    nodes = Nodes()
+    with pytest.raises(SnapshotError, match="a flipped bit"):
+        nodes.lives["n1"].kernel.report_damage("a flipped bit")

@@ -1,0 +1,119 @@
+"""The scrub finds damage in files that nobody reads, and nothing else."""
+
+import errno
+import os
+from types import SimpleNamespace
+
+import pytest
+
+from holdfast_coordinator.raft.snapshot import scrub
+from holdfast_coordinator.raft.snapshot.scrub import FIRST_PASS_SECONDS, Scrubber
+from kit.waiting import until
+from store.stored_node import StoredNode
+
+INTERVAL_SECONDS = 3_600
+
+
+class Scrubbed:
+    """A scrubber on a real store; this object is also its kernel and its host."""
+
+    def __init__(self, node):
+        self.node, self.now, self.host = node, 0.0, self
+        self.damage, self.stats = None, SimpleNamespace(repairs=0)
+        self.found, self.failures = [], []
+        self.scrubber = Scrubber(
+            node.snapshots,
+            self,
+            INTERVAL_SECONDS,
+            clock=lambda: self.now,
+            fail=self.failures.append,
+        )
+
+    def report_damage(self, reason):
+        self.damage = reason
+
+    def on_attachment_damaged(self, path, reason):
+        self.found.append(path)
+
+    suspend = can_repair_from = report_damage
+
+    async def run_at(self, now):
+        self.now = now
+        self.scrubber.start_if_due()
+        await until(lambda: self.scrubber._task is None)
+        assert not self.failures
+        return self.scrubber.stats.passes
+
+    @property
+    def table(self):
+        return next(self.node.store_path.glob("records/*.sst"))
+
+
+@pytest.fixture
+def scrubbed(tmp_path, monkeypatch):
+    monkeypatch.setattr(scrub, "BYTES_PER_SECOND_MIN", 1 << 40)
+    node = StoredNode(tmp_path / "n1")
+    node.complete("pay/1")
+    node.take_snapshot()
+    yield Scrubbed(node)
+    node.close()
+
+
+def flip_last_bit(path):
+    content = path.read_bytes()
+    path.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
+
+
+async def test_passes_begin_soon_after_the_start_at_each_interval_and_on_suspicion(scrubbed):
+    times = (1, FIRST_PASS_SECONDS, INTERVAL_SECONDS, FIRST_PASS_SECONDS + INTERVAL_SECONDS)
+    assert [await scrubbed.run_at(now) for now in times] == [0, 1, 1, 2]
+    scrubbed.node.snapshots.suspect()
+    assert await scrubbed.run_at(scrubbed.now) == 3
+    assert not scrubbed.node.snapshots.is_suspect
+    assert (scrubbed.found, scrubbed.damage) == ([], None)
+
+
+@pytest.mark.parametrize(
+    "harm",
+    [flip_last_bit, os.unlink, lambda path: os.truncate(path, 10), lambda p: os.truncate(p, 10**7)],
+    ids=["flipped", "missing", "shorter", "longer"],
+)
+async def test_scrub_names_the_damaged_attachment(scrubbed, harm):
+    table = scrubbed.table
+    harm(table)
+    await scrubbed.run_at(FIRST_PASS_SECONDS)
+    assert scrubbed.found == [f"records/{table.name}"]
+    assert scrubbed.scrubber.stats.damaged_files == 1
+
+
+async def test_corrupt_snapshot_file_starts_a_repair_and_the_pass_does_not_count(scrubbed):
+    store = scrubbed.node.snapshots
+    flip_last_bit(store.path(store.newest.index))
+    assert await scrubbed.run_at(FIRST_PASS_SECONDS) == 0
+    assert "SHA-256" in scrubbed.damage
+
+
+async def test_snapshots_that_replace_the_files_during_a_pass_are_no_damage(scrubbed, monkeypatch):
+    node, read, replacements = scrubbed.node, scrub._read_from_disk, [1, 2]
+
+    def replace_then_read(path, offset):
+        if replacements:
+            node.complete(f"pay/new-{replacements.pop()}")
+            node.take_snapshot()
+            node.snapshots._remove_matching(path.parts[-3].__eq__, in_background=False)
+        return read(path, offset)
+
+    monkeypatch.setattr(scrub, "_read_from_disk", replace_then_read)
+    assert await scrubbed.run_at(FIRST_PASS_SECONDS) == 1
+    assert (replacements, scrubbed.found, scrubbed.damage) == ([], [], None)
+
+
+async def test_lack_of_descriptors_is_no_damage_and_the_pass_is_repeated(scrubbed, monkeypatch):
+    def fail(path, offset):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(scrub, "_read_from_disk", fail)
+        assert await scrubbed.run_at(FIRST_PASS_SECONDS) == 0
+    assert await scrubbed.run_at(2 * FIRST_PASS_SECONDS) == 1
+    assert scrubbed.found == []
