@@ -12,7 +12,8 @@ PAGE_HEADER: Final = """\
 All nodes read the same YAML file, `cluster.yml` (`--config`, or `HOLDFAST_CONFIG`).
 
 * Unknown settings and duplicate keys are refused. The message suggests the nearest name.
-* An empty setting or section has its default.
+* A setting that is [present but empty](#empty-settings) never widens access or switches off protection.
+* Variables and templates are not expanded. A new cluster refuses a [placeholder](#placeholders-and-warnings) as its secret.
 * Numbers are in the unit at the end of the name (`heartbeat_ms: 150`), and whole except for `retention_days`. Numbers that
   begin with a zero are refused, because YAML reads them in another base.
 
@@ -28,12 +29,44 @@ An even number tolerates no more losses than the odd number below it, and each g
 | variable | replaces |
 |---|---|
 | `HOLDFAST_SECRET_FILE` | `secret` and `secret_file`: a file with the cluster secret, such as a systemd credential |
-| `HOLDFAST_SECRET` | the same, with the secret itself. Set only one of the two; an empty variable counts as not set |
+| `HOLDFAST_SECRET` | the same, with the secret itself. Set only one of the two; the other may be empty |
 | `HOLDFAST_SECONDARY_SECRET_FILE`, `HOLDFAST_SECONDARY_SECRET` | `secondary_secret` and `secondary_secret_file`, in the same way |
 | `HOLDFAST_CONFIG` | `--config` of `up`, `serve` and `config check` |
 | `HOLDFAST_LOG_FORMAT` | `log.format` |
 
 Keys of certificates are always files. Secrets never appear in output, logs or errors.
+
+## Empty settings
+
+Commenting out the last entry of `prefixes:` leaves the setting empty. The file is then refused with the line and the setting,
+at the start, on reload and by `config check`. So is every other setting without a value or entries, blank text, an empty
+secret or PEM file, and the digest of an empty token. These settings may be left without a value:
+
+| setting | meaning if empty |
+|---|---|
+| `insecure`, `redis`, `metrics_open`, the secondary secret | off |
+| `may`, `bearer_sha256`, `certificate_names`, `quotas` | no entries |
+| `name` of a quota, and one of its `prefix` and `owner` | not set |
+| `secret`, `secret_file`, `HOLDFAST_SECRET_FILE` | not used; refused unless the secret comes from elsewhere |
+| `limits`, `epoch`, `redis_databases`; `timing`, `snapshots`, `history`, `log` and their settings | the default |
+
+## Placeholders and warnings
+
+A secret such as `${SECRET}`, `{{ secret }}`, `<secret>` or `CHANGE_ME` is a placeholder, in this file, in a secret file and in the
+environment. For tokens the file has only digests, so a node recognizes only common placeholders; `holdfast credential digest`
+refuses the others.
+
+| situation | effect of a placeholder |
+|---|---|
+| `up`, `config check` or `serve --bootstrap` on a machine without data | refused; `serve` only warns if a peer is ready |
+| an existing or restored cluster | a warning; [rotate the secret](../operations/security.md#rotate-the-cluster-secret) |
+| a new or replaced node that joins without `--bootstrap` | a warning |
+| a reload that adds a placeholder | refused |
+
+`config check`, the log (`config_warning`) and `holdfast doctor` also warn of
+
+* a wildcard or a variable in a prefix or in a quota's owner. They are compared literally: write `payments/`, not `payments/*`;
+* a Raft address beyond loopback without `raft_tls`.
 
 ## Changing a setting
 
@@ -53,7 +86,12 @@ It refuses a file that
 * has `certificate_names` although the node started without `http_tls.ca`;
 * breaks the rules for a [change of an address](../operations/replacing-a-node.md).
 
-The log event `config_reloaded` lists what has changed, and what `needs_restart`.
+If the file changes a setting that a reload cannot apply, the node applies the others, and the command exits with 0. Every reload
+names the setting until it is in force, as do `holdfast doctor` and the log (`config_needs_restart`, `limits_differ_from_file`):
+
+```text
+n1: incomplete: restart the node to apply console, timing.heartbeat_ms; the other settings are in force
+```
 
 ## The file
 """

@@ -164,6 +164,10 @@ def hash_token(token: bytes) -> bytes:
     return hashlib.sha256(token).digest()
 
 
+_BLANK_TOKEN_DIGESTS: Final = frozenset(map(hash_token, (b"", b"\n", b"\r\n", b" ", b" \n")))
+"""What `sha256sum` prints for an empty variable. The Redis port would accept such a password."""
+
+
 class PermissionSettings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """One `may` entry in cluster.yml: permissions and the key prefixes that they apply to."""
 
@@ -297,6 +301,9 @@ def _index_token_digests(
         if not _DIGEST_PATTERN.fullmatch(text):
             # The value is not echoed, because it may be the token itself.
             detail = "has an entry that is not a SHA-256 digest of 64 hexadecimal digits (holdfast credential new prints one)"
+            raise AccessConfigError(where, detail)
+        if bytes.fromhex(text) in _BLANK_TOKEN_DIGESTS:
+            detail = "has the digest of an empty token, as an unset variable gives it; make a token with: holdfast credential new"
             raise AccessConfigError(where, detail)
         if digests.setdefault(bytes.fromhex(text), identity) is not identity:
             raise AccessConfigError(

@@ -11,13 +11,15 @@ import contextlib
 import dataclasses
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 import structlog
 
+from holdfast.protocol.views import ConfigReloadedView
 from holdfast_coordinator.config import ClusterConfig, ConfigError, load
 from holdfast_coordinator.node.types import AdminRefused
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Awaitable, Callable, Iterator, Mapping
 
     from holdfast_coordinator.addresses import AddressBook
 
@@ -30,7 +32,7 @@ RELOADED_SETTINGS: Final = (
     *("nodes", "epoch", "access", "secret", "secondary_secret", "rates", "quota_labels"),
     *("machine_limits", "initial_limits"),  # only compared with the replicated limits
 )
-"""Settings that a reload takes over. Changes to the others take effect at the next start."""
+"""Settings that a reload takes over. Changes to all others, also to those added later, are reported as needing a restart."""
 
 
 class ConfigReloader:
@@ -51,16 +53,18 @@ class ConfigReloader:
         """The callbacks that apply an accepted configuration; they must not fail."""
         self.result_observer: Callable[[str | None], None] = lambda _: None
         """A callback that receives, after each reload, why it was refused, or None."""
+        self.find_outdated_limits: Callable[[ClusterConfig], list[str]] = lambda _: []
+        """A callback that names the replicated limits in which a configuration differs from the cluster."""
         self._environ = environ
         self._addresses = addresses
         self._reload_addresses = reload_addresses
         self._lock = asyncio.Lock()
 
-    async def reload(self) -> int:
-        """Reload the file and return its epoch.
+    async def reload(self) -> ConfigReloadedView:
+        """Reload the file, and return its epoch and the settings of it that are not in force.
 
         Raises:
-            AdminRefused: The file is invalid or needs a restart. Nothing has changed.
+            AdminRefused: The file is invalid, or a running node may not change to it. Nothing has changed.
         """
         async with self._lock:
             try:
@@ -73,7 +77,8 @@ class ConfigReloader:
                 self.result_observer(detail)
                 raise AdminRefused(refusal.code, detail) from None
             self._apply(new)
-            return new.epoch
+            outdated = self.find_outdated_limits(self.config)
+            return ConfigReloadedView(new.epoch, self.config.needs_restart, tuple(outdated))
 
     async def reload_on_request(self, requested: asyncio.Event) -> None:
         """Reload whenever `requested` is set, until cancelled."""
@@ -91,29 +96,70 @@ class ConfigReloader:
             raise AdminRefused("conflict", str(error)) from error
         if (why_not := _explain_needed_restart(self.config, new)) is not None:
             raise AdminRefused("conflict", f"{new.file}: {why_not}")
+        in_force = {each.placeholder for each in self.config.concerns}
+        for each in new.concerns:
+            if each.placeholder is not None and each.placeholder not in in_force:
+                refusal = ConfigError(new.file, each.setting, each.detail, each.line)
+                raise AdminRefused("conflict", str(refusal))
         return new
 
     def _apply(self, new: ClusterConfig) -> None:
         old = self.config
         values: dict[str, Any] = {name: getattr(new, name) for name in RELOADED_SETTINGS}
-        self.config = dataclasses.replace(old, **values)
+        applied = dataclasses.replace(old, **values)
+        pending = _find_changes(applied, new)
+        concerns = (
+            *(each for each in new.concerns if each.name not in pending),
+            *(each for each in old.concerns if each.name in pending),
+        )
+        self.config = dataclasses.replace(applied, concerns=concerns, needs_restart=tuple(pending))
         for listener in self.listeners:
             listener(self.config)
         self.result_observer(None)
-        changed = _find_changes(old, self.config)
-        log.info("config_reloaded", changed=changed, needs_restart=_find_changes(self.config, new))
+        changed = sorted({name.partition(".")[0] for name in _find_changes(old, applied)})
+        log.info("config_reloaded", changed=changed, needs_restart=pending)
+        if pending:
+            reason = "these settings have changed in the file, but are not in force until the node restarts"
+            log.warning("config_needs_restart", settings=pending, reason=reason)
+        log_config_warnings(new)
+
+
+def log_config_warnings(config: ClusterConfig) -> None:
+    """Log what `holdfast config check` warns of, except for the certificates."""
+    for warning in config.list_warnings():
+        log.warning("config_warning", reason=warning)
 
 
 def _find_changes(old: ClusterConfig, new: ClusterConfig) -> list[str]:
-    """Return the names, as in cluster.yml, of the settings that differ."""
-    names = (each.name for each in dataclasses.fields(old) if each.name not in _DERIVED_FIELDS)
-    changed = (name for name in names if getattr(old, name) != getattr(new, name))
-    return sorted({_NAMES_IN_FILE.get(name, name) for name in changed})
+    """Return the paths, as in cluster.yml, of the settings that differ."""
+    paths = (path for path in _walk_differences(old, new) if path[0] not in _DERIVED_FIELDS)
+    return sorted(
+        {
+            ".".join(filter(None, (_NAMES_IN_FILE.get(name, name) for name in path)))
+            for path in paths
+        }
+    )
 
 
-# `serve --log-format` changes `log` without the file.
-_DERIVED_FIELDS: Final = frozenset({"warnings", "initial_limits", "has_secret", "log"})
+def _walk_differences(old: object, new: object, *path: str) -> Iterator[tuple[str, ...]]:
+    """Yield the path of each innermost field in which two values differ."""
+    if isinstance(old, msgspec.Struct) and type(old) is type(new):
+        names = list(old.__struct_fields__)
+    elif dataclasses.is_dataclass(old) and type(old) is type(new):
+        names = [each.name for each in dataclasses.fields(old)]
+    else:
+        names = []
+        if old != new:
+            yield path
+    for name in names:
+        yield from _walk_differences(getattr(old, name), getattr(new, name), *path, name)
+
+
+_DERIVED_FIELDS: Final = frozenset(
+    {"warnings", "concerns", "needs_restart", "initial_limits", "has_secret"}
+)
 _NAMES_IN_FILE: Final = {
+    "section": "",
     "machine_limits": "limits",
     "http_limits": "limits",
     "rates": "quotas",

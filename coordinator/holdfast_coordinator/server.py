@@ -12,7 +12,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import structlog
 
@@ -29,7 +29,7 @@ from holdfast_coordinator.http.server.connections import ConnectionListener
 from holdfast_coordinator.node import Node, compaction
 from holdfast_coordinator.node.gc_tuning import GcTuner
 from holdfast_coordinator.node.initial_limits import InitialLimitsHost
-from holdfast_coordinator.node.limits_keeper import LimitsKeeper
+from holdfast_coordinator.node.limits_keeper import LimitsKeeper, find_outdated_limits
 from holdfast_coordinator.node.loss_log import LossLog
 from holdfast_coordinator.node.node import explain_unsupported_entry
 from holdfast_coordinator.node.readiness import ReadinessLog, format_status_line
@@ -38,7 +38,7 @@ from holdfast_coordinator.raft import CompactionConfig, Engine, EngineConfig, En
 from holdfast_coordinator.raft.ports import EnginePort
 from holdfast_coordinator.reachability import find_loopback_hostnames
 from holdfast_coordinator.redis import RedisListenError, RedisServer, start_redis
-from holdfast_coordinator.reloading import ConfigReloader
+from holdfast_coordinator.reloading import ConfigReloader, log_config_warnings
 from holdfast_coordinator.server_certificates import ReloadingServerTlsContext
 from holdfast_coordinator.service_manager import SystemdNotifier
 from holdfast_coordinator.stalls import StallWatchdog
@@ -67,26 +67,38 @@ EXIT_TEMPORARY = 75
 """EX_TEMPFAIL of sysexits.h. Service managers restart the node after it, unlike after `EXIT_CONFIGURATION`."""
 
 
-def run(config: ClusterConfig, node: str, *, bootstrap: bool = False) -> int:
+def run(
+    config: ClusterConfig,
+    node: str,
+    *,
+    bootstrap: bool = False,
+    environ: Mapping[str, str] = os.environ,
+) -> int:
     """Run a node until SIGTERM or SIGINT, and return the process exit code. SIGHUP reloads the configuration.
 
     The code is 0 after a graceful stop, 1 after a fatal error, 75 if a listen address is unavailable for now, and 2 if
     the node could not start for another reason; the reason is on standard error. With `bootstrap`, a new data directory
-    forms a new cluster with its peers instead of waiting to be admitted.
+    forms a new cluster with its peers instead of waiting to be admitted. `environ` is what `config` was loaded with.
     """
     logs.configure_logging(config.log, node)
     manager = SystemdNotifier.from_environment(os.environ, os.getpid())
     GcTuner().install()
     with asyncio.Runner(loop_factory=_uvloop_factory_if_installed()) as runner:
-        return runner.run(_serve(config, node, manager, bootstrap=bootstrap))
+        return runner.run(_serve(config, node, manager, environ, bootstrap=bootstrap))
 
 
 async def _serve(
-    config: ClusterConfig, name: str, manager: SystemdNotifier, *, bootstrap: bool
+    config: ClusterConfig,
+    name: str,
+    manager: SystemdNotifier,
+    environ: Mapping[str, str],
+    *,
+    bootstrap: bool,
 ) -> int:
     if bootstrap and (advice := explain_ignored_bootstrap(config, name)):
         log.warning("bootstrap_has_no_effect", node=name, reason=advice)
         bootstrap = False
+    log_config_warnings(config)
     stop: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, _request_stop, stop, number.name)
@@ -97,7 +109,8 @@ async def _serve(
     metrics.quota_labels = config.quota_labels
     addresses = AddressBook(config, name)
     node, engine = build_node(config, name, addresses, bootstrap=bootstrap)
-    reloader = ConfigReloader(config, os.environ, addresses, node.reload_addresses)
+    reloader = ConfigReloader(config, environ, addresses, node.reload_addresses)
+    reloader.find_outdated_limits = lambda new: find_outdated_limits(new, node.machine)
     node.apply_observer = metrics.observe_apply
     limits = descriptors.cap_connection_limits(
         config.http_limits, descriptors.raise_open_file_limit()

@@ -70,7 +70,7 @@ def loaded(directory: Path, **changes: Any) -> ClusterConfig:
         "raft_tls": {"ca": "ca.pem", "certificate": "{node}.pem", "key": "{node}.key"},
     }
     path = directory / "cluster.yml"
-    path.write_text(yaml.safe_dump(raw | changes))
+    path.write_text(yaml.safe_dump({name: each for name, each in (raw | changes).items() if each}))
     return config.load(path, {})
 
 

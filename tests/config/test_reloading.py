@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import TYPE_CHECKING
 
 import pytest
+from structlog.testing import capture_logs
 
+from holdfast_coordinator import reloading
 from holdfast_coordinator.addresses import AddressBook
 from holdfast_coordinator.config import INSECURE, ClusterConfig, load
 from holdfast_coordinator.node.types import AdminRefused, MovedMember
@@ -116,7 +119,8 @@ access: {identities: [{name: a, certificate_names: [a.example]}]}"""
         (text(more=f"secret: {NEW}\n{ACCESS}"), "first add the new one as secondary_secret_file"),
         (text(more=ACCESS), "secret was added or removed"),
         (text(more=f"secret: {OLD}"), "the access section is missing"),
-        (text(more=f"secret: {OLD}\naccess:"), "the access section is missing"),
+        (text(more=f"secret: {OLD}\naccess:"), r"yml:9: \$.access: is empty"),
+        (text(more=GUARDED + "secondary_secret: ${THE_NEXT_SECRET}"), "is a placeholder"),
         (text(more=f"secret: {OLD}\ninsecure: {INSECURE}"), "the access section is missing"),
         (text(more=f"secret: {OLD}\n{BY_CERTIFICATE}"), "started without http_tls.ca"),
     ],
@@ -143,3 +147,67 @@ async def test_reload_leaves_restart_only_settings_unchanged(node: Running) -> N
     [config] = node.applied
     assert (config.machine_limits.done_max, len(config.rates)) == (7, 1)
     assert (config.access is not None, config.http_limits.watchers_max) == (True, 1_000)
+
+
+TLS = "{certificate: c, key: k, ca: ca}"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "settings"),
+    [
+        ("", "console: false\ntiming: {heartbeat_ms: 50}", ["console", "timing.heartbeat_ms"]),
+        ("", "log: {level: debug, format: json}", ["log.format", "log.level"]),
+        ("", "limits: {watchers_max: 3, done_max: 7}", ["limits.watchers_max"]),
+        ("", "history: {retention_days: 1}", ["history.retention_days"]),
+        ("", f"raft_tls: {TLS}\nformat_level_max: 2", ["format_level_max", "raft_tls"]),
+        (f"http_tls: {TLS}", "", ["http_tls"]),
+        (f"http_tls: {TLS}", f"http_tls: {TLS.replace('ca}', 'other}')}", ["http_tls.ca"]),
+    ],
+)
+async def test_every_reload_names_the_settings_that_need_a_restart_until_they_are_reverted(
+    file: Path, before: str, after: str, settings: list[str]
+) -> None:
+    node = Running(file, text(more=before))
+    node.file.write_text(text(more=after))
+    for _ in range(2):
+        with capture_logs() as events:
+            assert list((await node.reloader.reload()).needs_restart) == settings
+        assert [each["settings"] for each in events if "settings" in each] == [settings]
+        assert node.applied[-1].summarize_concerns() == {"needs_restart": settings}
+    await node.reload(text(more=before))
+    assert node.applied[-1].summarize_concerns() == {}
+
+
+async def test_setting_added_to_the_configuration_later_needs_a_restart(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @dataclasses.dataclass(frozen=True, slots=True)
+    class Future(ClusterConfig):
+        added: int = 0
+
+    node = Running(file, text())
+    fields = dataclasses.fields(ClusterConfig)
+    values = {each.name: getattr(node.reloader.config, each.name) for each in fields}
+    node.reloader.config = Future(**values)
+    monkeypatch.setattr(reloading, "load", lambda *_: Future(**values, added=1))
+    assert (await node.reloader.reload()).needs_restart == ("added",)
+
+
+async def test_plaintext_raft_stays_a_concern_until_the_restart(file: Path) -> None:
+    exposed = text(more=GUARDED).replace("127.0.0.1:770", "192.0.2.1:770")
+    node = Running(file, exposed)
+    await node.reload(f"{exposed}raft_tls: {TLS}")
+    expected = {"needs_restart": ["raft_tls"], "plaintext_raft": ["raft_tls"]}
+    assert node.reloader.config.summarize_concerns() == expected
+
+
+async def test_placeholder_in_force_can_be_rotated_out_by_reloads(file: Path) -> None:
+    old = "${THE_CLUSTER_SECRET}"
+    node = Running(file, text(more=f"secret: {old}"))
+    for secrets, concerns in (
+        (f"secret: {old}\nsecondary_secret: {NEW}", ["secret"]),
+        (f"secret: {NEW}\nsecondary_secret: {old}", ["secondary_secret"]),
+        (f"secret: {NEW}", []),
+    ):
+        await node.reload(text(more=secrets))
+        assert [each.name for each in node.reloader.config.concerns] == concerns

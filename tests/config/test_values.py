@@ -45,10 +45,10 @@ def test_config_loads_in_any_encoding_with_byte_order_mark(tmp_path: Path, encod
     assert loaded.machine_limits.quotas[0].owner == "Zoë"
 
 
-def test_empty_setting_is_treated_as_absent(tmp_path: Path) -> None:
+def test_harmless_empty_setting_is_treated_as_absent(tmp_path: Path) -> None:
     """As it is left when everything below it is commented out."""
     plain = load(write(tmp_path, TEXT), {})
-    names = ("timing", "snapshots", "limits", "quotas", "log", "access", "secret_file", "epoch")
+    names = ("timing", "snapshots", "limits", "quotas", "log", "history", "insecure", "epoch")
     emptied = load(write(tmp_path, TEXT + "".join(f"{name}:\n" for name in names)), {})
     assert emptied == plain
     assert load(write(tmp_path, f"{TEXT}timing:\n  heartbeat_ms:\n"), {}) == plain

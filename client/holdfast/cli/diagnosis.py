@@ -22,6 +22,7 @@ from holdfast.cli.cluster_poll import (
     find_non_members,
     find_refused_nodes,
 )
+from holdfast.cli.config_concerns import check_config_concerns
 from holdfast.cli.doubts import check_doubts
 from holdfast.cli.finding import Finding, Severity
 from holdfast.cli.incarnation import check_incarnation
@@ -403,6 +404,7 @@ _CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
     _check_redis_port,
     _check_settings_match,
     _check_config_files,
+    check_config_concerns,
     check_incarnation,
 )
 

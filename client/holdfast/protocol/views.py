@@ -281,10 +281,12 @@ class SteppedDown(msgspec.Struct, frozen=True):
     leader: str
 
 
-class ConfigReloadedView(msgspec.Struct, frozen=True):
-    """The response to a configuration reload."""
+class ConfigReloadedView(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The response to a configuration reload, which names the settings of the file that are not in force."""
 
     epoch: int
+    needs_restart: tuple[str, ...] = ()
+    outdated_limits: tuple[str, ...] = ()
 
 
 class NodeReplaced(msgspec.Struct, frozen=True):

@@ -5,7 +5,8 @@ repr, error or log line shows a secret. All nodes must have the same `cluster` a
 also the same `limits` and `quotas`. The environment is passed in as a parameter.
 
 `file` parses the YAML and `values` normalizes single values. `nodes`, `bounds`, `secrets`, `quotas`, `http_settings` and
-`exposure` validate the sections. `types` defines the result.
+`exposure` validate the sections, and `empty_settings` what is present but empty. `concerns` finds valid settings that deserve a
+warning. `types` defines the result.
 """
 
 from __future__ import annotations
@@ -23,7 +24,14 @@ from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast.table.limits import FORMER_DEFAULTS, with_former_defaults
 from holdfast_coordinator import access, logs
 from holdfast_coordinator.access import AccessConfigError, AccessSettings, IdentityRegistry
-from holdfast_coordinator.config import bounds, exposure, http_settings, setting_paths
+from holdfast_coordinator.config import (
+    bounds,
+    concerns,
+    empty_settings,
+    exposure,
+    http_settings,
+    setting_paths,
+)
 from holdfast_coordinator.config import file as config_file
 from holdfast_coordinator.config import nodes as config_nodes
 from holdfast_coordinator.config import quotas as config_quotas
@@ -33,10 +41,11 @@ from holdfast_coordinator.config.http_settings import HttpTls, HttpTlsSection
 from holdfast_coordinator.config.nodes import parse_address
 from holdfast_coordinator.config.secrets import ENV_SECRET as ENV_SECRET
 from holdfast_coordinator.config.secrets import ENV_SECRET_FILE as ENV_SECRET_FILE
-from holdfast_coordinator.config.secrets import load_secret
+from holdfast_coordinator.config.secrets import LoadedSecret, load_secret
 from holdfast_coordinator.config.types import (
     Address,
     ClusterConfig,
+    Concern,
     ConfigError,
     HistorySettings,
     HttpLimits,
@@ -124,7 +133,8 @@ def load(path: Path, environ: Mapping[str, str]) -> ClusterConfig:
 
 
 def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterConfig:
-    raw = config_file.parse_config(path, text, ClusterFile)
+    document = config_file.parse_yaml(path, text)
+    raw = config_file.convert_document(path, document, ClusterFile)
     check_name(path, "$.cluster", raw.cluster)
     check_range(path, "$.incarnation", raw.incarnation, 0, INCARNATION_MAX)
     check_range(path, "$.epoch", raw.epoch, 0, wire.INTEGER_MAX)
@@ -134,8 +144,9 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
     machine_limits, http_limits = bounds.validate_limits(path, raw.limits)
     quotas = config_quotas.validate_quotas(path, raw.quotas)
     machine_limits = dataclasses.replace(machine_limits, quotas=quotas.replicated)
-    secret, secondary_secret, secret_warnings = _load_secrets(path, raw, environ)
-    warnings += secret_warnings
+    primary, secondary = _load_secrets(path, raw, environ)
+    secret = primary.value
+    warnings += [*primary.warnings, *secondary.warnings]
     access_rules = _validate_access(path, raw)
     insecure = exposure.parse_insecure_setting(path, raw.insecure)
     if not insecure:
@@ -151,7 +162,7 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
     )
     # Public on purpose: this secret only keeps two clusters on one machine from connecting to each other.
     well_known = Secret(f"holdfast loopback {raw.cluster}".encode())
-    return ClusterConfig(
+    config = ClusterConfig(
         file=path,
         cluster=raw.cluster,
         incarnation=raw.incarnation,
@@ -166,7 +177,7 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
         rates=quotas.rates,
         quota_labels=quotas.labels,
         secret=secret or well_known,
-        secondary_secret=secondary_secret,
+        secondary_secret=None if secondary.value == secret else secondary.value,
         has_secret=secret is not None,
         raft_tls=_validate_raft_tls(path, raw.raft_tls),
         warnings=tuple(warnings),
@@ -177,21 +188,54 @@ def _build_config(path: Path, text: str, environ: Mapping[str, str]) -> ClusterC
         console=raw.console,
         redis_databases=raw.redis_databases,
         history=bounds.validate_history(path, raw.history),
+        concerns=_find_concerns(text, raw, nodes, (primary, secondary)),
     )
+    # Last, because the checks above explain the empty values that they refuse more precisely.
+    empty_settings.reject_empty_settings(path, document, _list_unused(primary, secondary))
+    return config
+
+
+def _find_concerns(
+    text: str, raw: ClusterFile, nodes: tuple[NodeConfig, ...], secrets: tuple[LoadedSecret, ...]
+) -> tuple[Concern, ...]:
+    found = [
+        *(
+            concern
+            for each in secrets
+            for concern in concerns.find_placeholder_secret(each.source, each.value)
+        ),
+        *concerns.find_in_access(raw.access),
+        *concerns.find_in_quotas(raw.quotas),
+    ]
+    lines = setting_paths.find_setting_lines(text, [each.setting for each in found])
+    return (
+        *(dataclasses.replace(each, line=line) for each, line in zip(found, lines, strict=True)),
+        *concerns.find_plaintext_raft(nodes, has_tls=raw.raft_tls is not None),
+    )
+
+
+def _list_unused(primary: LoadedSecret, secondary: LoadedSecret) -> list[str]:
+    """Return the settings of each secret that has a value, which can only be empty if another source overrides them."""
+    return [
+        name + suffix
+        for name, loaded in (("secret", primary), ("secondary_secret", secondary))
+        if loaded.value is not None
+        for suffix in ("", "_file")
+    ]
 
 
 def _load_secrets(
     path: Path, raw: ClusterFile, environ: Mapping[str, str]
-) -> tuple[Secret | None, Secret | None, list[str]]:
-    """Return the primary secret, the secondary one if it differs, and any warnings."""
-    secret, warnings = load_secret(path, raw.secret, raw.secret_file, environ)
-    secondary, more_warnings = load_secret(
+) -> tuple[LoadedSecret, LoadedSecret]:
+    """Return the primary and the secondary secret."""
+    primary = load_secret(path, raw.secret, raw.secret_file, environ)
+    secondary = load_secret(
         path, raw.secondary_secret, raw.secondary_secret_file, environ, "secondary_secret"
     )
-    if secondary is not None and secret is None:
+    if secondary.value is not None and primary.value is None:
         detail = "is only an addition to the cluster secret; set secret_file (or secret) too"
         raise ConfigError(path, "$.secondary_secret", detail)
-    return secret, None if secondary == secret else secondary, warnings + more_warnings
+    return primary, secondary
 
 
 def _resolve_data_dir(path: Path, raw: str) -> tuple[Path, list[str]]:

@@ -82,9 +82,8 @@ def read_config_text(path: Path) -> str:
         raise ConfigError(path, "", str(error)) from None
 
 
-def parse_config(path: Path, text: str, kind: type[T]) -> T:
-    """Parse YAML text into the struct type `kind`, or raise `ConfigError`."""
-    raw = _parse_yaml(path, text)
+def convert_document(path: Path, raw: Any, kind: type[T]) -> T:
+    """Convert the result of `parse_yaml` to the struct type `kind`, or raise `ConfigError`."""
     try:
         return msgspec.convert(values.normalize_value(raw, kind, "$"), kind, strict=True)
     except values.InvalidSettingValue as error:
@@ -142,7 +141,8 @@ _StrictYamlLoader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG
 _StrictYamlLoader.add_constructor("tag:yaml.org,2002:int", _construct_integer)
 
 
-def _parse_yaml(path: Path, text: str) -> Any:
+def parse_yaml(path: Path, text: str) -> Any:
+    """Parse YAML text into plain values, or raise `ConfigError`."""
     try:
         raw = yaml.load(text, Loader=_StrictYamlLoader)  # noqa: S506 - a SafeLoader  # nosec B506
     except yaml.MarkedYAMLError as error:

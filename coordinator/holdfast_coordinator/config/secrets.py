@@ -1,15 +1,18 @@
 """Loading of the cluster secrets from the environment, a secret file, or cluster.yml.
 
-The environment takes precedence; if both variables exist, an empty one counts as unset. Whitespace and byte-order marks
-around the secret are stripped. No error message contains the secret.
+The environment takes precedence. An empty variable never leaves the cluster without a secret. Whitespace and byte-order marks
+around the secret are stripped.
+No error message contains the secret.
 """
 
 from __future__ import annotations
 
 import stat
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal
 
 from holdfast.reading import small_files
+from holdfast.reading.placeholders import is_placeholder
 from holdfast.reading.text_encoding import NotText
 from holdfast_coordinator.config.types import ConfigError, Secret
 
@@ -27,14 +30,23 @@ ENV_SECRET: Final = "HOLDFAST_SECRET"  # noqa: S105 - the name of a variable
 ENV_SECRET_FILE: Final = "HOLDFAST_SECRET_FILE"  # noqa: S105 - the name of a variable
 
 
+@dataclass(frozen=True, slots=True)
+class LoadedSecret:
+    """A secret (None if unset), the setting or variable that it comes from, and any warnings."""
+
+    value: Secret | None
+    source: str
+    warnings: tuple[str, ...] = ()
+
+
 def load_secret(
     path: Path,
     secret: str | None,
     secret_file: str | None,
     environ: Mapping[str, str],
     setting: Literal["secret", "secondary_secret"] = "secret",
-) -> tuple[Secret | None, list[str]]:
-    """Return the value of `setting` (None if unset) and any warnings, or raise `ConfigError`."""
+) -> LoadedSecret:
+    """Load the value of `setting`, or raise `ConfigError`."""
     variable = f"HOLDFAST_{setting.upper()}"
     file_variable = f"{variable}_FILE"
     try:
@@ -46,17 +58,21 @@ def load_secret(
         raise ConfigError(path, f"$.{setting}", detail) from None
     if env_secret is not None:
         where = f"{variable} in the environment"
-        return _validate_secret(path, where, small_files.env_variable_bytes(env_secret)), []
+        value = _validate_secret(path, where, small_files.env_variable_bytes(env_secret))
+        return LoadedSecret(value, where)
     if file_name is not None:
         return _read_secret_file(path, f"{file_variable} in the environment", file_name, None)
     if secret is not None and secret_file is not None:
         detail = f"{setting} and {setting}_file are both given; give one"
         raise ConfigError(path, f"$.{setting}_file", detail)
     if secret is not None:
-        return _validate_secret(path, f"$.{setting}", secret.encode()), []
+        return LoadedSecret(_validate_secret(path, f"$.{setting}", secret.encode()), f"$.{setting}")
     if secret_file is not None:
         return _read_secret_file(path, f"$.{setting}_file", secret_file, path.parent)
-    return None, []
+    if setting == "secret" and file_variable in environ:
+        detail = "is empty; name the file with the secret, or unset it to run without a secret"
+        raise ConfigError(path, f"{file_variable} in the environment", detail)
+    return LoadedSecret(None, f"$.{setting}")
 
 
 def _validate_secret(path: Path, where: str, raw: bytes) -> Secret:
@@ -69,6 +85,8 @@ def _validate_secret(path: Path, where: str, raw: bytes) -> Secret:
             f"the secret has {len(value)} bytes; at least {SECRET_BYTES_MIN} random bytes are required "
             "(for instance: openssl rand -hex 32)"
         )
+        if is_placeholder(value):
+            detail += ". It is a placeholder; variables and templates are not expanded"
         raise ConfigError(path, where, detail)
     if len(value) > SECRET_BYTES_MAX:
         raise ConfigError(path, where, f"the secret has more than {SECRET_BYTES_MAX} bytes")
@@ -77,7 +95,7 @@ def _validate_secret(path: Path, where: str, raw: bytes) -> Secret:
 
 def _read_secret_file(
     path: Path, where: str, file_name: str, base_dir: Path | None
-) -> tuple[Secret, list[str]]:
+) -> LoadedSecret:
     secret_path: object = file_name
     try:
         secret_path = small_files.expand_path(file_name, base_dir)
@@ -98,4 +116,4 @@ def _read_secret_file(
             f"{secret_path}: a byte-order mark or a space surrounds the secret. This version strips it but older "
             "nodes do not; remove it before a rolling upgrade"
         )
-    return secret, warnings
+    return LoadedSecret(secret, where, tuple(warnings))

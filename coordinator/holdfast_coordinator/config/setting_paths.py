@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import types
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
 
@@ -61,10 +61,19 @@ def setting_names_at(root: type[msgspec.Struct], where: str) -> list[str]:
 
 def find_setting_line(text: str, where: str) -> int | None:
     """Return the one-based line of a setting, or of its nearest parent in the YAML text, or None."""
+    return find_setting_lines(text, [where])[0]
+
+
+def find_setting_lines(text: str, paths: Sequence[str]) -> list[int | None]:
+    """Return the result of `find_setting_line` for each path, parsing the text at most once."""
     try:
-        node = yaml.compose(text, Loader=yaml.SafeLoader)
+        root = yaml.compose(text, Loader=yaml.SafeLoader) if paths else None
     except (yaml.YAMLError, RecursionError):
-        return None
+        root = None
+    return [_find_line(root, where) for where in paths]
+
+
+def _find_line(node: yaml.Node | None, where: str) -> int | None:
     line: int | None = None
     for name, index in PATH_SEGMENT.findall(where):
         found = _find_child(node, name, index)

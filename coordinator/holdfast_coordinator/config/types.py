@@ -32,6 +32,9 @@ NAME_RULE: Final = "1 to 63 letters, digits, '.', '_' or '-', beginning with a l
 
 MS_PER_DAY: Final = 86_400_000
 
+REPORTED_SETTINGS_MAX: Final = 32
+"""Maximum number of settings in a node's report for one kind of concern; a generated file may have thousands."""
+
 RedisDatabases = Literal["separate", "shared"]
 
 
@@ -75,6 +78,27 @@ class Secret:
 
     def __hash__(self) -> int:
         return hash(self._value)
+
+
+@dataclass(frozen=True, slots=True)
+class Concern:
+    """A valid setting that is unsafe or cannot do what it was written for.
+
+    The node's report has only `kind` and `setting`, because `detail` may quote a key prefix.
+    """
+
+    kind: Literal["placeholder_secret", "placeholder_token", "literal_pattern", "plaintext_raft"]
+    setting: str
+    """The path of the setting, or the environment variable."""
+    detail: str
+    placeholder: Secret | None = None
+    """The secret, or the digest of the token, if that is a placeholder."""
+    line: int | None = None
+
+    @property
+    def name(self) -> str:
+        """The setting as it is named outside errors, without the `$.` of its path."""
+        return self.setting.removeprefix("$.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,7 +248,7 @@ class HistorySettings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 class ClusterConfig:
     """The validated configuration of a cluster.
 
-    `certificate_warnings` describe settings that work but are probably unintended. `secret` is never empty: a cluster configured
+    `warnings` describe settings that work but are probably unintended. `secret` is never empty: a cluster configured
     without one gets a well-known value.
     """
 
@@ -267,6 +291,27 @@ class ClusterConfig:
     """Another secret that peers may use during a rotation."""
     history: HistorySettings = field(default_factory=HistorySettings)
     """The retention and the disk budget of the lock history."""
+    concerns: tuple[Concern, ...] = ()
+    """The problems that `holdfast doctor` reports too, unlike `warnings`."""
+    needs_restart: tuple[str, ...] = ()
+    """The settings that had another value in the file at the last reload, and change only with a restart."""
+
+    def list_warnings(self) -> list[str]:
+        """Return `warnings`, and the concerns with their file, line and setting."""
+        return [
+            *self.warnings,
+            *(
+                str(ConfigError(self.file, each.setting, each.detail, each.line))
+                for each in self.concerns
+            ),
+        ]
+
+    def summarize_concerns(self) -> dict[str, list[str]]:
+        """Return the names of the first settings with each kind of concern, and of those that wait for a restart."""
+        names = {"needs_restart": list(self.needs_restart)}
+        for each in self.concerns:
+            names.setdefault(each.kind, []).append(each.name)
+        return {kind: found[:REPORTED_SETTINGS_MAX] for kind, found in names.items() if found}
 
     def node(self, name: str) -> NodeConfig:
         """Return the configuration of the node `name`, or raise a `ConfigError` that lists the known nodes."""

@@ -9,11 +9,14 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from holdfast.reading.placeholders import TEMPLATE
+
 if TYPE_CHECKING:
     from yaml import Mark, MarkedYAMLError
 
 _MISSING_COLON_HINT: Final = "no colon with a space after it; a setting is written as name: value"
 _QUOTE_HINT: Final = "put this value in quotation marks"
+_PLACEHOLDER_HINT: Final = "this placeholder was not replaced; variables and templates are not expanded, so write the value itself"
 _HYPHEN_HINT: Final = "each entry of a list begins with a hyphen and a space"
 
 
@@ -74,6 +77,9 @@ def describe_yaml_error(error: MarkedYAMLError, text: str) -> tuple[int | None, 
     problem = error.problem or "it cannot be read"
     if mark is None:
         return None, "", problem
+    line = "".join(text.splitlines()[mark.line : mark.line + 1])
+    if any(found.start() <= mark.column < found.end() for found in TEMPLATE.finditer(line)):
+        return *_line_and_column(mark), _PLACEHOLDER_HINT
     if problem.startswith("mapping values are not allowed"):
         return _explain_unexpected_colon(mark, text.splitlines())
     message = f"{error.context or ''} {problem}".strip()

@@ -1084,7 +1084,7 @@ paths:
         configuration. Retries are safe. `holdfast reload` and `holdfast replace-node NODE --config FILE` call this on each node.
       responses:
         "200":
-          description: This node uses the file's settings, and the addresses of that epoch.
+          description: This node uses the addresses of that epoch, and the file's settings except those that the response names.
           content:
             application/json: {schema: {$ref: "#/components/schemas/Reloaded"}}
             application/msgpack: {schema: {$ref: "#/components/schemas/Reloaded"}}
@@ -2562,7 +2562,10 @@ components:
     Reloaded:
       type: object
       required: [epoch]
-      properties: {epoch: {$ref: "#/components/schemas/Count"}}
+      properties:
+        epoch: {$ref: "#/components/schemas/Count"}
+        needs_restart: {type: array, items: {type: string}, description: The changed settings that apply only after a restart. Absent if there are none.}
+        outdated_limits: {type: array, items: {type: string}, description: The limits in which the file differs from the replicated ones. Absent if there are none.}
     NodeReport:
       type: object
       required:
@@ -2748,6 +2751,12 @@ components:
             outdated_limits: {type: array, items: {type: string}, description: The limits in which the file differs from the replicated ones.}
             reload_refused: {type: boolean, description: Whether the last reload was refused.}
             secondary_secret: {type: boolean, description: "Whether a second cluster secret is valid, as during a rotation."}
+            concerns:
+              description: |
+                The names of up to 32 settings for each kind of problem: `placeholder_secret`, `placeholder_token`, `literal_pattern`,
+                `plaintext_raft` and `needs_restart`. Absent on older nodes.
+              type: object
+              additionalProperties: {type: array, items: {type: string}}
         incarnation:
           description: A restore needs an `incarnation` above both. Absent on older nodes.
           type: object

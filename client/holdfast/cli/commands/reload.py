@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -15,6 +15,12 @@ from holdfast.cli.output import fail, print_json, print_line
 if TYPE_CHECKING:
     import aiohttp
 
+_REMEDIES: Final = {
+    "needs_restart": "restart the node to apply {}",
+    "outdated_limits": "run `holdfast limits apply` to apply {}",
+}
+"""What puts the settings in force that each field of a node's response names."""
+
 
 @click.command(short_help="Make the nodes read their cluster.yml again.")
 @endpoints_option
@@ -23,16 +29,17 @@ def reload(endpoints: str, as_json: bool) -> None:
     """Make every node in --endpoints read its own cluster.yml again, as SIGHUP does.
 
     This applies access rules, cluster secrets and rate limits without a restart. A node that refuses its file keeps its
-    settings. Replicated limits change with `holdfast limits` instead.
+    settings. Changed settings that need a restart, or `holdfast limits apply`, are named until they are in force.
 
     \b
     Exit codes:
-      0   every member of the cluster has reloaded
+      0   every member of the cluster has accepted its file; some settings may still need a restart
       1   a node refused or did not respond, or --endpoints omits a member
       69  no node responded
     """
     results, members = asyncio.run(_reload_nodes(admin_api.parse_node_urls(endpoints)))
-    missing = sorted(members - {each["node"] for each in results if each["outcome"] == "reloaded"})
+    accepted = {each["node"] for each in results if each["outcome"] in ("reloaded", "incomplete")}
+    missing = sorted(members - accepted)
     if as_json:
         print_json({"nodes": results, "not_reloaded": missing})
     else:
@@ -60,16 +67,21 @@ async def _reload_nodes(urls: tuple[str, ...]) -> tuple[list[dict[str, Any]], se
 async def _reload_node(http: aiohttp.ClientSession, url: str, members: set[str]) -> dict[str, Any]:
     """Reload one node and return the result, adding the members that it knows to `members`."""
     node, outcome, detail = None, "reloaded", None
+    pending: dict[str, list[str]] = {name: [] for name in _REMEDIES}
     try:
         request = admin_api.AdminRequest("GET", "/cluster/node", is_idempotent=True)
         report = await admin_api.send_to_cluster(http, [url], request)
         node = report["node"]
         members.update([node], (peer["name"] for peer in report["peers"]))
-        await admin_api.send_to_cluster(
+        response = await admin_api.send_to_cluster(
             http, [url], admin_api.AdminRequest("POST", "/cluster/reload")
         )
+        pending = {name: response.get(name, []) for name in _REMEDIES}
+        steps = [_REMEDIES[name].format(", ".join(each)) for name, each in pending.items() if each]
+        if steps:
+            outcome, detail = "incomplete", "; ".join([*steps, "the other settings are in force"])
     except admin_api.AdminRequestError as error:
         outcome, detail = "refused" if error.code else "unreachable", str(error)
         if node is not None and error.may_have_acted:
             outcome = "unknown"
-    return {"url": url, "node": node, "outcome": outcome, "detail": detail}
+    return {"url": url, "node": node, "outcome": outcome, "detail": detail, **pending}

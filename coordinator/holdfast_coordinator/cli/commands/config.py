@@ -67,16 +67,20 @@ def init(file: Path) -> None:
 def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
     """Validate a configuration file as a node would at start-up.
 
-    Errors name the line and the setting. Valid settings that are probably unintended produce warnings.
+    Errors name the line and the setting. Valid settings that are probably unintended produce warnings. A
+    placeholder as a secret or token is an error, unless a data directory here shows that the cluster already exists.
 
     \b
     Exit codes:
       0  the configuration is valid
       2  the file is invalid or missing
     """
+    from holdfast_coordinator.cli import placeholder_check
+
     path = resolve_config_path(file or config_path)
     loaded = load_config(path)
-    warnings = [*loaded.warnings, *loaded.check_local_certificates()]
+    placeholder_check.refuse_for_new_cluster(loaded)
+    warnings = [*loaded.list_warnings(), *loaded.check_local_certificates()]
     nodes = list_local_nodes(loaded)
     print_warnings(warnings)
     if as_json:

@@ -105,11 +105,11 @@ class ClusterHandlers:
         return build_response(request, views.NodeReplaced(body.node))
 
     async def reload_peer_addresses(self, request: web.Request) -> web.Response:
-        """Reload cluster.yml on this node and respond with the epoch of its addresses."""
+        """Reload cluster.yml on this node and respond with the epoch of its addresses and with what is not in force."""
         parse_query(request, queries.NO_PARAMETERS)
         with translate_admin_refusal():
-            epoch = await self._context.reload_config()
-        return build_response(request, views.ConfigReloadedView(epoch))
+            result = await self._context.reload_config()
+        return build_response(request, result)
 
     async def get_openapi_document(self, request: web.Request) -> web.Response:
         """Respond with the OpenAPI specification."""

@@ -20,6 +20,7 @@ from holdfast import wire
 from holdfast.protocol import bodies, queries, views
 from holdfast.protocol.calls import problem_for_outcome
 from holdfast.protocol.problems import Problem, bad_request, problem_from_refusal
+from holdfast.protocol.views import ConfigReloadedView
 from holdfast.table import Limits
 from holdfast.table.levels import STORED_RECORDS_LEVEL
 from holdfast.table.operations import Acquire
@@ -86,7 +87,7 @@ class HandlerContext:
     limits: HttpLimits
     new_session: Callable[[], str]
     history: HistorySettings = field(default_factory=HistorySettings)
-    reloader: Callable[[], Awaitable[int]] | None = None
+    reloader: Callable[[], Awaitable[ConfigReloadedView]] | None = None
     """The function that reloads cluster.yml, or None to reload only the node's addresses."""
     time_slices: TimeSliceScheduler = field(default_factory=TimeSliceScheduler)
     late_writes: RejectedStaleWriteLog = field(default_factory=RejectedStaleWriteLog)
@@ -110,9 +111,11 @@ class HandlerContext:
         self._configured_labels = configured
         self.metrics.quota_labels = label_quotas(self.machine_limits.quotas, configured)
 
-    async def reload_config(self) -> int:
-        """Reload the configuration and return its epoch, or raise `AdminRefused`."""
-        return await (self.reloader or self.node.reload_addresses)()
+    async def reload_config(self) -> ConfigReloadedView:
+        """Reload the configuration, or raise `AdminRefused`."""
+        if self.reloader is None:
+            return ConfigReloadedView(await self.node.reload_addresses())
+        return await self.reloader()
 
     def build_operation(self, parse: Callable[[B, Callable[[], str], Limits], T], body: B) -> T:
         """Validate a request body against the limits, and return its operation or raise `Problem`."""

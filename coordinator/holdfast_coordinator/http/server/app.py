@@ -53,6 +53,7 @@ if TYPE_CHECKING:
 
     from aiohttp.typedefs import Handler, Middleware
 
+    from holdfast.protocol.views import ConfigReloadedView
     from holdfast_coordinator.access import IdentityRegistry
     from holdfast_coordinator.node.types import NodePort
     from holdfast_coordinator.server_certificates import ReloadingServerTlsContext
@@ -118,7 +119,7 @@ def create_app(
     timeouts: StreamTimeouts = StreamTimeouts(),  # noqa: B008 - frozen
     console: bool = True,
     history: HistorySettings = HistorySettings(),  # noqa: B008 - frozen
-    reloader: Callable[[], Awaitable[int]] | None = None,
+    reloader: Callable[[], Awaitable[ConfigReloadedView]] | None = None,
 ) -> web.Application:
     """Create the aiohttp application that serves the HTTP API for `node`.
 
@@ -358,7 +359,7 @@ async def start_http(
     certificate: ReloadingServerTlsContext | None = None,
     console: bool = True,
     history: HistorySettings = HistorySettings(),  # noqa: B008 - frozen
-    reloader: Callable[[], Awaitable[int]] | None = None,
+    reloader: Callable[[], Awaitable[ConfigReloadedView]] | None = None,
     shutdown_grace_seconds: float = SHUTDOWN_GRACE_SECONDS,
 ) -> HttpServer:
     """Start serving the HTTP API for `node` on `host` and `port`.

@@ -1,0 +1,108 @@
+"""Detection of valid settings that cannot mean what their author intended, or that leave the cluster exposed.
+
+A cluster may already run with them, so loading the file never fails because of one. `cli.placeholder_check` keeps a new cluster
+from starting with a placeholder, and `reloading` keeps one from being added.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from holdfast.reading.placeholders import TEMPLATE, is_placeholder
+from holdfast_coordinator.access import hash_token
+from holdfast_coordinator.config.types import Concern, Secret
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from holdfast_coordinator.access import AccessSettings
+    from holdfast_coordinator.config.file import QuotaSection
+    from holdfast_coordinator.config.types import NodeConfig
+
+_WILDCARD: Final = re.compile(r"\*|^\^|%$")
+"""Matches the wildcards of globs, regular expressions and SQL's LIKE."""
+
+_TOKEN_VARIABLES: Final = (
+    *("TOKEN", "BEARER", "BEARER_TOKEN", "SECRET", "PASSWORD", "API_TOKEN", "ADMIN_TOKEN"),
+    *("HOLDFAST_TOKEN", "HOLDFAST_BEARER", "HOLDFAST_BEARER_TOKEN"),
+)
+_VARIABLE_FORMS: Final = ("X", "$X", "${X}", "$(X)", "{{X}}", "{{ X }}", "%X%", "<X>")
+_TOKEN_PHRASES: Final = (
+    *("CHANGEME", "CHANGE_ME", "CHANGE-ME", "REPLACEME", "REPLACE_ME", "REPLACE-ME", "TODO"),
+    *("PLACEHOLDER", "YOUR_TOKEN_HERE", "YOUR-TOKEN-HERE", "None", "null", "undefined"),
+)
+_PLACEHOLDER_DIGESTS: Final = frozenset(
+    hash_token(token.encode() + end).hex()
+    for text in (
+        *_TOKEN_PHRASES,
+        *(form.replace("X", name) for form in _VARIABLE_FORMS for name in _TOKEN_VARIABLES),
+    )
+    for token in (text, text.lower())
+    for end in (b"", b"\n")
+)
+"""The file has only the digests of tokens, so only common placeholders can be recognized."""
+
+
+def find_placeholder_secret(setting: str, secret: Secret | None) -> Iterator[Concern]:
+    """Yield a concern if the secret from `setting` is a placeholder."""
+    if secret is not None and is_placeholder(secret.reveal()):
+        detail = (
+            "is a placeholder that was not replaced, so anybody can guess it and act as a node. "
+            "Variables and templates are not expanded; make a secret with: openssl rand -hex 32"
+        )
+        yield Concern("placeholder_secret", setting, detail, secret)
+
+
+def find_in_access(access: AccessSettings | None) -> Iterator[Concern]:
+    """Yield the concerns about the tokens and prefixes of all identities."""
+    for number, identity in enumerate(() if access is None else access.identities):
+        where = f"$.access.identities[{number}]"
+        for digest in (each.strip().lower() for each in identity.bearer_sha256):
+            if digest in _PLACEHOLDER_DIGESTS:
+                detail = (
+                    f"has the digest of a placeholder, so anybody can guess the token of {identity.name!r}; "
+                    "make one with: holdfast credential new"
+                )
+                yield Concern(
+                    "placeholder_token", f"{where}.bearer_sha256", detail, Secret(digest.encode())
+                )
+        for entry, grant in enumerate(identity.may):
+            for place, prefix in enumerate(grant.prefixes or ()):
+                yield from _find_pattern(f"{where}.may[{entry}].prefixes[{place}]", prefix)
+
+
+def find_in_quotas(quotas: Sequence[QuotaSection]) -> Iterator[Concern]:
+    """Yield a concern for each quota whose prefix or owner looks like a pattern."""
+    for number, quota in enumerate(quotas):
+        for name, text in (("prefix", quota.prefix), ("owner", quota.owner)):
+            if text is not None:
+                yield from _find_pattern(f"$.quotas[{number}].{name}", text)
+
+
+def find_plaintext_raft(nodes: Sequence[NodeConfig], *, has_tls: bool) -> Iterator[Concern]:
+    """Yield a concern if the nodes replicate over a network without TLS."""
+    exposed = [node.raft for node in nodes if not node.raft.is_loopback]
+    if exposed and not has_tls:
+        detail = (
+            f"is not set although Raft uses {exposed[0]}, so keys, results and session ids travel between the nodes "
+            "in plain text; set it, unless the network encrypts them (docs/operations/security.md)"
+        )
+        yield Concern("plaintext_raft", "$.raft_tls", detail)
+
+
+def _find_pattern(where: str, text: str) -> Iterator[Concern]:
+    wildcard = _WILDCARD.search(text)
+    if TEMPLATE.search(text):
+        remedy = "variables and templates are not expanded, so write the value itself"
+    elif wildcard is None:
+        return
+    elif where.endswith("owner"):
+        remedy = f"{wildcard[0]} is no wildcard, so write the owner's whole name"
+    elif start := re.split(r"\.?\*|%$", text.removeprefix("^"))[0]:
+        remedy = f"{wildcard[0]} is no wildcard, so write {start!r} for all keys that begin with it"
+    else:
+        remedy = f"{wildcard[0]} is no wildcard, so write the beginning of the keys"
+        if "prefixes" in where:
+            remedy += ", or leave out prefixes to grant every key"
+    yield Concern("literal_pattern", where, f"{text!r} is compared literally; {remedy}")
