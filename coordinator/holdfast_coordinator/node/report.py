@@ -88,6 +88,8 @@ class ProcessHealth:
     history: HistorySettings = field(default_factory=HistorySettings)
     has_secondary_secret: bool = False
     was_reload_refused: bool = False
+    config_concerns: dict[str, list[str]] = field(default_factory=dict)
+    """The settings of cluster.yml that need attention, by the kind of problem."""
     find_outdated_limits: Callable[[Machine], Sequence[str]] = lambda _: ()
     """A function that names the limits in which the node's cluster.yml differs from the given lock table."""
     incarnation: int = 0

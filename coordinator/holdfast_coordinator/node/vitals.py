@@ -74,6 +74,7 @@ class HealthCollector:
             history=self._config.history,
             has_secondary_secret=self._config.secondary_secret is not None,
             was_reload_refused=self.reload_error is not None,
+            config_concerns=self._config.summarize_concerns(),
             find_outdated_limits=partial(find_outdated_limits, self._config),
             incarnation=self._config.incarnation,
         )

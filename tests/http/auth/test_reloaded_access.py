@@ -9,6 +9,7 @@ import aiohttp
 import pytest
 
 from holdfast.protocol import stream_wire as numbers
+from holdfast.protocol.views import ConfigReloadedView
 from holdfast_coordinator.config import TenantRateLimit
 
 from ..access import access_of, bearer, grant, identity  # noqa: TID252 - tests are not on the path
@@ -84,9 +85,9 @@ async def test_a_waiter_keeps_its_place_when_its_identity_gains_a_right(serve, n
 
 
 async def test_an_administrator_who_replaces_their_own_token_gets_the_response(serve, node):
-    async def reload() -> int:
+    async def reload() -> ConfigReloadedView:
         caller.server.reconfigure(LOSSES["removed"], (), {})
-        return 0
+        return ConfigReloadedView(0)
 
     caller = await serve(node, access=access_of(identity("ann", grant("admin"))), reloader=reload)
     statuses = [

@@ -13,6 +13,7 @@ from holdfast.cli import exit_codes
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json
 from holdfast.connection.credentials import BEARER_BYTES_MAX, parse_bearer_token
+from holdfast.reading.placeholders import is_placeholder
 
 BEARER_PREFIX: Final = "holdfast_"
 """Prefix of generated bearer tokens, by which secret scanners can recognize them."""
@@ -53,6 +54,11 @@ def digest() -> None:
         token = parse_bearer_token(sys.stdin.buffer.read(BEARER_BYTES_MAX))
     except ValueError as error:
         fail(f"standard input: {error}", exit_codes.USAGE)
+    if is_placeholder(token.encode()):
+        fail(
+            "standard input: the token is a placeholder that was not replaced; make one with: holdfast credential new",
+            exit_codes.USAGE,
+        )
     click.echo(hash_token(token))
 
 

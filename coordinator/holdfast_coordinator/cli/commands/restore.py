@@ -26,6 +26,9 @@ PERIOD_NOTICE: Final = (
     "records may be missing, so a verification period of 30 days begins when the cluster serves at format level 8: "
     "once functions with verify=True look before they act, and others may repeat finished work; see `holdfast verification`"
 )
+PLACEHOLDER_NOTICE: Final = (
+    "replace the secret on every machine before you start the nodes; that needs no rotation"
+)
 IMPORT_NOTICE: Final = (
     "an import of records can raise the tokens to a later incarnation, which an older backup does not show: "
     "if there was one, check that first_token is above every fence in use before you start the nodes"
@@ -106,6 +109,9 @@ def restore(
             "stopped until every machine is restored",
             exit_codes.FAILED,
         )
+    config_loading.print_warnings(config.list_warnings())
+    if any(each.kind == "placeholder_secret" for each in config.concerns):
+        print_notice(PLACEHOLDER_NOTICE)
     source, summary = file, None
     with exit_on_exception(backups.BackupError), ExitStack() as stack:
         if file is not None and file.is_dir():

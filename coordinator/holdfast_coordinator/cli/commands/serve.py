@@ -57,9 +57,14 @@ def serve(
         exit_with_parent(supervised_by)
     path = config_loading.resolve_config_path(config_path)
     overrides = {} if log_format is None else {"HOLDFAST_LOG_FORMAT": log_format}
-    config = config_loading.load_config(path, {**os.environ, **overrides})
+    environ = {**os.environ, **overrides}
+    config = config_loading.load_config(path, environ)
     with config_loading.exit_on_import_or_config_error():
         config.node(node)
         config.check_certificates(node)
+        from holdfast_coordinator.cli import placeholder_check
         from holdfast_coordinator.server import run
-    raise click.exceptions.Exit(run(config, node, bootstrap=bootstrap))
+
+        if bootstrap:
+            placeholder_check.refuse_for_new_cluster(config, node)
+    raise click.exceptions.Exit(run(config, node, bootstrap=bootstrap, environ=environ))

@@ -56,14 +56,16 @@ def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: boo
       2  invalid configuration, or a node failed to start
     """
     from holdfast_coordinator import bootstrap_check
+    from holdfast_coordinator.cli import placeholder_check
 
     path = _find_or_create_config(config_path)
     loaded = config_loading.load_config(path)
     if problem := bootstrap_check.find_missing_bootstrap_error(loaded):
         fail(problem, exit_codes.USAGE)
+    placeholder_check.refuse_for_new_cluster(loaded)
     bootstrap = bootstrap_check.is_new_cluster(loaded)
     nodes = local_nodes.list_local_nodes(loaded)
-    config_loading.print_warnings(loaded.warnings)
+    config_loading.print_warnings(loaded.list_warnings())
     port_error = processes.find_port_conflict(nodes)
     if port_error is not None:
         fail(port_error + "; nothing was started", exit_codes.FAILED)

@@ -81,6 +81,7 @@ class ConfigView(msgspec.Struct, frozen=True):
     outdated_limits: list[str]
     reload_refused: bool
     secondary_secret: bool
+    concerns: dict[str, list[str]]
 
 
 class IncarnationView(msgspec.Struct, frozen=True):
@@ -184,7 +185,9 @@ def build_node_report_view(
         else RedisDatabasesView("shared", list(vitals.shared_redis_databases)),
         usage=metrics.measure_limit_usage(machine),
         history=usage.measure_history(machine, vitals.history),
-        config=ConfigView(outdated, vitals.was_reload_refused, vitals.has_secondary_secret),
+        config=ConfigView(
+            outdated, vitals.was_reload_refused, vitals.has_secondary_secret, vitals.config_concerns
+        ),
         incarnation=IncarnationView(vitals.incarnation, incarnation_of(machine)),
         members=_build_member_views(status),
         refused_directories=dict(storage.refused_directories),
