@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from holdfast import wire
+from holdfast.table.redis_keys import DATABASE_PREFIX, has_database_prefix, strip_database_prefix
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -67,7 +68,7 @@ class AccessConfigError(ValueError):
 class Identity:
     """An authenticated client and its permissions.
 
-    `rights` maps each right to sorted, non-overlapping key prefixes, where `""` matches every key. `name` is None if
+    `rights` maps each right to sorted key prefixes, where `""` matches every key. `name` is None if
     access control is disabled.
     """
 
@@ -79,8 +80,13 @@ class Identity:
         return right in self.rights
 
     def can_access(self, right: Right, key: str) -> bool:
-        """Return whether this identity has the permission for `key`."""
-        return key.startswith(self.rights.get(right, ()))
+        """Return whether this identity has the permission for `key`, or for its name if it is a key of a Redis database."""
+        prefixes = self.rights.get(right, ())
+        if not has_database_prefix(key):
+            return key.startswith(prefixes)
+        return strip_database_prefix(key).startswith(prefixes) or any(
+            key.startswith(each) for each in prefixes if _names_databases(each)
+        )
 
     def can_access_all_keys(self, right: Right) -> bool:
         """Return whether this identity has the permission for every possible key."""
@@ -95,7 +101,7 @@ class Identity:
         )
 
     def permitted_prefixes(self, right: Right, prefix: str) -> tuple[str, ...]:
-        """Return the sorted prefixes that cover exactly the keys under `prefix` for which the permission is granted."""
+        """Return the sorted prefixes of the permitted keys under `prefix`, apart from those of Redis databases."""
         granted = self.rights.get(right, ())
         if prefix.startswith(granted):
             return (prefix,)
@@ -283,11 +289,17 @@ def _parse_prefixes(where: str, grant: PermissionSettings) -> list[str]:
     return grant.prefixes
 
 
+def _names_databases(prefix: str) -> bool:
+    """Return whether a prefix grants Redis databases on purpose. `re` begins their keys only by accident."""
+    return not prefix or prefix.startswith(DATABASE_PREFIX.removesuffix("/"))
+
+
 def _drop_covered_prefixes(prefixes: Iterable[str]) -> tuple[str, ...]:
     """Return the prefixes in sorted order, without those that a shorter prefix already covers."""
     kept: list[str] = []
     for prefix in sorted(prefixes):
-        if not kept or not prefix.startswith(kept[-1]):
+        is_covered = bool(kept) and prefix.startswith(kept[-1])
+        if not is_covered or (_names_databases(prefix) and not _names_databases(kept[-1])):
             kept.append(prefix)
     return tuple(kept)
 
