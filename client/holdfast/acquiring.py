@@ -16,7 +16,14 @@ from holdfast.async_grant import SharedGrant
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.connection.transport import Response
-from holdfast.errors import BadRequest, ClientClosed, SessionLost, UnknownOutcome, Unreachable
+from holdfast.errors import (
+    BadRequest,
+    ClientClosed,
+    NotAllowed,
+    SessionLost,
+    UnknownOutcome,
+    Unreachable,
+)
 from holdfast.grant import wrap_hold
 from holdfast.keys import describe_keys, invalid_key_reason
 from holdfast.options import DEFAULTS, AttemptOptions, SkippableOptions
@@ -191,6 +198,11 @@ class Acquirer:
                 # Only the opening of the session is uncertain; the lock was never requested.
                 raise Unreachable(
                     f"{describe_keys(keys)} was not requested, because no session could be opened: {error}"
+                ) from error
+            except NotAllowed as error:  # the node was not told the keys, so it cannot name them
+                message = f"{error} (to lock {describe_keys(keys)})"
+                raise NotAllowed(
+                    message, code=error.code, detail=error.detail, status=error.status
                 ) from error
 
     async def _raise_refusal_unless_waiting(

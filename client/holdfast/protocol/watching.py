@@ -9,7 +9,7 @@ from holdfast.protocol.problems import Problem, bad_request
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from holdfast.table.event_log import EventLog, EventRecord
 
@@ -36,12 +36,12 @@ def events_dropped_problem(first_revision: int) -> Problem:
 
 
 def filter_events_by_prefix(
-    prefixes: tuple[str, ...], records: Iterable[EventRecord]
+    prefixes: tuple[str, ...], records: Iterable[EventRecord], permits: Callable[[str], bool] = bool
 ) -> list[LockEventView]:
-    """Return the events that concern keys under `prefixes`, listing only those keys."""
+    """Return the events that concern keys under `prefixes` which pass `permits`, listing only those keys."""
     events = []
     for record in records:
-        keys = [key for key in record.keys if key.startswith(prefixes)]
+        keys = [key for key in record.keys if key.startswith(prefixes) and permits(key)]
         if keys:
             events.append(build_event_view(record, keys))
     return events

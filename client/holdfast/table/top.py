@@ -68,16 +68,23 @@ class _IncrementalTopSearch:
 
 
 class TopKeysSearch(_IncrementalTopSearch):
-    """An incremental search for the most contended or longest-held keys under `prefixes`.
+    """An incremental search for the most contended or longest-held keys under `prefixes` that pass `permits`.
 
     `by="waiters"` ranks by queue length and then by hold age; `by="held"` ranks by hold age alone.
     """
 
     def __init__(
-        self, by: RankBy, prefixes: Sequence[str], limit: int, per_step: int = RECORDS_PER_STEP
+        self,
+        by: RankBy,
+        prefixes: Sequence[str],
+        limit: int,
+        per_step: int = RECORDS_PER_STEP,
+        *,
+        permits: Callable[[str], bool] = bool,
     ) -> None:
         super().__init__(limit, per_step)
         self._by = by
+        self._permits = permits
         self._prefixes = tuple(prefixes)
         self._queues: list[tuple[str, Queue]] | None = None
         self._longest: list[tuple[int, int, str]] = []
@@ -112,7 +119,7 @@ class TopKeysSearch(_IncrementalTopSearch):
             # Break ties in favor of the queue with the older first request.
             (len(queue), -next(iter(queue), 0), key)
             for key, queue in batch
-            if key.startswith(self._prefixes)
+            if key.startswith(self._prefixes) and self._permits(key)
         )
         self._longest = nlargest(self._limit, chain(self._longest, lengths))
         return not self._queues
@@ -124,7 +131,11 @@ class TopKeysSearch(_IncrementalTopSearch):
         batch: list[RedisKey] = []
         while self._redis_buckets and len(batch) < self._per_step:
             batch += state.redis.buckets.get(self._redis_buckets.pop(), {}).values()
-        ages = ((each.token, each.key) for each in batch if each.key.startswith(self._prefixes))
+        ages = (
+            (each.token, each.key)
+            for each in batch
+            if each.key.startswith(self._prefixes) and self._permits(each.key)
+        )
         self._oldest_redis_keys = nsmallest(self._limit, chain(self._oldest_redis_keys, ages))
         return not self._redis_buckets
 
@@ -133,7 +144,7 @@ class TopKeysSearch(_IncrementalTopSearch):
 
     def _names(self, state: State, record: _Record) -> Iterator[str]:
         assert type(record) is Hold
-        return (key for key in record.keys if key.startswith(self._prefixes))
+        return (key for key in record.keys if key.startswith(self._prefixes) and self._permits(key))
 
 
 class TopSessionsSearch(_IncrementalTopSearch):

@@ -2851,7 +2851,7 @@ components:
         WWW-Authenticate: {required: true, schema: {type: string}}
       content: *problem
     Forbidden:
-      description: "`forbidden`: the identity lacks the right. The response does not show whether the key exists."
+      description: "`forbidden`: the identity lacks a right. `detail` names both, and the requested key. It does not show whether the key exists."
       content: *problem
     NotFound:
       description: "`not_found`: there is no such path."

@@ -76,6 +76,7 @@ class ScriptRunner:
         option = arguments[0].upper()
         match option, [each.upper() for each in arguments[1:]]:
             case b"LOAD", [_]:
+                view.require_right_on_any_key("SCRIPT LOAD", is_write=False)
                 self._compile(view, arguments[1])
                 view.script_operation = LoadRedisScript(arguments[1]) if is_replicated else None
                 return hash_script(arguments[1]).encode()
@@ -85,6 +86,7 @@ class ScriptRunner:
                 digests = map(_normalize_digest, arguments[1:])
                 return [int(d in self._cache or d in view.state.redis.scripts) for d in digests]
             case b"FLUSH", [] | [b"SYNC" | b"ASYNC"]:
+                view.require_right_on_any_key("SCRIPT FLUSH", is_write=True)
                 self._cache.clear()
                 view.script_operation = FlushRedisScripts() if is_replicated else None
                 return OK

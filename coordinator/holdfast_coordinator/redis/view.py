@@ -155,6 +155,13 @@ class KeyspaceView:
                 "ERR the request examines too many keys; split it, or use SCAN instead of KEYS"
             )
 
+    def require_right_on_any_key(self, command: str, *, is_write: bool) -> None:
+        """Raise `RequestRefused` unless the caller may read, or write, at least one name."""
+        identity = self._caller.identity
+        rights = (Right.ACQUIRE,) if is_write else (Right.ACQUIRE, Right.READ)
+        if not any(map(identity.has_right_on_any_key, rights)):
+            raise _build_denial(identity, f"any key, which {command} needs", is_write=is_write)
+
     # -- reads -------------------------------------------------------------------------------------------------------------
 
     def get(self, name: bytes) -> KeyState | None:
@@ -371,11 +378,22 @@ def decode_name(name: bytes) -> str:
 
 def require_right(identity: Identity, name: str, *, is_write: bool) -> None:
     """Raise `RequestRefused` unless `identity` may read, or write, this name."""
-    if not (identity.can_access(Right.ACQUIRE, name) if is_write else _can_read(identity, name)):
-        raise RequestRefused(
-            "NOPERM this identity lacks the right for this key; check access in cluster.yml"
-        )
+    if not (_can_write(identity, name) if is_write else _can_read(identity, name)):
+        raise _build_denial(identity, f"the key {name!r}", is_write=is_write)
+
+
+def _build_denial(identity: Identity, keys: str, *, is_write: bool) -> RequestRefused:
+    right = "'acquire'" if is_write else "'read' or 'acquire'"
+    return RequestRefused(
+        f"NOPERM the identity {identity.name!r} lacks the right {right} for {keys}; "
+        "use another credential, or grant this under access in cluster.yml"
+    )
+
+
+def _can_write(identity: Identity, name: str) -> bool:
+    # Not `can_access`, which takes a lock key: a name that begins with `redis-db/` is in no other database.
+    return name.startswith(identity.rights.get(Right.ACQUIRE, ()))
 
 
 def _can_read(identity: Identity, name: str) -> bool:
-    return identity.can_access(Right.READ, name) or identity.can_access(Right.ACQUIRE, name)
+    return name.startswith(identity.rights.get(Right.READ, ())) or _can_write(identity, name)

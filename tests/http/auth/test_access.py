@@ -208,16 +208,17 @@ async def test_401_names_auth_scheme_and_403_leaks_no_state(guarded: Caller) -> 
     assert (await send(guarded, "GET", "/v1/locks", "nobody", params=LOCK)).raw == stranger.raw
     refusals = set()
     for key in ("mine/held", "mine/free", "other", "x" * 512):
+        named = f"the key {rights.quote_key(key)}".encode()
         for body in ({"key": key, "ttl_ms": 1_000}, {"keys": ["other/1", key], "ttl_ms": 1_000}):
             refused = await send(guarded, "POST", "/v1/locks/acquire", "neighbour", json=body)
             assert refused.code == "forbidden"
-            refusals.add(refused.raw)
+            refusals.add(refused.raw.replace(named, b"KEY"))
         for path, what in (("read", {}), ("force-release", SAID)):
             body = {"key": key} | what
             refused = await send(guarded, "POST", f"/v1/locks/{path}", "neighbour", json=body)
             assert refused.code == "forbidden"
-            refusals.add(refused.raw)
-    assert len(refusals) == 1
+            refusals.add(refused.raw.replace(named, b"KEY"))
+    assert len(refusals) == 3  # one for each right
 
 
 async def test_multi_key_acquire_is_forbidden_unless_caller_has_permission_for_every_key(

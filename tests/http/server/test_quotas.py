@@ -38,6 +38,13 @@ def _refused(rates: RateLimiter, *keys: str, owner: str | None = None) -> Proble
     return None
 
 
+def test_rate_limit_of_a_prefix_applies_in_every_redis_database(clock):
+    rates = RateLimiter([TenantRateLimit("pay/", None, 1)], clock)
+    assert _refused(rates, "pay/1") is None
+    assert _refused(rates, "redis-db/2/other") is None
+    assert _refused(rates, "redis-db/2/pay/1") is not None
+
+
 def test_rate_limiter_allows_one_second_burst_then_steady_rate(clock):
     """A crowd that starts together is let in; who floods is told when there will be room."""
     rates = RateLimiter([TenantRateLimit("pay/", None, 4)], clock)

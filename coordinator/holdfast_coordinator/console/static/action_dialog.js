@@ -96,7 +96,7 @@ const field = (name, words, { hint, ...more }) =>
 
 function describeError(problem) {
   if (isOutcomeUnknown(problem)) return "The outcome is unknown. It is safe to retry: the action never applies twice or to the next holder.";
-  if (problem.code === "forbidden") return "Permission denied. Nothing was changed.";
+  if (problem.code === "forbidden") return `${problem.message.replace(/^p/, "P")}. Nothing was changed.`;
   if (problem.code === "not_held") return "That hold has ended already. Nothing was changed.";
   return `Nothing was changed: ${problem.message}.`;
 }

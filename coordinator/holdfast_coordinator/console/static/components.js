@@ -86,6 +86,6 @@ export const notice = (tone, ...content) => div({ class: `notice ${tone}` }, ...
 // A notice that explains a failed request.
 export function errorNotice(problem) {
   if (problem.code === "forbidden")
-    return notice("wait", p("Permission denied. Check your identity's rights under access in cluster.yml."));
+    return notice("wait", p(`${problem.message.replace(/^p/, "P")}.`));
   return notice("bad", p(`${problem.message}.`.replace(/\.\.$/, ".")));
 }

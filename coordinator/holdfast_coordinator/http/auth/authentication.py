@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from aiohttp import hdrs, web
 
 from holdfast.protocol.bearer import BEARER_BYTES_MAX
@@ -23,17 +24,27 @@ from holdfast_coordinator.config.certificates import subject_alt_names
 from holdfast_coordinator.http.auth import rights
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
     from aiohttp.typedefs import Handler, Middleware
 
     from holdfast_coordinator.http.auth.audit import AuditLog
+
+    BodyReader = Callable[[web.Request, Callable[..., "_NamedKeys"]], Awaitable["_NamedKeys"]]
 
 AUDIT_REQUEST_KEY: Final = web.RequestKey("audit", dict[str, Any])
 IDENTITY_REQUEST_KEY: Final = web.RequestKey("identity", Identity)
 _BEARER_PREFIX: Final = "bearer "
 _RELOAD_CALL: Final = "POST /v1/cluster/reload"
 _STREAM_CALL: Final = "GET /v1/stream"
+
+
+class _NamedKeys(msgspec.Struct, frozen=True):
+    """The fields by which any request names keys."""
+
+    key: str | None = None
+    keys: list[str] | None = None
+    prefix: str | None = None
 
 
 def get_identity(request: web.Request) -> Identity:
@@ -55,7 +66,9 @@ def get_route_name(request: web.Request) -> str | None:
     return f"{method} {resource.canonical}"
 
 
-def create_auth_middleware(access: AccessRules, audit: AuditLog) -> Middleware:
+def create_auth_middleware(
+    access: AccessRules, audit: AuditLog, read_body: BodyReader
+) -> Middleware:
     """Create the middleware that authenticates, authorizes and audits each request, and ends it if its rights are revoked."""
     in_progress: dict[int, web.Request] = {}  # by id, because a request is not hashable
     access.on_replaced(
@@ -76,14 +89,50 @@ def create_auth_middleware(access: AccessRules, audit: AuditLog) -> Middleware:
             if rule is not None and rule.audited:
                 with audit.record_call(identity, call, is_batch=rule.is_batch) as fields:
                     request[AUDIT_REQUEST_KEY] = fields
-                    rights.authorize(identity, call)
+                    await _authorize_route(identity, call, request, read_body)
                     return await handler(request)
-            rights.authorize(identity, call)
+            await _authorize_route(identity, call, request, read_body)
             return await handler(request)
         finally:
             del in_progress[id(request)]
 
     return check_access
+
+
+async def _authorize_route(
+    identity: Identity, call: str, request: web.Request, read_body: BodyReader
+) -> None:
+    """Raise a 403 `Problem` unless `identity` may use the route at all. The request is read only to name its key in that error."""
+    try:
+        rights.authorize(identity, call)
+    except Problem:
+        rule = rights.ROUTE_ACCESS_RULES.get(call)
+        if rule is None or rule.right is None or rule.scope is rights.AccessScope.ALL:
+            raise
+        named = await _read_named_keys(request, read_body)
+        if key := named.key or next(iter(named.keys or ()), None):
+            keys = f"the key {rights.quote_key(key)}"
+        elif named.prefix:
+            keys = rights.describe_prefix(named.prefix)
+        else:
+            raise
+        raise rights.build_forbidden_error(identity, rule.right, keys) from None
+
+
+async def _read_named_keys(request: web.Request, read_body: BodyReader) -> _NamedKeys:
+    """Return the keys that a request names, or none if it is malformed: a missing right is reported first."""
+    if request.method != hdrs.METH_POST:
+        return _NamedKeys(request.query.get("key"), prefix=request.query.get("prefix"))
+    try:
+        return await read_body(request, _decode_named_keys)
+    except (Problem, web.HTTPException, msgspec.MsgspecError, ValueError, RecursionError):
+        return _NamedKeys()
+
+
+def _decode_named_keys(data: bytes, *, msgpack: bool) -> _NamedKeys:
+    if msgpack:
+        return msgspec.msgpack.decode(data, type=_NamedKeys)
+    return msgspec.json.decode(data, type=_NamedKeys)
 
 
 def _abort_outdated_requests(registry: IdentityRegistry, requests: list[web.Request]) -> None:
@@ -155,7 +204,11 @@ def reject_cross_origin(headers: Mapping[str, str]) -> None:
     """
     origin = headers.get(hdrs.ORIGIN)
     if origin is not None and origin.partition("://")[2] != headers.get(hdrs.HOST):
-        raise rights.build_forbidden_error()
+        detail = (
+            f"permission denied: a page of another origin, {rights.quote_key(origin)}, may not call this node; "
+            "open the console at the node's own address, and let a proxy pass the Host header on"
+        )
+        raise Problem(Code.FORBIDDEN, detail)
 
 
 def build_unauthenticated_error() -> Problem:

@@ -5,20 +5,28 @@ starting. Decisions depend only on the rules and the request, never on the lock 
 as `POST /v1/locks/acquire`, so that HTTP requests and stream entries share the checks.
 
 Call `authorize` once before reading the body, and again with the requested keys before acting. Restrict listings and
-event streams to `get_readable_prefixes`.
+event streams to `select_readable_keys`.
+
+A refusal names only the identity, the right and what the request itself has named.
 """
 
 from __future__ import annotations
 
+import re
 from enum import Enum
+from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from holdfast.protocol.problems import Problem
+from holdfast.table.redis_keys import DATABASE_PREFIX, has_database_prefix, strip_database_prefix
 from holdfast.wire import Code
-from holdfast_coordinator.access import Identity, Right
+from holdfast_coordinator.access import PREFIXES_MAX, Identity, Right
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+QUOTED_KEY_CHARS_MAX: Final = 240
+"""The length at which a refusal cuts a key short, so that the remedy still fits into the error's `detail`."""
 
 
 class AccessScope(Enum):
@@ -51,6 +59,7 @@ class AccessRule(NamedTuple):
     """Whether a request is one of many in an export or import. Its handler must audit `records` and `floor`."""
 
 
+_DATABASE_NUMBER_BEGUN: Final = re.compile(rf"{DATABASE_PREFIX}[1-9][0-9]*")
 _ALL: Final = AccessScope.ALL  # looking up a member of an enum is slow before Python 3.12
 _PUBLIC_RULE: Final = AccessRule(AccessScope.NOBODY)
 _AUTHENTICATED_RULE: Final = AccessRule(AccessScope.KNOWN)
@@ -133,23 +142,35 @@ def authorize(identity: Identity, call: str, keys: Iterable[str] | None = None) 
     """Check that `identity` may use a route on all of `keys`.
 
     With `keys` None, as before the body is read, the right on any key suffices. For a prefix, use
-    `get_readable_prefixes`.
+    `select_readable_keys`.
 
     Raises:
         Problem: The identity lacks a required right (403).
     """
     rule = ROUTE_ACCESS_RULES.get(call)
     if rule is None:
-        raise build_forbidden_error()
+        raise Problem(Code.FORBIDDEN, f"permission denied: no right allows {call}")
     right = rule.right
     if right is None:
         return
-    prefixes = identity.rights.get(right)
-    if prefixes is None or (rule.scope is _ALL and not is_authorized_for_all_keys(identity, call)):
-        raise build_forbidden_error()
+    if rule.scope is _ALL:
+        require_rights_on_all_keys(identity, filter(None, (right, rule.additional_right)), call)
     for key in keys or ():
-        if not key.startswith(prefixes):
-            raise build_forbidden_error()
+        if not identity.can_access(right, key):
+            raise build_forbidden_error(identity, right, f"the key {quote_key(key)}")
+    if right not in identity.rights:
+        raise build_forbidden_error(identity, right, f"any key, which {call} needs")
+
+
+def require_rights_on_all_keys(identity: Identity, rights: Iterable[Right], action: str) -> None:
+    """Raise a 403 `Problem` that names each of `rights` which `identity` does not have on all keys."""
+    missing = [
+        f"the right '{right}'" + ("" if right is Right.ADMIN else " for all keys")
+        for right in rights
+        if not identity.can_access_all_keys(right)
+    ]
+    if missing:
+        raise _build_denial(identity, f"{' and '.join(missing)}, which {action} needs")
 
 
 def is_always_authorized(identity: Identity, call: str) -> bool:
@@ -167,21 +188,93 @@ def is_authorized_for_all_keys(identity: Identity, call: str) -> bool:
     return all(identity.can_access_all_keys(right) for right in rights)
 
 
-def get_readable_prefixes(identity: Identity, prefix: str) -> tuple[str, ...]:
-    """Return the sorted key prefixes within `prefix` that `identity` may read.
+class ReadableKeys(NamedTuple):
+    """The keys that a listing or an event stream may show: those under `prefixes` that pass `permits`.
+
+    The prefixes are sorted and do not overlap. They alone cannot express a name in every Redis database.
+    """
+
+    identity: Identity
+    prefixes: tuple[str, ...]
+
+    def permits(self, key: str) -> bool:
+        """Return whether a key under `prefixes` may be shown."""
+        return not key.startswith(DATABASE_PREFIX) or self.identity.can_access(Right.READ, key)
+
+    def includes(self, key: str) -> bool:
+        """Return whether any key may be shown."""
+        return key.startswith(self.prefixes) and self.permits(key)
+
+
+def select_readable_keys(identity: Identity, prefix: str) -> ReadableKeys:
+    """Return the keys under `prefix` that `identity` may read.
 
     Raises:
         Problem: The identity may read nothing under `prefix`, whether or not such keys exist (403).
     """
-    within = identity.permitted_prefixes(Right.READ, prefix)
-    if not within:
-        raise build_forbidden_error()
-    return within
+    prefixes = find_readable_prefixes(identity, prefix)
+    if not prefixes:
+        raise build_forbidden_error(identity, Right.READ, describe_prefix(prefix))
+    return ReadableKeys(identity, prefixes)
 
 
-def build_forbidden_error() -> Problem:
-    """Build the 403 error, whose fixed text reveals nothing about keys or rights."""
+def find_readable_prefixes(identity: Identity, prefix: str) -> tuple[str, ...]:
+    """Return sorted, disjoint prefixes within `prefix` that cover every key which `identity` may read, and perhaps others."""
+    found = list(identity.permitted_prefixes(Right.READ, prefix))
+    if has_database_prefix(prefix):
+        if identity.can_access(Right.READ, prefix):
+            return (prefix,)
+        name = strip_database_prefix(prefix)
+        database = prefix.removesuffix(name)
+        found = [each for each in identity.rights.get(Right.READ, ()) if each.startswith(prefix)]
+        found += (database + each for each in identity.permitted_prefixes(Right.READ, name))
+    elif identity.has_right_on_any_key(Right.READ):
+        if DATABASE_PREFIX.startswith(prefix):
+            found.append(DATABASE_PREFIX)
+        elif _DATABASE_NUMBER_BEGUN.fullmatch(prefix):
+            found.append(prefix)
+    disjoint: list[str] = []
+    for each in sorted(found):
+        if not disjoint or not each.startswith(disjoint[-1]):
+            disjoint.append(each)
+    return tuple(disjoint)
+
+
+def list_force_prefixes(identity: Identity, keys: Iterable[str]) -> tuple[str, ...]:
+    """Return the prefixes of the right `force`, with their forms in the Redis databases of `keys`.
+
+    The lock table compares a hold's keys with these as plain text. The additions are bounded, because they go into the log.
+    """
+    granted = identity.rights[Right.FORCE]
+    in_databases = {
+        key.removesuffix(name) + prefix: None
+        for key in keys
+        if (name := strip_database_prefix(key)) != key
+        for prefix in granted
+        if name.startswith(prefix)
+    }
+    return (*granted, *islice(in_databases, PREFIXES_MAX))
+
+
+def quote_key(key: str) -> str:
+    """Quote a key of a request for a message. A long one is cut short."""
+    quoted = repr(key[:QUOTED_KEY_CHARS_MAX])
+    return quoted if len(quoted) <= QUOTED_KEY_CHARS_MAX else f"{quoted[:QUOTED_KEY_CHARS_MAX]}..."
+
+
+def describe_prefix(prefix: str) -> str:
+    """Describe the keys under a requested prefix for a message."""
+    return f"the keys under {quote_key(prefix)}" if prefix else "any key"
+
+
+def build_forbidden_error(identity: Identity, right: Right, keys: str) -> Problem:
+    """Build the 403 error for a missing right. `keys` describes what was requested, and must not depend on the lock table."""
+    return _build_denial(identity, f"the right '{right}' for {keys}")
+
+
+def _build_denial(identity: Identity, missing: str) -> Problem:
     return Problem(
         Code.FORBIDDEN,
-        "permission denied; check this identity's rights under access in cluster.yml",
+        f"permission denied: the identity {identity.name!r} lacks {missing}; "
+        "use another credential, or grant this under access in cluster.yml",
     )

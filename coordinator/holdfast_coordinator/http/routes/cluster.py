@@ -11,7 +11,7 @@ from holdfast.protocol.problems import Problem, bad_request
 from holdfast.wire import Code
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.authentication import get_audit_fields, get_identity
-from holdfast_coordinator.http.auth.rights import build_forbidden_error
+from holdfast_coordinator.http.auth.rights import require_rights_on_all_keys
 from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
     build_response,
@@ -66,8 +66,8 @@ class ClusterHandlers:
         """Respond with the cluster's status and, if an administrator requests it, a hash of the lock table."""
         values = parse_query(request, queries.CLUSTER_PARAMETERS)
         wants_hash = queries.wants_state_hash(values)
-        if wants_hash and not get_identity(request).can_access_all_keys(Right.ADMIN):
-            raise build_forbidden_error()  # hashing blocks the node
+        if wants_hash:  # hashing blocks the node
+            require_rights_on_all_keys(get_identity(request), [Right.ADMIN], "the state's hash")
         machine = await self._context.node.table_for_diagnostics()
         if wants_hash and self._context.node.is_damaged:
             raise Problem(Code.NO_LEADER, DAMAGED.detail)

@@ -23,7 +23,7 @@ from holdfast.protocol.history_views import StreamEndEvent, StreamStartEvent
 from holdfast.protocol.watching import filter_events_by_prefix, validate_start_revision
 from holdfast.table.event_log import NoLongerKept
 from holdfast_coordinator.http.auth.authentication import get_identity
-from holdfast_coordinator.http.auth.rights import get_readable_prefixes
+from holdfast_coordinator.http.auth.rights import ReadableKeys, select_readable_keys
 from holdfast_coordinator.http.routes.handler_context import HandlerContext, parse_query
 from holdfast_coordinator.http.server.chunked_response import (
     WRITE_CHUNK_BYTES,
@@ -66,7 +66,7 @@ class EventHandlers:
     async def watch_events(self, request: web.Request) -> web.StreamResponse:
         """Stream the lock events under a key prefix, resuming after `Last-Event-ID` if present."""
         values = parse_query(request, queries.EVENTS_PARAMETERS)
-        prefixes = get_readable_prefixes(
+        readable = select_readable_keys(
             get_identity(request), fields.validate_prefix(values.get("prefix"))
         )
         after = queries.parse_after_revision(values)
@@ -76,12 +76,12 @@ class EventHandlers:
         watchers = self._watchers
         watchers.register(self._context.limits.watchers_max)
         try:
-            return await self._serve_event_stream(request, prefixes, after)
+            return await self._serve_event_stream(request, readable, after)
         finally:
             watchers.unregister()
 
     async def _serve_event_stream(
-        self, request: web.Request, prefixes: tuple[str, ...], after: int
+        self, request: web.Request, readable: ReadableKeys, after: int
     ) -> web.StreamResponse:
         stream = ChunkedResponse(request, _RESPONSE_HEADERS, self._timeouts.slow_reader_seconds)
         await stream.send_headers()
@@ -89,7 +89,7 @@ class EventHandlers:
         at = StreamStartEvent(after, event_log.first_revision, self._node.status().node)
         try:
             await stream.send(encode_event("at", at, after))
-            gone = await self._send_events(stream, prefixes, after)
+            gone = await self._send_events(stream, readable, after)
         except SlowReaderError:
             gone = await self._build_final_event(
                 "slow_reader", "the client read events too slowly; reconnect with Last-Event-ID"
@@ -98,7 +98,7 @@ class EventHandlers:
         return stream.response
 
     async def _send_events(
-        self, stream: ChunkedResponse, prefixes: tuple[str, ...], after: int
+        self, stream: ChunkedResponse, readable: ReadableKeys, after: int
     ) -> StreamEndEvent:
         """Send events and heartbeats until the stream must end, and return the final event that gives the reason.
 
@@ -116,7 +116,7 @@ class EventHandlers:
                 return await self._build_final_event("no_longer_kept", detail)
             if records:
                 after = records[-1].revision
-                for data in _encode_chunks(records, prefixes):
+                for data in _encode_chunks(records, readable):
                     await stream.send(data)
                     next_heartbeat_at = loop.time() + heartbeat_seconds
             if loop.time() >= next_heartbeat_at:
@@ -155,10 +155,10 @@ def encode_event(kind: str, data: msgspec.Struct, revision: int | None) -> bytes
     return b"%sevent: %s\ndata: %s\n\n" % (head, kind.encode(), _encode_json(data))
 
 
-def _encode_chunks(records: Iterable[EventRecord], prefixes: tuple[str, ...]) -> Iterator[bytes]:
-    """Yield the encoded events that match the key prefixes, in chunks of bounded size."""
+def _encode_chunks(records: Iterable[EventRecord], readable: ReadableKeys) -> Iterator[bytes]:
+    """Yield the encoded events of the readable keys, in chunks of bounded size."""
     piece = bytearray()
-    for each in filter_events_by_prefix(prefixes, records):
+    for each in filter_events_by_prefix(readable.prefixes, records, readable.permits):
         piece += encode_event(each.kind, each, each.revision)
         if len(piece) >= WRITE_CHUNK_BYTES:
             yield bytes(piece)

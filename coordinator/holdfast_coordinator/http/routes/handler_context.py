@@ -24,12 +24,11 @@ from holdfast.protocol.views import ConfigReloadedView
 from holdfast.table import Limits
 from holdfast.table.levels import STORED_RECORDS_LEVEL
 from holdfast.table.operations import Acquire
-from holdfast.table.outcomes import Granted, Outcome, Refused
+from holdfast.table.outcomes import Granted, Outcome
 from holdfast.table.validation import relax_for_retry
 from holdfast.wire import Code
 from holdfast_coordinator.config import HistorySettings
 from holdfast_coordinator.http.auth import ownership
-from holdfast_coordinator.http.auth.rights import build_forbidden_error
 from holdfast_coordinator.http.auth.visibility import redact_deadlock_cycle
 from holdfast_coordinator.http.routes.late_writes import RejectedStaleWriteLog
 from holdfast_coordinator.http.server import media, problem_responses
@@ -167,8 +166,6 @@ class HandlerContext:
         """Convert an unsuccessful outcome to an API error, hiding keys that `identity` may not see."""
         if isinstance(outcome, Unknown):
             return Problem(Code.UNKNOWN_OUTCOME, outcome.detail)
-        if isinstance(outcome, Refused) and outcome.code == Code.FORBIDDEN:
-            return build_forbidden_error()
         problem = problem_for_outcome(outcome, self.node.session_ref)
         if problem.cycle:
             problem.cycle = redact_deadlock_cycle(identity, problem.cycle)

@@ -15,14 +15,23 @@ from msgspec.structs import replace
 from holdfast.protocol import bodies, operations, queries, views
 from holdfast.protocol.history_details import ClosedKeysSearch, HoldEndCache
 from holdfast.protocol.problems import Problem
-from holdfast.table.operations import ForceReleaseWithin, ResolveDone
+from holdfast.table.operations import ForceRelease, ForceReleaseWithin, ResolveDone
 from holdfast.table.outcomes import ForceReleased, Granted, Resolved
-from holdfast.table.scanning import IN_USE, KeyPageScan, closed_key_filter
+from holdfast.table.scanning import IN_USE, KeyFilter, KeyPageScan, closed_key_filter
+from holdfast.table.table import visible_holds_on
+from holdfast.wire import Code
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.audit import qualify_operator_name
 from holdfast_coordinator.http.auth.authentication import get_audit_fields, get_identity
 from holdfast_coordinator.http.auth.ownership import scope_session_id
-from holdfast_coordinator.http.auth.rights import authorize, get_readable_prefixes
+from holdfast_coordinator.http.auth.rights import (
+    ReadableKeys,
+    authorize,
+    build_forbidden_error,
+    list_force_prefixes,
+    quote_key,
+    select_readable_keys,
+)
 from holdfast_coordinator.http.auth.visibility import redact_lock_state
 from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
@@ -38,6 +47,7 @@ from holdfast_coordinator.http.server.rate_limits import enforce_rate_limits
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
+    from holdfast_coordinator.access import Identity
     from holdfast_coordinator.http.server.rate_limits import RateLimiter
 
 HOLDERS_AND_WAITERS_PER_PAGE_MAX: Final = 3_000
@@ -117,13 +127,29 @@ class LockHandlers:
         audit_fields.update(operator=operation.operator, reason=operation.reason)
         authorize(identity, "POST /v1/locks/force-release", (operation.key,))
         operation = replace(operation, operator=qualify_operator_name(identity, operation.operator))
-        if not identity.can_access_all_keys(Right.FORCE):
-            # The hold may cover other keys too. The lock table checks the right to those atomically.
-            fields = msgspec.structs.asdict(operation)
-            operation = ForceReleaseWithin(**fields, prefixes=identity.rights[Right.FORCE])
-        forced = await self._context.submit(identity, operation, ForceReleased)
+        if identity.can_access_all_keys(Right.FORCE):
+            forced = await self._context.submit(identity, operation, ForceReleased)
+        else:
+            forced = await self._force_release_within_rights(identity, operation)
         audit_fields.update(tokens=list(forced.tokens), floor=forced.floor)
         return build_response(request, views.ForceReleasedView(list(forced.tokens), forced.floor))
+
+    async def _force_release_within_rights(
+        self, identity: Identity, operation: ForceRelease
+    ) -> ForceReleased:
+        """Force-release a key whose holds may cover other keys too. The lock table checks the right to those atomically."""
+        state = (await self._context.node.readable_table()).state
+        held = (key for hold in visible_holds_on(state, operation.key) for key in hold.keys)
+        prefixes = list_force_prefixes(identity, (operation.key, *held))
+        confined = ForceReleaseWithin(**msgspec.structs.asdict(operation), prefixes=prefixes)
+        try:
+            return await self._context.submit(identity, confined, ForceReleased)
+        except Problem as problem:
+            if problem.code != Code.FORBIDDEN:
+                raise
+            # That key is not named, because it may be another tenant's.
+            keys = f"another key that is held together with {quote_key(operation.key)}"
+            raise build_forbidden_error(identity, Right.FORCE, keys) from None
 
     async def reopen_key_or_mark_done(self, request: web.Request) -> web.Response:
         """Apply an operator's decision to reopen a blocked key or to mark its work as done."""
@@ -177,9 +203,8 @@ class LockHandlers:
                 shown += len(locks[-1].holders) + len(locks[-1].waiters)
             return views.LockPage(locks, scan.following)
 
-        scan = KeyPageScan(
-            IN_USE, get_readable_prefixes(identity, read.prefix), read.after, read.limit
-        )
+        readable = select_readable_keys(identity, read.prefix)
+        scan = _scan_readable_keys(IN_USE, readable, read.after, read.limit)
         return build_response(request, await context.scan_in_slices(scan, consistency, page))
 
     async def check_token_holds_lock(self, request: web.Request) -> web.Response:
@@ -204,15 +229,23 @@ class LockHandlers:
         )
         context = self._context
         read = operations.parse_closed_keys_request(body, context.limits.list_limit_max)
-        prefixes = get_readable_prefixes(get_identity(request), read.prefix)
+        readable = select_readable_keys(get_identity(request), read.prefix)
 
         def page(machine: Machine, scan: KeyPageScan) -> views.ClosedPage:
             closed = fit_page(views.build_closed_key_view(machine.closure(k)) for k in scan.keys)
             is_cut = len(closed) < len(scan.keys)
             return views.ClosedPage(closed, closed[-1].key if is_cut else scan.following)
 
-        scan = KeyPageScan(closed_key_filter(read.by), prefixes, read.after, read.limit)
+        scan = _scan_readable_keys(closed_key_filter(read.by), readable, read.after, read.limit)
         found = await context.scan_in_slices(scan, consistency, page)
         search = ClosedKeysSearch(found.closed, self._hold_ends)
         await run_history_search(context, search)
         return build_response(request, search.complete_page(found))
+
+
+def _scan_readable_keys(
+    kind: KeyFilter, readable: ReadableKeys, after: str | None, limit: int
+) -> KeyPageScan:
+    """Begin the search for a page in which neither the keys nor the cursor are beyond the caller's rights."""
+    permitted = kind._replace(has=lambda state, key: readable.permits(key) and kind.has(state, key))
+    return KeyPageScan(permitted, readable.prefixes, after, limit)

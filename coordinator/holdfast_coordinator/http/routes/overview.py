@@ -22,7 +22,7 @@ from holdfast.table.top import (
 )
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.http.auth.authentication import get_identity
-from holdfast_coordinator.http.auth.rights import authorize, get_readable_prefixes
+from holdfast_coordinator.http.auth.rights import authorize, select_readable_keys
 from holdfast_coordinator.http.auth.visibility import filter_readable_keys
 from holdfast_coordinator.http.routes.cluster import read_node_report
 from holdfast_coordinator.http.routes.findings import diagnose_node
@@ -80,12 +80,12 @@ class OverviewHandlers:
         context, identity = self._context, get_identity(request)
         body = await read_body(request, bodies.decode_top)
         read = operations.parse_top_locks_request(body, context.limits.list_limit_max)
-        prefixes = get_readable_prefixes(identity, read.prefix)
-        scan = TopKeysSearch(read.by, prefixes, read.limit)
+        readable = select_readable_keys(identity, read.prefix)
+        scan = TopKeysSearch(read.by, readable.prefixes, read.limit, permits=readable.permits)
 
         def page(machine: Machine, scan: TopKeysSearch) -> TopLocks:
             builder = OverviewBuilder(machine.state, identity, context.node.session_ref)
-            late = context.late_writes.find_recent(lambda each: each.key.startswith(prefixes))
+            late = context.late_writes.find_recent(lambda each: readable.includes(each.key))
             return TopLocks([builder.describe_lock(key) for key in scan.keys], late)
 
         return build_response(request, await context.scan_in_slices(scan, consistency, page))
@@ -115,7 +115,7 @@ class OverviewHandlers:
         context, identity = self._context, get_identity(request)
         body = await read_body(request, bodies.decode_sessions)
         read = operations.parse_sessions_request(body, context.limits.list_limit_max)
-        get_readable_prefixes(identity, "")
+        select_readable_keys(identity, "")
         is_listing = read.token is None and read.session_ref is None
         shown_max = ITEMS_PER_SESSION_MAX if is_listing else context.limits.waiters_shown_max
 

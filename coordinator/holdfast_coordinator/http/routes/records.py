@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -13,11 +14,13 @@ from holdfast.protocol import bodies, transfer
 from holdfast.protocol.problems import bad_request
 from holdfast.table import encode_operation
 from holdfast.table.outcomes import Imported, VerificationChanged
+from holdfast.table.redis_keys import DATABASE_PREFIX
 from holdfast.table.scanning import KeyPageScan
 from holdfast.table.transfer_rules import WITH_RECORD, read_portable_record
+from holdfast_coordinator.access import Identity, Right
 from holdfast_coordinator.http.auth.audit import qualify_operator_name
 from holdfast_coordinator.http.auth.authentication import get_audit_fields, get_identity
-from holdfast_coordinator.http.auth.rights import authorize, get_readable_prefixes
+from holdfast_coordinator.http.auth.rights import authorize, find_readable_prefixes
 from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
     build_response,
@@ -64,10 +67,10 @@ class RecordHandlers:
     async def list_periods(self, request: web.Request) -> web.Response:
         """Return the verification periods that apply to a key that the client may read."""
         consistency = parse_consistency(request)
-        readable = get_readable_prefixes(get_identity(request), "")
+        identity = get_identity(request)
 
         def read_table(machine: Machine) -> _ReadPeriodsView:
-            periods = _select_periods(machine.state.periods, readable)
+            periods = _select_periods(machine.state.periods, identity)
             view = transfer.build_periods_view(periods, machine.cluster_time_ms)
             return _ReadPeriodsView(view.periods)
 
@@ -131,11 +134,20 @@ class RecordHandlers:
         return build_response(request, view)
 
 
-def _select_periods(periods: Periods, readable: tuple[str, ...]) -> Periods:
+_DATABASE: Final = re.compile(rf"{DATABASE_PREFIX}[1-9][0-9]*")
+
+
+def _select_periods(periods: Periods, identity: Identity) -> Periods:
     """Return the periods that decide for a readable key: those below a readable prefix, and the nearest above each."""
+    databases = {found[0] for each in periods if (found := _DATABASE.match(each))}
+    if any(each and DATABASE_PREFIX.startswith(each) for each in periods):
+        databases.add(f"{DATABASE_PREFIX}1")  # it stands for all databases
+    readable = identity.permitted_prefixes(Right.READ, "")
+    for database in databases:
+        readable += find_readable_prefixes(identity, f"{database}/")
     nearest = {max(filter(each.startswith, periods), key=len, default=None) for each in readable}
     return {
         prefix: period
         for prefix, period in periods.items()
-        if prefix in nearest or prefix.startswith(readable)
+        if prefix in nearest or (identity.can_access(Right.READ, prefix))
     }

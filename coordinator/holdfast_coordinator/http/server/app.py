@@ -27,7 +27,7 @@ from holdfast_coordinator.http.auth.rights import ROUTE_ACCESS_RULES
 from holdfast_coordinator.http.routes.backups import BackupHandlers
 from holdfast_coordinator.http.routes.cluster import ClusterHandlers
 from holdfast_coordinator.http.routes.events import EventHandlers
-from holdfast_coordinator.http.routes.handler_context import HandlerContext
+from holdfast_coordinator.http.routes.handler_context import HandlerContext, read_body
 from holdfast_coordinator.http.routes.history import HistoryHandlers
 from holdfast_coordinator.http.routes.holds import SessionAndHoldHandlers
 from holdfast_coordinator.http.routes.locks import LockHandlers
@@ -143,7 +143,7 @@ def create_app(
     app = web.Application(
         middlewares=[
             _create_middleware(node, metrics, in_flight),
-            create_auth_middleware(rules, audit),
+            create_auth_middleware(rules, audit, read_body),
         ],
         client_max_size=limits.body_bytes_max,
     )

@@ -31,8 +31,8 @@ from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.ownership import derive_scoped_session_id
 from holdfast_coordinator.http.auth.rights import (
     authorize,
-    get_readable_prefixes,
     is_always_authorized,
+    select_readable_keys,
 )
 from holdfast_coordinator.http.server.rate_limits import enforce_rate_limits
 from holdfast_coordinator.http.stream import frames
@@ -396,11 +396,11 @@ class StreamConnection:
             if len(self._watches) >= stream_wire.WATCHES_MAX:
                 detail = f"this connection has its maximum of {stream_wire.WATCHES_MAX} watches; cancel one first"
                 raise Problem(Code.LIMIT_REACHED, detail, limit="stream_watches")
-            prefixes = get_readable_prefixes(self._identity, fields.validate_prefix(entry.prefix))
+            readable = select_readable_keys(self._identity, fields.validate_prefix(entry.prefix))
             shared = self._shared
             heartbeat_seconds = shared.timeouts.heartbeat_seconds
             watch = EventWatch(
-                shared.context, shared.watchers, self, entry, prefixes, heartbeat_seconds
+                shared.context, shared.watchers, self, entry, readable, heartbeat_seconds
             )
             task = asyncio.get_running_loop().create_task(watch.run(), name="stream: watch")
             self._watches[entry.call] = watch, task

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable
 
     from holdfast.protocol.stream_entries import Entry, WatchEntry
+    from holdfast_coordinator.http.auth.rights import ReadableKeys
     from holdfast_coordinator.http.routes.handler_context import HandlerContext
     from holdfast_coordinator.http.stream.watchers import WatcherRegistry
 
@@ -63,7 +64,7 @@ class EventWatch:
         watchers: WatcherRegistry,
         connection: WatchConnection,
         entry: WatchEntry,
-        prefixes: tuple[str, ...],
+        readable: ReadableKeys,
         heartbeat_seconds: float,
     ) -> None:
         """Validate the watch request and register the watcher.
@@ -74,7 +75,7 @@ class EventWatch:
             Problem: The window is invalid, or the node has too many watchers.
         """
         self.call: Final = entry.call
-        self._prefixes = prefixes
+        self._readable = readable
         fields.validate_range("window", entry.window, 1, stream_wire.EVENTS_WINDOW_MAX)
         watchers.register(context.limits.watchers_max)
         self._after = entry.after
@@ -120,7 +121,7 @@ class EventWatch:
             records = await watchers.read_events_after(after)
             events: list[Any] = []
             for record in records:
-                keys = [key for key in record.keys if key.startswith(self._prefixes)]
+                keys = list(filter(self._readable.includes, record.keys))
                 if keys:
                     is_large = self._result_characters >= RESULT_CHARACTERS_PER_ENTRY
                     if self._credit == 0 or len(events) == EVENTS_PER_ENTRY_MAX or is_large:
