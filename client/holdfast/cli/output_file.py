@@ -24,7 +24,7 @@ def create_whole_file(file: Path, *, may_replace: bool) -> Iterator[IO[bytes]]:
         OSError: The file cannot be written.
     """
     file = Path(os.path.realpath(file))
-    partial = file.with_name(file.name + ".partial")
+    partial = name_partial_file(file)
     _check_replacement(file, may_replace)
     _remove_abandoned(partial)
     descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE_MODE)
@@ -44,6 +44,11 @@ def create_whole_file(file: Path, *, may_replace: bool) -> Iterator[IO[bytes]]:
         os.fsync(directory)
     finally:
         os.close(directory)
+
+
+def name_partial_file(file: Path) -> Path:
+    """Return the path under which `create_whole_file` writes `file`, so that a block can check what it has written."""
+    return Path(f"{os.path.realpath(file)}.partial")
 
 
 def _check_replacement(file: Path, may_replace: bool) -> None:

@@ -264,6 +264,7 @@ def test_export_file_appears_only_when_complete_and_verified(
     assert run("history", "export", str(file), "--after", "0").exit_code == 0
     whole = file.read_bytes()
     assert whole == client.exported
+    assert file.stat().st_mode & 0o777 == 0o600
     client.refusal = holdfast.Unreachable("it broke off")
     assert run("history", "export", str(file)).exit_code == 69
     nowhere = run("history", "export", str(tmp_path / "none" / "file"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import IO, TYPE_CHECKING, Final
 
 import click
 
@@ -17,6 +17,7 @@ from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.formatting import format_history_event, format_late_write, format_time
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, print_line, print_notice, print_verified
+from holdfast.cli.output_file import create_whole_file, name_partial_file
 from holdfast.reading.small_files import open_text_file
 from holdfast.reading.text_encoding import NotText
 from holdfast.verifying import Tampered, verify
@@ -124,7 +125,7 @@ async def _print_overlapping_holds(
 def export(file: Path, after: int, endpoints: str, as_json: bool) -> None:
     """Export all retained events to FILE as JSON Lines, with hashes for verification.
 
-    FILE is created only after the export is complete and verified.
+    FILE is created only after the export is complete and verified. Only its owner can read it.
 
     \b
     Exit codes:
@@ -132,23 +133,20 @@ def export(file: Path, after: int, endpoints: str, as_json: bool) -> None:
       1   the export failed verification
       69  no node responded, or the transfer was interrupted
     """
-    partial = file.with_name(file.name + ".partial")
     try:
-        run_coroutine_or_exit(_download_history(endpoints, partial, after))
-        found = _verify_or_exit(partial)
-        partial.replace(file)
+        with create_whole_file(file, may_replace=True) as out:
+            run_coroutine_or_exit(_download_history(endpoints, out, after))
+            out.flush()
+            found = _verify_or_exit(name_partial_file(file))
     except OSError as error:
         fail(f"{file}: {error.strerror or error}", exit_codes.FAILED)
-    finally:
-        partial.unlink(missing_ok=True)
     _print_verification(file, found, as_json)
 
 
-async def _download_history(endpoints: str, file: Path, after: int) -> None:
+async def _download_history(endpoints: str, out: IO[bytes], after: int) -> None:
     async with connect(endpoints) as client:
-        with file.open("wb") as out:
-            async for piece in client.export_history(after=after):
-                out.write(piece)
+        async for piece in client.export_history(after=after):
+            out.write(piece)
 
 
 @history.command("verify", short_help="Verify that an exported file is unmodified.")
