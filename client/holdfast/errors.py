@@ -204,6 +204,8 @@ class Unreachable(HoldfastError):
 
     may_be_starting: bool = False
     """Whether the cause could be a cluster that is still starting."""
+    is_tls_failure: bool = False
+    """Whether a server answered, but TLS failed: check the scheme and the certificates."""
 
 
 class UnknownOutcome(HoldfastError):

@@ -141,7 +141,7 @@ def test_refused_admin_request_prints_the_reason_and_exits_with_the_matching_cod
 def test_wrong_scheme_error_suggests_plain_http(node: Node, tmp_path: Path, name: str) -> None:
     """A wrong scheme looks like a cluster that is down."""
     result = run(name, f"https://{node.address}", tmp_path)
-    assert result.exit_code == 69
+    assert result.exit_code == 1
     assert f"It speaks plain HTTP: write http://{node.address}" in result.stderr
 
 

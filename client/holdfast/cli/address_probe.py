@@ -37,6 +37,8 @@ async def probe_http(cluster: str, node: str, url: str) -> str | None:
     """
     import aiohttp
 
+    from holdfast.connection.connect_errors import describe_connect_error
+
     connector = aiohttp.TCPConnector(ssl=load_credentials().tls or True)
     timeout = aiohttp.ClientTimeout(PROBE_TIMEOUT_SECONDS)
     target = f"{url.rstrip('/')}{wire.API_PREFIX}/cluster"
@@ -50,6 +52,8 @@ async def probe_http(cluster: str, node: str, url: str) -> str | None:
             is_wrong_port = response.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND)
             return "is not a node's HTTP port" if is_wrong_port or "code" not in view else None
         found = view["node"], view["cluster"]
+    except aiohttp.ClientSSLError as error:
+        return f"fails TLS ({describe_connect_error(error)})"
     except (aiohttp.ClientError, TimeoutError):
         return NO_ANSWER
     except (ValueError, KeyError, TypeError):

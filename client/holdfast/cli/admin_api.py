@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from holdfast import wire
-from holdfast.cli import exit_codes
+from holdfast.cli import denials, exit_codes
 from holdfast.cli.connection import load_credentials, require_cluster_address
 from holdfast.cli.output import fail
 from holdfast.connection.endpoints import Endpoints
@@ -43,7 +43,12 @@ LEADER_WAIT_SECONDS: Final = 4.0
 RETRY_INTERVAL_SECONDS: Final = 0.5
 """The longest backoff between two attempts, so that a new leader is noticed soon."""
 
-_RANK_BY_CODE: Final[dict[object, int]] = {None: -2, Code.NOT_FOUND: -1, Code.CONFLICT: 1}
+_RANK_BY_CODE: Final[dict[object, int]] = {
+    None: -2,
+    denials.TLS_FAILED.code: -1,
+    Code.NOT_FOUND: -1,
+    Code.CONFLICT: 1,
+}
 """How much an error explains; other codes rank 0. A node that is silent, too old or cut off knows less than one with a conflict."""
 
 
@@ -109,6 +114,27 @@ def _exit_code_for_error(code: object) -> int:
     if code == Code.BAD_REQUEST:
         return exit_codes.USAGE
     return exit_codes.UNREACHABLE if code == Code.NO_LEADER else exit_codes.FAILED
+
+
+def classify_probe_failure(url: str, error: Exception) -> NotSent:
+    """Convert the failure of a request that has no effect, such as a health check, to a `NotSent`."""
+    from holdfast.connection import connect_errors
+
+    if isinstance(error, connect_errors.CONNECT_ERRORS):
+        return connect_errors.classify_connect_error(url, error)
+    if connect_errors.is_closed_after_handshake(url, error):
+        message = f"{url} closed the connection after the TLS handshake; it probably does not accept the client's certificate"
+        return NotSent(message, is_tls_failure=True)
+    return NotSent(describe_request_error(url, error))
+
+
+def error_from_failure(failure: NotSent | NoResponse) -> AdminRequestError:
+    """Build the error for a request that got no response."""
+    reason = unreachable_error(failure) if isinstance(failure, NotSent) else failure
+    if isinstance(failure, NotSent) and failure.is_tls_failure:
+        denial = denials.TLS_FAILED
+        return AdminRequestError(f"{reason}; {denial}", exit_codes.FAILED, denial.code)
+    return AdminRequestError(f"no node of the cluster responded: {reason}", exit_codes.UNREACHABLE)
 
 
 def describe_request_error(url: str, error: Exception) -> str:
@@ -227,9 +253,7 @@ class _AdminTransport:
             await self._require_reachable(endpoint)
             response = await self._exchange(endpoint, call)
         except (NotSent, NoResponse) as failure:
-            reason = unreachable_error(failure) if isinstance(failure, NotSent) else failure
-            message = f"no node of the cluster responded: {reason}"
-            error = AdminRequestError(message, exit_codes.UNREACHABLE)
+            error = error_from_failure(failure)
             self._record_failure(call, error, may_have_acted=isinstance(failure, NoResponse))
             raise
         if response.code is not None:
@@ -280,7 +304,7 @@ class _AdminTransport:
         except TimeoutError as error:
             raise NotSent(f"{endpoint} did not respond within {timeout.total:g} s") from error
         except (aiohttp.ClientError, ValueError) as error:
-            raise NotSent(describe_request_error(endpoint, error)) from error
+            raise classify_probe_failure(endpoint, error) from error
 
     async def _exchange(self, endpoint: str, request: AdminRequest) -> Response:
         import aiohttp
@@ -305,4 +329,6 @@ class _AdminTransport:
 def _error_from_response(response: Response) -> AdminRequestError:
     body = response.body
     message = body.get("detail", f"{response.endpoint} returned HTTP {body['status']}")
+    if body.get("code") == Code.UNAUTHENTICATED:
+        message = f"{message} ({denials.UNAUTHENTICATED.remedy})"
     return AdminRequestError(str(message), _exit_code_for_error(body.get("code")), body.get("code"))

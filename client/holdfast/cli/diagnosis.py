@@ -23,11 +23,12 @@ from holdfast.cli.cluster_poll import (
     find_refused_nodes,
 )
 from holdfast.cli.config_concerns import check_config_concerns
+from holdfast.cli.denials import classify_denial, find_denial
 from holdfast.cli.doubts import check_doubts
 from holdfast.cli.finding import Finding, Severity
 from holdfast.cli.incarnation import check_incarnation
 from holdfast.cli.slow_disks import explain_slow_disks
-from holdfast.errors import HoldfastError, NotAllowed, Refused
+from holdfast.errors import HoldfastError, Refused
 from holdfast.results.reports import NodeReport
 from holdfast.wire import Code
 
@@ -77,7 +78,7 @@ def _check_nodes_respond(poll: ClusterPoll) -> list[Finding]:
         Finding("answers", "bad", (url,), str(error), _advise_on_error(error))
         for url, error in poll.errors_by_url.items()
     ]
-    if not poll.reports:
+    if not poll.reports and find_denial(poll.errors_by_url) is None:
         advice = "check --endpoints and that the nodes are running"
         return [*findings, Finding("answers", "bad", (), "no node responded", advice)]
     seen = "every polled node responded"
@@ -106,8 +107,8 @@ def _exclude_nodes(poll: ClusterPoll, names: set[str]) -> ClusterPoll:
 
 def _advise_on_error(error: HoldfastError) -> str:
     """Return advice for a node whose status request failed."""
-    if isinstance(error, NotAllowed):
-        return "the node may be healthy: retry with a credential that can read the cluster status"
+    if (denial := classify_denial(error)) is not None:
+        return f"the node may be healthy, but {denial.summary}: {denial.remedy}"
     if isinstance(error, Refused) and error.code == Code.NOT_FOUND:
         return "the node may be healthy but is too old to send a health report; upgrade it, or check /v1/cluster"
     return "check the node's log; start the node or fix its network connection"

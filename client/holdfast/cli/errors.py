@@ -5,23 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Coroutine, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 import click
 
 import holdfast
-from holdfast.cli import exit_codes
+from holdfast.cli import denials, exit_codes
 from holdfast.cli.output import fail, print_notice
-from holdfast.connection.credentials import ENV_BEARER
 from holdfast.extras import install_command
-from holdfast.wire import Code
 
 Result = TypeVar("Result")
-
-_AUTHENTICATION_HINT: Final = (
-    "the cluster requires authentication, and your credential is missing or unknown: pass --bearer-file FILE or "
-    f"--cert FILE, or set {ENV_BEARER}"
-)
 
 
 def run_coroutine_or_exit(main: Coroutine[Any, Any, Result]) -> Result:
@@ -34,10 +27,14 @@ def run_coroutine_or_exit(main: Coroutine[Any, Any, Result]) -> Result:
 
 def print_error_and_get_exit_code(error: holdfast.HoldfastError) -> int:
     """Print a Holdfast error and return the matching process exit code."""
-    if isinstance(error, holdfast.NotAllowed) and error.code == Code.UNAUTHENTICATED:
-        print_notice(f"{error.code}: {_AUTHENTICATION_HINT}")
+    denial = denials.classify_denial(error)
+    if denial is denials.UNAUTHENTICATED:
+        print_notice(str(denial))
     else:
         print_notice(str(error) or type(error).__name__)
+    if denial is denials.TLS_FAILED and isinstance(error, holdfast.Unreachable):
+        print_notice(str(denial))
+        return exit_codes.FAILED
     if isinstance(error, holdfast.BadRequest):
         return exit_codes.USAGE
     if isinstance(error, holdfast.LockLost | holdfast.SessionLost):

@@ -16,6 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 import holdfast
+from holdfast.cli import denials, exit_codes
 from holdfast.cli.cluster_poll import collect_reports, has_quorum
 from holdfast.cli.connection import connect_cluster
 from holdfast.cli.doubts import count_reported_doubts, format_counts
@@ -24,15 +25,13 @@ from holdfast.cli.output import create_console, create_table, print_json, print_
 ReportsByUrl = dict[str, "holdfast.NodeReport | holdfast.HoldfastError"]
 
 
-async def watch_status(
-    endpoints: str, *, seconds: float, rounds: int | None, as_json: bool
-) -> bool:
+async def watch_status(endpoints: str, *, seconds: float, rounds: int | None, as_json: bool) -> int:
     """Poll and display the cluster status `rounds` times, or until cancelled if `rounds` is None.
 
-    Returns whether the cluster could grant locks at the last poll.
+    Returns the exit code for the last poll.
     """
     screen = create_console()
-    can_grant, number = False, 0
+    number = 0
     async with connect_cluster(endpoints) as client:
         with contextlib.ExitStack() as stack:
             live = None
@@ -44,9 +43,6 @@ async def watch_status(
                     await asyncio.sleep(seconds)
                 number += 1
                 now = await client.reports()
-                can_grant = find_report_with_leader(now) is not None and has_quorum(
-                    collect_reports(now)
-                )
                 if as_json:
                     print_json(status_to_json(before, now))
                 elif live is not None:
@@ -54,7 +50,11 @@ async def watch_status(
                 else:
                     print_line(format_status_line(before, now))
                 before = now
-    return can_grant
+    poll = collect_reports(before)
+    if not poll.reports and denials.find_denial(before) is not None:
+        return exit_codes.FAILED
+    can_grant = find_report_with_leader(before) is not None and has_quorum(poll)
+    return exit_codes.OK if can_grant else exit_codes.UNREACHABLE
 
 
 def find_report_with_leader(responses: ReportsByUrl) -> holdfast.NodeReport | None:
@@ -79,7 +79,7 @@ def format_summary(before: ReportsByUrl, now: ReportsByUrl) -> str:
     """Summarize the cluster's leader, lock counts and rates in one line."""
     informed = find_report_with_leader(now)
     if not collect_reports(now).reports:
-        return "no node responds"
+        return str(denials.find_denial(now) or "no node responds")
     if not has_quorum(collect_reports(now)):
         return "no majority of the nodes is up: locks cannot be granted"
     if informed is None:
@@ -147,7 +147,9 @@ def status_to_json(before: ReportsByUrl, now: ReportsByUrl) -> dict[str, Any]:
     """Convert one poll of the cluster to its `--json` representation."""
     informed = find_report_with_leader(now)
     nodes: dict[str, Mapping[str, Any]] = {
-        url: response.raw if isinstance(response, holdfast.NodeReport) else {"error": str(response)}
+        url: response.raw
+        if isinstance(response, holdfast.NodeReport)
+        else denials.error_to_json(url, response)
         for url, response in now.items()
     }
     return {
@@ -161,7 +163,9 @@ def status_to_json(before: ReportsByUrl, now: ReportsByUrl) -> dict[str, Any]:
 
 def error_code_or_unreachable(error: holdfast.HoldfastError) -> str:
     """Return the error code with which a node rejected a request, or "unreachable"."""
-    return error.code if isinstance(error, holdfast.Refused) and error.code else "unreachable"
+    if isinstance(error, holdfast.Refused) and error.code and not denials.classify_denial(error):
+        return error.code
+    return denials.name_state(error)
 
 
 def _format_node_role(report: holdfast.NodeReport) -> str:

@@ -43,10 +43,12 @@ def classify_connect_error(endpoint: str, error: Exception) -> NotSent:
     message = f"{endpoint} cannot be reached: {describe_connect_error(error)}"
     cause = getattr(error, "os_error", None)
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        return NotSent(message, is_lasting=True)
+        return NotSent(message, is_lasting=True, is_tls_failure=True)
     if isinstance(cause, ssl.SSLError) and cause.reason in _NOT_TLS_REASONS:
         hint = f"It speaks plain HTTP: write http://{endpoint.partition('://')[2]}"
-        return NotSent(message, is_lasting=True, remedy=hint)
+        return NotSent(message, is_lasting=True, is_tls_failure=True, remedy=hint)
+    if _is_tls_alert(cause):
+        return NotSent(message, is_tls_failure=True)
     if isinstance(cause, socket.gaierror):
         return NotSent(message, is_lasting=cause.errno in _NO_SUCH_NAME, may_be_starting=True)
     if isinstance(cause, OSError) and cause.errno == errno.ECONNREFUSED:
@@ -58,14 +60,27 @@ def classify_connect_error(endpoint: str, error: Exception) -> NotSent:
 
 def classify_probe_error(endpoint: str, error: Exception, tls: ssl.SSLContext | None) -> NotSent:
     """Build the `NotSent` for a health probe that was disconnected or got a reply that is not HTTP."""
-    is_disconnect = isinstance(error, aiohttp.ServerDisconnectedError | ConnectionResetError)
-    if not (is_disconnect and endpoint.startswith("https:")):
+    if not is_closed_after_handshake(endpoint, error):
         return NotSent(f"{endpoint}: {type(error).__name__}: {error}")
     return NotSent(
         f"{endpoint} closed the connection after the TLS handshake, probably because it does not accept the client's "
         f"certificate: {_describe_client_certificate(tls)}",
         is_lasting=True,
+        is_tls_failure=True,
     )
+
+
+def is_closed_after_handshake(endpoint: str, error: Exception) -> bool:
+    """Return whether a request for a health probe ended as it does when the server refuses the client's certificate."""
+    is_disconnect = isinstance(error, aiohttp.ServerDisconnectedError | ConnectionResetError)
+    is_reset = isinstance(error, aiohttp.ClientOSError) and error.errno == errno.ECONNRESET
+    return endpoint.startswith("https:") and (
+        is_disconnect or is_reset or _is_tls_alert(error.__cause__)
+    )
+
+
+def _is_tls_alert(error: object) -> bool:
+    return isinstance(error, ssl.SSLError) and "ALERT" in (error.reason or "")
 
 
 def _describe_client_certificate(tls: ssl.SSLContext | None) -> str:

@@ -102,4 +102,5 @@ def unreachable_error(error: NotSent, others: int = 0) -> Unreachable:
     where = f" (nor can the other {others})" if others else ""
     message = Unreachable(f"{error}{where}" + (f". {error.remedy}" if error.remedy else ""))
     message.may_be_starting = error.may_be_starting
+    message.is_tls_failure = error.is_tls_failure
     return message

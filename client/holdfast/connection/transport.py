@@ -42,6 +42,7 @@ class NotSent(Exception):
     Attributes:
         is_lasting: Whether an immediate retry would fail in the same way.
         may_be_starting: Whether the cause could be a cluster that is still starting.
+        is_tls_failure: Whether a server answered, but TLS failed.
         remedy: Advice for the user, or an empty string.
     """
 
@@ -51,11 +52,13 @@ class NotSent(Exception):
         *,
         is_lasting: bool = False,
         may_be_starting: bool = False,
+        is_tls_failure: bool = False,
         remedy: str = "",
     ) -> None:
         super().__init__(message)
         self.is_lasting: bool = is_lasting
         self.may_be_starting: bool = may_be_starting
+        self.is_tls_failure: bool = is_tls_failure
         self.remedy: str = remedy
 
 

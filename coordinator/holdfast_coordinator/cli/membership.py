@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.cli import admin_api
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
+from holdfast.cli.denials import TLS_FAILED
 from holdfast.connection.transport import NotSent
 from holdfast.wire import Code
 from holdfast_coordinator.cli.joining import find_wrong_address
@@ -221,12 +222,15 @@ async def fetch_leader_view(
     """Fetch `GET /v1/cluster` from the leader, falling back to a node that knows a leader.
 
     Only the leader knows the followers' progress. Returns None if no leader is known. Raises `AdminRequestError` if
-    access is denied.
+    access is denied, or if TLS fails and no node answers.
     """
     follower_views: list[dict[str, Any]] = []
+    has_answer = False
 
     async def read_leader_view(response: aiohttp.ClientResponse) -> dict[str, Any]:
+        nonlocal has_answer
         view = await admin_api.read_json_object(response)
+        has_answer = True
         if view.get("leader") is not None:
             if view["leader"] == view["node"]:
                 return view
@@ -239,7 +243,11 @@ async def fetch_leader_view(
     try:
         return await admin_api.send_to_cluster(http, urls, request, read_leader_view)
     except admin_api.AdminRequestError as error:
-        if error.code in denials:
+        is_tls_failure = error.code in (
+            TLS_FAILED.code,
+            Code.BAD_REQUEST,
+        )  # or plain HTTP at a TLS port
+        if error.code in denials or (is_tls_failure and not has_answer):
             raise
         return max(follower_views, key=lambda view: view["term"], default=None)
 

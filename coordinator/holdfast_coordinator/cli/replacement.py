@@ -18,9 +18,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast import wire
+from holdfast.cli import denials
 from holdfast.cli.admin_api import (
     AdminRequest,
     AdminRequestError,
+    classify_probe_failure,
+    error_from_failure,
     open_http_session,
     send_to_cluster,
 )
@@ -299,6 +302,9 @@ class PollTimer:
         return time.monotonic() < self._deadline  # noqa: TID251 - a command-line timeout
 
 
+_DENIALS_BY_STATUS: Final = {401: denials.UNAUTHENTICATED, 403: denials.FORBIDDEN}
+
+
 class HttpReplacementApi(PollTimer):
     """The HTTP client that carries out node replacement requests on a running cluster."""
 
@@ -362,13 +368,21 @@ class HttpReplacementApi(PollTimer):
         return self._addresses[node].http.rstrip("/")
 
     async def _get(self, node: str, path: str) -> tuple[int, dict[str, Any]]:
-        """Read a path of one node and return the HTTP status (0 if there was no response) and JSON body."""
+        """Read a path of one node and return the HTTP status (0 if there was no response) and JSON body.
+
+        Raises `UnsafeReplacementError` if the node is running but does not let this command in, so that it is not taken for lost.
+        """
         import aiohttp
 
         try:
             async with self._http.get(self._url_of(node) + path) as response:
+                if (denial := _DENIALS_BY_STATUS.get(response.status)) is not None:
+                    raise UnsafeReplacementError(f"{node} at {self._url_of(node)}: {denial}")
                 return response.status, await response.json(content_type=None)
-        except (aiohttp.ClientError, TimeoutError, ValueError):
+        except (aiohttp.ClientError, TimeoutError, ValueError) as error:
+            failure = classify_probe_failure(self._url_of(node), error)
+            if failure.is_tls_failure:
+                raise UnsafeReplacementError(str(error_from_failure(failure))) from error
             return 0, {}
 
 

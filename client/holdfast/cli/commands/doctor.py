@@ -88,7 +88,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
     \b
     Exit codes:
       0   no critical problem (there may be warnings)
-      1   a critical problem was found
+      1   a critical problem was found, the credential was refused, or TLS failed
       69  no node responded
     """
     require_existing_store(endpoints)

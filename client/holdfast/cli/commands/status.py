@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 import holdfast
-from holdfast.cli import doubts, exit_codes
+from holdfast.cli import denials, doubts, exit_codes
 from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.cluster_poll import collect_reports
 from holdfast.cli.connection import ENDPOINTS_DEFAULT, call_client_or_exit, endpoints_option
@@ -36,16 +36,14 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
     \b
     Exit codes:
       0   at least one node knows a leader
+      1   the credential was refused, or TLS failed; the cluster may be healthy
       69  no node responded or there is no leader, so no lock can be granted
     """
     if watch:
         from holdfast.cli.status_watch import watch_status  # imports rich, which slows --help
 
-        if not run_coroutine_or_exit(
-            watch_status(endpoints, seconds=seconds, rounds=rounds, as_json=as_json)
-        ):
-            raise click.exceptions.Exit(exit_codes.UNREACHABLE)
-        return
+        watching = watch_status(endpoints, seconds=seconds, rounds=rounds, as_json=as_json)
+        raise click.exceptions.Exit(run_coroutine_or_exit(watching))
     views, unsettled = call_client_or_exit(endpoints, lambda client: _read(client, endpoints))
     responses = {url: view for url, view in views.items() if isinstance(view, holdfast.ClusterInfo)}
     best = max(
@@ -58,6 +56,10 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
     else:
         _print_status(views, best)
         _print_doubts(unsettled)
+    if (denial := denials.find_denial(views)) is not None:
+        print_notice(str(denial))
+    if best is None and any(_is_refusal(url, view) for url, view in views.items()):
+        raise click.exceptions.Exit(exit_codes.FAILED)
     if best is None or best.leader is None:
         to_do = "; `holdfast up` starts a cluster" if endpoints == ENDPOINTS_DEFAULT else ""
         print_notice(
@@ -79,8 +81,16 @@ async def _read(
         views, reports = await asyncio.gather(client.statuses(), client.reports())
         return views, await doubts.read_cluster_doubts(client, collect_reports(reports))
     views = await client.statuses()
+    for view in views.values():
+        if isinstance(view, holdfast.BadRequest):  # the address is invalid
+            raise view
     is_up = any(isinstance(view, holdfast.ClusterInfo) for view in views.values())
     return views, await doubts.read_store_doubts(client) if is_up else None
+
+
+def _is_refusal(url: str, view: holdfast.ClusterInfo | holdfast.HoldfastError) -> bool:
+    """Return whether a node or a store is running, but has not let the command in."""
+    return isinstance(view, holdfast.NotAllowed) or denials.find_denial({url: view}) is not None
 
 
 def _print_doubts(unsettled: doubts.Doubts | None) -> None:
@@ -97,7 +107,9 @@ def _status_json(views: StatusByUrl, best: holdfast.ClusterInfo | None) -> dict[
         "leader": best.leader if best else None,
         "term": best.term if best else None,
         "endpoints": {
-            url: view.raw if isinstance(view, holdfast.ClusterInfo) else {"error": str(view)}
+            url: view.raw
+            if isinstance(view, holdfast.ClusterInfo)
+            else denials.error_to_json(url, view)
             for url, view in views.items()
         },
     }
@@ -119,11 +131,11 @@ def _print_status(views: StatusByUrl, best: holdfast.ClusterInfo | None) -> None
             members.pop(view.node, None)
         else:
             name = names.get(url, "-")
-            table.add_row(url, name, "unreachable", "-", "-")
+            table.add_row(url, name, denials.name_state(view), "-", "-")
             members.pop(name, None)
     for node in members.values():  # not polled: shown as the best informed node sees them
         table.add_row(node.http or "-", node.name, node.state, "-", "-")
     create_console().print(table)
-    for view in views.values():
+    for url, view in views.items():
         if isinstance(view, holdfast.HoldfastError):
-            print_notice(str(view))
+            print_notice(str(view) if url in str(view) else f"{url}: {view}")

@@ -11,11 +11,18 @@ from urllib.parse import quote
 
 import click
 
-from holdfast.cli import exit_codes
-from holdfast.cli.admin_api import describe_request_error, open_http_session, parse_node_urls
+from holdfast.cli import denials, exit_codes
+from holdfast.cli.admin_api import (
+    classify_probe_failure,
+    error_from_failure,
+    open_http_session,
+    parse_node_urls,
+)
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.output import fail, print_line
+from holdfast.connection.failures import unreachable_error
+from holdfast.connection.transport import NotSent
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -40,14 +47,19 @@ def ui(key: str | None, only_print: bool, endpoints: str) -> None:
     \b
     Exit codes:
       0   the URL was printed
-      1   the console is disabled
+      1   the console is disabled, or TLS failed
       69  no node responded
     """
     addresses = parse_node_urls(endpoints)
     found, errors = run_coroutine_or_exit(_probe_consoles(addresses))
     if not found:
-        fail(f"no node responded: {errors[0]}", exit_codes.UNREACHABLE)
+        for error in errors:
+            if error.is_tls_failure:
+                fail(str(error_from_failure(error)), exit_codes.FAILED)
+        fail(f"no node responded: {unreachable_error(errors[0])}", exit_codes.UNREACHABLE)
     statuses = [status for _, status in found]
+    if set(statuses) == {400}:  # a TLS port's response to plain HTTP
+        fail(str(denials.TLS_FAILED), exit_codes.FAILED)
     if 200 not in statuses:
         fail("the web console is turned off; enable `console` in cluster.yml", exit_codes.FAILED)
     url = found[statuses.index(200)][0] + "/ui/"
@@ -58,26 +70,30 @@ def ui(key: str | None, only_print: bool, endpoints: str) -> None:
         webbrowser.open(url)
 
 
-async def _probe_consoles(addresses: tuple[str, ...]) -> tuple[list[tuple[str, int]], list[str]]:
+async def _probe_consoles(
+    addresses: tuple[str, ...],
+) -> tuple[list[tuple[str, int]], list[NotSent]]:
     """Request the web console from every node.
 
-    Returns the (URL, HTTP status) of each responding node, ready nodes first, and the error messages of the rest.
+    Returns the (URL, HTTP status) of each responding node, ready nodes first, and the errors of the rest.
     """
     async with open_http_session(PROBE_TIMEOUT_SECONDS) as http:
         found = await asyncio.gather(*(_probe_console(http, address) for address in addresses))
-    reachable = [each for each in found if not isinstance(each, str)]
-    errors = [each for each in found if isinstance(each, str)]
+    reachable = [each for each in found if not isinstance(each, NotSent)]
+    errors = [each for each in found if isinstance(each, NotSent)]
     return [each[1:] for each in sorted(reachable, key=lambda each: not each[0])], errors
 
 
-async def _probe_console(http: aiohttp.ClientSession, address: str) -> tuple[bool, str, int] | str:
+async def _probe_console(
+    http: aiohttp.ClientSession, address: str
+) -> tuple[bool, str, int] | NotSent:
     import aiohttp
 
     try:
         async with http.get(f"{address}/readyz") as ready, http.get(f"{address}/ui/") as page:
             return ready.status == 200, address, page.status
     except (aiohttp.ClientError, TimeoutError) as error:
-        return describe_request_error(address, error)
+        return classify_probe_failure(address, error)
 
 
 def has_display(platform: str, environ: Mapping[str, str]) -> bool:

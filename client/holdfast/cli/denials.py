@@ -1,0 +1,83 @@
+"""Recognizes a node that is running but does not let this command in: a 401, a 403 or a TLS failure.
+
+Such a node is never reported as unreachable, because that would send an operator, or a script, after an outage.
+"""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from holdfast.connection.credentials import ENV_BEARER
+from holdfast.errors import BadRequest, HoldfastError, NotAllowed, Unreachable
+from holdfast.wire import Code
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+class Denial(NamedTuple):
+    """A reason why a node does not let a command in: its name in tables and JSON, a description, and the remedy."""
+
+    code: str
+    summary: str
+    remedy: str
+
+    def __str__(self) -> str:
+        return f"{self.code}: {self.summary}: {self.remedy}"
+
+
+UNAUTHENTICATED: Final = Denial(
+    Code.UNAUTHENTICATED.value,
+    "the cluster requires authentication, and your credential is missing or unknown",
+    f"pass --bearer-file FILE or --cert FILE, or set {ENV_BEARER}",
+)
+FORBIDDEN: Final = Denial(
+    Code.FORBIDDEN.value,
+    "the request is not allowed",
+    "use a credential with the missing right, and check the rules of any proxy in front of the nodes",
+)
+TLS_FAILED: Final = Denial(
+    "tls_failed",
+    "no TLS connection could be made",
+    "check the scheme and the host names in --endpoints, the nodes' authority in --ca, and your certificate in --cert and --key",
+)
+
+
+def classify_denial(error: HoldfastError) -> Denial | None:
+    """Return the denial that an error of a node stands for, or None for any other error."""
+    if isinstance(error, NotAllowed):
+        is_unknown = error.code == Code.UNAUTHENTICATED or error.status == HTTPStatus.UNAUTHORIZED
+        return UNAUTHENTICATED if is_unknown else FORBIDDEN
+    if isinstance(error, BadRequest) and error.field == "address":  # plain HTTP at a TLS port
+        return TLS_FAILED
+    return TLS_FAILED if isinstance(error, Unreachable) and error.is_tls_failure else None
+
+
+def classify_node_denial(url: str, error: HoldfastError) -> Denial | None:
+    """Return the denial of the node at `url`. A store has none, because the remedies are for nodes."""
+    return classify_denial(error) if url.startswith(("http://", "https://")) else None
+
+
+def find_denial(responses: Mapping[str, object]) -> Denial | None:
+    """Return the first denial among the responses and errors of a poll, which are keyed by URL."""
+    denials = (
+        classify_node_denial(url, each)
+        for url, each in responses.items()
+        if isinstance(each, HoldfastError)
+    )
+    return next(filter(None, denials), None)
+
+
+def name_state(error: HoldfastError) -> str:
+    """Return the state that a table shows for a node or store whose poll has failed."""
+    denial = classify_denial(error)
+    return "unreachable" if denial is None else denial.code
+
+
+def error_to_json(url: str, error: HoldfastError) -> dict[str, str]:
+    """Convert the error of a polled node to its `--json` representation."""
+    denial = classify_node_denial(url, error)
+    return {"error": str(error)} | (
+        {} if denial is None else {"code": denial.code, "remedy": denial.remedy}
+    )
