@@ -349,6 +349,12 @@ class Database:
         try:
             return self.engine.connect().execution_options(**options)
         except (DBAPIError, PoolTimeoutError, InvalidRequestError, OSError) as error:
+            if engines.is_invalid_option(error):
+                raise Refusal(
+                    Code.BAD_REQUEST,
+                    f"the address {self._shown} is invalid: {describe_driver_error(error)}; its options are schema, direct, "
+                    "fence_floor and libpq's connection parameters",
+                ) from error
             reason = engines.diagnose_open_failure(self.engine.url)
             raise NotSent(
                 f"{self._shown} cannot be reached: {reason or describe_driver_error(error)}",

@@ -12,6 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import os
+import re
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
@@ -42,6 +43,9 @@ _CONFIGURATION_ERRORS: Final = (
     '" does not exist',  # the database, or the role
     "does not support SSL",
     "certificate",
+)
+_INVALID_OPTION: Final = re.compile(
+    r'invalid connection option "|invalid "?\w+"? value: "|" for connection option "|bad value for connect_timeout'
 )
 LIBPQ: Final = frozenset({"psycopg", "psycopg2"})
 """The database drivers that accept libpq connection parameters."""
@@ -270,6 +274,11 @@ def is_configuration_error(error: Exception) -> bool:
     """
     message = str(getattr(error, "orig", None) or error)
     return any(each in message for each in _CONFIGURATION_ERRORS)
+
+
+def is_invalid_option(error: Exception) -> bool:
+    """Return whether the PostgreSQL driver has refused the name or the value of a connection option, before it connected."""
+    return _INVALID_OPTION.search(str(getattr(error, "orig", None) or error)) is not None
 
 
 def is_disk_full(error: DBAPIError) -> bool:
