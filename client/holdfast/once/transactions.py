@@ -1,4 +1,4 @@
-"""The application's own transactions, for whose commit a result of `once` waits.
+"""Defers storing the result of a `once` function until the application's Django or SQLAlchemy transactions commit.
 
 Invariant: a result reaches the store only after every transaction that was open when it became ready has committed. Until then its
 key is in doubt and not held, so a rollback or a crash needs no action. Django and SQLAlchemy are touched only if the program has
@@ -41,34 +41,34 @@ _RECENT_RESULTS_MAX: Final = 1024
 
 
 class AwaitingCommit(Exception):
-    """The error that the doubt of a result names while it waits for a commit, and after a rollback. It is never raised."""
+    """The error type recorded for a key in doubt whose result waits for a commit, or was rolled back. It is never raised."""
 
 
 class Transaction(Protocol):
-    """An open transaction of the application."""
+    """An open database transaction of the application, for whose commit a `once` result can wait."""
 
     @property
     def owner(self) -> object:
-        """The connection or session."""
+        """The Django connection or SQLAlchemy session that runs the transaction."""
 
     @property
     def is_awaitable(self) -> bool:
-        """Whether the commit can wait for the callback of an `async def`."""
+        """Whether the transaction's commit can await a callback, as the result of an `async def` needs."""
 
     @property
     def obstacle(self) -> str | None:
-        """The reason why the commit cannot be observed, with a remedy, if there is one."""
+        """The reason why the transaction's commit cannot be observed, with a remedy, or None if it can."""
 
     @property
     def sqlite_file(self) -> str | None:
-        """The name of the database, if it is SQLite."""
+        """The file name of the transaction's database if that is SQLite, or else None."""
 
     def call_on_commit(self, callback: Callable[[], Any]) -> None:
         """Call `callback` after the commit, or drop it as soon as the transaction or a savepoint that is open now rolls back."""
 
 
 class CommitClient(Protocol):
-    """The members of a client that a waiting result needs."""
+    """The members of a Holdfast client that are needed to store a `once` result after a commit."""
 
     _settings: Settings
 
@@ -76,16 +76,16 @@ class CommitClient(Protocol):
 
 
 class TransactionOption:
-    """The checked `transaction` option of one function."""
+    """The validated `transaction=` option of a `once` function, which finds the transactions that its result waits for."""
 
     def __init__(self, function: Callable[..., object], given: object) -> None:
-        """Raise `TypeError` or `ValueError` if the option is unusable."""
+        """Validate the option `given` for `function`, and raise `TypeError` or `ValueError` if it is unusable."""
         self._name = function_name(function)
         self._given = True if given is None else given
         self._is_async = inspect.iscoroutinefunction(function)
         self._warned: set[str] = set()
         self.parameter: str | None = given if isinstance(given, str) else None
-        """The parameter that takes the session. It is neither compared nor kept."""
+        """The function's parameter that takes the SQLAlchemy session. `once` neither compares nor keeps its argument."""
         if self.parameter is not None:
             if given not in (parameters := signature_of(function).parameters):
                 raise ValueError(
@@ -119,7 +119,7 @@ class TransactionOption:
 
     @property
     def may_wait(self) -> bool:
-        """Whether a call of the function, in any process of this program, may leave its result to a commit."""
+        """Whether a call of the function, in any process of this program, may store its result only after a commit."""
         if self._given is True:
             return "django.db" in sys.modules and not self._is_async
         return self._given is not False
@@ -141,7 +141,7 @@ class TransactionOption:
     def list_awaited(
         self, session: Any, arguments: Mapping[str, Any], client: CommitClient
     ) -> list[Transaction]:
-        """Return the transactions for which a result must wait, and warn of those for which it cannot."""
+        """Return the transactions for which a result must wait, and warn of those whose commit cannot be awaited."""
         if self._given is True:
             for name, value in arguments.items():
                 if type(value) not in _PLAIN_TYPES and _is_in_transaction(value):
@@ -201,7 +201,7 @@ def _is_store_file(name: str | None, settings: Settings) -> bool:
 
 
 class UncommittedResult:
-    """An encoded result that waits for transactions. Only their callbacks refer to it, so a rollback frees it."""
+    """An encoded `once` result that waits for commits. Only the commit callbacks refer to it, so a rollback frees it."""
 
     def __init__(self, text: str, digest: str, store: Callable[[], Any]) -> None:
         self.text: Final = text
@@ -210,7 +210,7 @@ class UncommittedResult:
         self._awaited: dict[Transaction, weakref.ref[Callable[[], Any]]] = {}
 
     def wait_for(self, transactions: Sequence[Transaction], name: Hashable, token: int) -> None:
-        """Call `store` after all transactions have committed. Until then the result stands under `name` for the doubt `token`."""
+        """Store the result after all `transactions` commit. Until then, `name` and the `token` of its key in doubt find it."""
         _recent.pop((name, token), None)
         remember(_recent, (name, token), weakref.ref(self), _RECENT_RESULTS_MAX)
         callbacks = {each: functools.partial(self._note_commit, each) for each in transactions}
@@ -220,7 +220,7 @@ class UncommittedResult:
             _uncommitted[id(each.owner), name] = self
 
     def is_waiting(self) -> bool:
-        """Return whether a commit is outstanding, and nothing has rolled back."""
+        """Return whether the result still waits for a commit, and none of its transactions has rolled back."""
         return bool(self._awaited) and all(each() is not None for each in self._awaited.values())
 
     def _note_commit(self, transaction: Transaction) -> Any:
@@ -232,11 +232,11 @@ _uncommitted: Final[weakref.WeakValueDictionary[Hashable, UncommittedResult]] = 
     weakref.WeakValueDictionary()
 )
 _recent: Final[OrderedDict[Hashable, weakref.ref[UncommittedResult]]] = OrderedDict()
-"""The latest results of this process, by name and token. A dead reference means that the transaction has ended."""
+"""This process's latest deferred results, by name and token. A dead reference means that the transaction has ended."""
 
 
 def find_commit_age(closed: Closure, name: Hashable) -> float | None:
-    """Return the seconds since a doubt began to wait for a commit, or None if it does not, as far as this process knows."""
+    """Return the seconds for which a key in doubt has waited for a commit, or None if this process knows of no such wait."""
     doubt, own = closed.doubt, _recent.get((name, closed.token))
     if doubt is None or (own is not None and own() is None):
         return None
@@ -249,7 +249,7 @@ def find_commit_age(closed: Closure, name: Hashable) -> float | None:
 def find_uncommitted(
     option: TransactionOption, session: Any, name: Hashable
 ) -> UncommittedResult | None:
-    """Return the result that an earlier call has left under `name` in one of the caller's open transactions."""
+    """Return the result of an earlier call under `name` that waits for one of the caller's open transactions, or None."""
     for each in option.list_open(session) if _uncommitted else ():
         found = _uncommitted.get((id(each.owner), name))
         if found is not None and found.is_waiting():

@@ -1,4 +1,6 @@
-"""The marker: a reserved row in which a SQL store notes where it is, so that a copy can tell that it is one (`losses.py`).
+"""The marker of a SQL store: a reserved row that records the store's database, table file and server.
+
+A store that no longer matches its marker was restored, copied or emptied, and may have lost records; `losses.py` acts on that.
 
 Reserved rows are in `holdfast_requests`. That needs no DDL, and earlier releases reach the rows of that table only through a
 session, so they neither list nor sweep them.
@@ -28,15 +30,15 @@ RESERVED_SESSION: Final = "!store"
 MARKER_ROW: Final = 0
 PERIODS_ROW: Final = 1
 CHECKED_STAMP: Final = "holdfast_stamp"
-"""The key in `Connection.info` of the stamp that the client has checked."""
+"""The key in `Connection.info` of the marker's stamp that the client has last checked."""
 
 
 class LossSuspected(Exception):
-    """The store is not as the client last checked it. Roll back, prepare the database again, and repeat the transaction."""
+    """The store has changed since the client checked its marker. Roll back, prepare the database again, and retry."""
 
 
 class Server(msgspec.Struct, frozen=True):
-    """One run of a PostgreSQL server. `system` and `timeline` are None if the server does not tell them."""
+    """The identity of a PostgreSQL server since its start. `system` and `timeline` are None if the server does not report them."""
 
     started_us: int
     system: int | None = None
@@ -44,19 +46,19 @@ class Server(msgspec.Struct, frozen=True):
 
 
 class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a store knew of itself at its last check.
+    """The identity and location of a SQL store, as recorded at its last check for lost records.
 
     Attributes:
         id: A random name of the store.
         loss_token: The token that was drawn when a loss was last found, or 0.
-        loss_ms: The time of that. The row has it in `number` too, for `LAST_LOSS_MS`.
+        loss_ms: The time at which a loss was last found. The row's column `number` repeats it, for `LAST_LOSS_MS`.
         records: The oid of `holdfast_records`, if that table exists. On SQLite it is 1.
-        records_file: The number of that table's file (PostgreSQL).
-        records_path: The path of that file, which has the oid of the database (PostgreSQL).
+        records_file: The file number of `holdfast_records` (PostgreSQL).
+        records_path: The file path of `holdfast_records`, which contains the oid of the database (PostgreSQL).
         database: The oid of the database (PostgreSQL).
         writer: The transaction that wrote the marker (PostgreSQL).
-        server: The server (PostgreSQL).
-        skipped: The tokens above the first number, up to the second, were skipped when that server began.
+        server: The server on which the marker was written (PostgreSQL).
+        skipped: The range of tokens that was skipped when `server` started: above the first number, up to the second.
         has_witness_file: Whether a witness file was put beside the database (SQLite).
     """
 
@@ -74,12 +76,12 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def stamp(self) -> str:
-        """The value of `current_stamp` for as long as nothing has changed."""
+        """The text that `current_stamp` yields until the marker's row or `holdfast_records` is copied or replaced."""
         return f"{self.writer}/{self.records_path or ''}"
 
 
 class StoredMarker(NamedTuple):
-    """A marker as it was read. `is_copy` tells that another transaction than its writer has put the row there."""
+    """A marker read from its row. `is_copy` is true if the row was not inserted by `marker.writer`, as after a restore."""
 
     marker: Marker
     is_copy: bool
@@ -106,7 +108,7 @@ MARKER: Final = requests.alias("marker")
 
 
 def is_reserved_row(table: FromClause, number: int) -> ColumnElement[bool]:
-    """Return the condition for a reserved row. It has no parameters."""
+    """Return a SQL condition, without bound parameters, that selects the reserved row `number` of `table`."""
     return sa.and_(
         table.c.session == sa.literal_column(f"'{RESERVED_SESSION}'"),
         table.c.request_id == sa.literal_column(str(number)),
@@ -141,7 +143,7 @@ def read_marker(connection: Connection) -> StoredMarker | None:
 
 
 def write_marker(connection: Connection, marker: Marker) -> Marker:
-    """Store a marker, and return it with its writer."""
+    """Store a marker, and return it with `writer` set to the current transaction on PostgreSQL."""
     dialect = connection.dialect.name
     if dialect == "postgresql":
         locking = build_reserved_upsert(dialect, MARKER_ROW).returning(_WRITER)
@@ -152,7 +154,7 @@ def write_marker(connection: Connection, marker: Marker) -> Marker:
 
 
 def encode_marker(marker: Marker) -> str:
-    """Return the stored form of a marker."""
+    """Encode a marker as the JSON text that its row stores."""
     return msgspec.json.encode(marker).decode()
 
 
