@@ -123,7 +123,8 @@ def upgrade(
 
 
 @pytest.mark.parametrize(
-    ("size", "mode"), [("10Gi", "ReadWriteOncePod"), ("32Gi", "ReadWriteOnce")]
+    ("size", "mode"),
+    [("10Gi", "ReadWriteOncePod"), ("32Gi", "ReadWriteOnce"), ("100Gi", "ReadWriteOnce")],
 )
 def test_an_upgrade_keeps_the_immutable_fields(size: str, mode: str) -> None:
     upgraded = upgrade(release_with(size, mode), GIVEN)
@@ -151,7 +152,7 @@ def test_upgrade_with_values_of_the_first_chart_version_keeps_the_volume_claims(
 
 @pytest.mark.parametrize(
     ("is_upgrade", "size", "mode"),
-    [(False, "32Gi", "ReadWriteOnce"), (True, "10Gi", "ReadWriteOncePod")],
+    [(False, "100Gi", "ReadWriteOnce"), (True, "10Gi", "ReadWriteOncePod")],
 )
 def test_offline_render_uses_current_volume_defaults_on_install_and_old_ones_on_upgrade(
     is_upgrade: bool, size: str, mode: str

@@ -4,6 +4,10 @@
 # changed while the cluster serves (docs/operations/deployment.md).
 replicas: 3
 
+# serve: the nodes run. stopped: there are no pods; unlike `kubectl scale`, this lasts through `helm upgrade`. restore: the pods mount their
+# volumes and run no node (docs/operations/restoring-on-kubernetes.md). Go through `stopped` before and after `restore`.
+mode: serve
+
 # The Job that adds new pods to the cluster.
 members:
   # The key in secret.existingSecret of a bearer token whose identity has the right `admin`. Empty: no Job, unless settings.insecure is set.
@@ -44,7 +48,8 @@ files: []
 # A disk that keeps what was flushed. Every grant waits for its fdatasync, so its latency is the cluster's. Kubernetes refuses to change
 # these values in an existing release; docs/operations/deployment.md says how to enlarge the volumes.
 storage:
-  # Empty: what the release already has, or 32Gi for a new one, which carries a million payments a day (docs/operations/sizing.md).
+  # Empty: what the release already has, or 100Gi for a new one, which holds all that the default limits allow.
+  # 32Gi carry a million payments a day with small results (docs/operations/sizing.md).
   size: ""
   # Empty: the default class.
   className: ""

@@ -47,6 +47,10 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{ printf "%s-nodes.%s.svc.%s" (include "holdfast.fullname" .) .Release.Namespace .Values.clusterDomain }}
 {{- end -}}
 
+{{- define "holdfast.mode" -}}
+{{ .Values.mode | default "serve" }}
+{{- end -}}
+
 {{- define "holdfast.scheme" -}}
 {{ if .Values.settings.http_tls }}https{{ else }}{{ lower .Values.probes.scheme }}{{ end }}
 {{- end -}}
@@ -68,7 +72,7 @@ defaults of the first chart.
 */}}
 {{- define "holdfast.storage" -}}
 {{- $name := include "holdfast.fullname" . -}}
-{{- $storage := dict "size" "32Gi" "accessMode" "ReadWriteOnce" -}}
+{{- $storage := dict "size" "100Gi" "accessMode" "ReadWriteOnce" -}}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
 {{- $claim := (first .spec.volumeClaimTemplates).spec -}}
 {{- $storage = dict "size" $claim.resources.requests.storage "accessMode" (first $claim.accessModes) -}}

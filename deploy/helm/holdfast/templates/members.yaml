@@ -39,7 +39,7 @@ template:
     {{- with (.Values.members).tokenKey }}{{ $items = append $items (dict "key" . "path" "token") }}{{ end }}
     volumes: {{- include "holdfast.volumes" (dict "root" . "items" $items) | nindent 6 }}
 {{- end -}}
-{{- if or (.Values.members).tokenKey .Values.settings.insecure }}
+{{- if and (eq (include "holdfast.mode" .) "serve") (or (.Values.members).tokenKey .Values.settings.insecure) }}
 apiVersion: batch/v1
 kind: Job
 metadata:

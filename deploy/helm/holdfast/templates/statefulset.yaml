@@ -1,11 +1,12 @@
 {{- $storage := include "holdfast.storage" . | fromYaml -}}
+{{- $mode := include "holdfast.mode" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ include "holdfast.fullname" . }}
   labels: {{- include "holdfast.labels" . | nindent 4 }}
 spec:
-  replicas: {{ .Values.replicas }}
+  replicas: {{ ternary 0 .Values.replicas (eq $mode "stopped") }}
   serviceName: {{ include "holdfast.fullname" . }}-nodes
   # All at once: a founder waits for all others, and after a power cut the first node is ready only when it has a majority.
   podManagementPolicy: Parallel
@@ -58,9 +59,13 @@ spec:
       containers:
         - name: holdfast
           {{- include "holdfast.image" . | nindent 10 }}
+          {{- if eq $mode "restore" }}
+          command: [sh, -c, "trap 'exit 0' TERM; sleep infinity & wait"]
+          {{- else }}
           # --bootstrap may stay: a directory that is in use takes no notice of it, and one that was lost is refused by the others.
           # A restored cluster is never bootstrapped: a node with an empty volume waits to be added or replaced.
           args: [serve, --node, $(NODE){{ if not (int .Values.settings.incarnation) }}, --bootstrap{{ end }}]
+          {{- end }}
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: HOLDFAST_SECRET_FILE, value: /run/secrets/holdfast/secret}
@@ -70,6 +75,7 @@ spec:
           ports:
             - {name: http, containerPort: 7601}
             - {name: raft, containerPort: 7701}
+          {{- if ne $mode "restore" }}
           # The journal is read before the node answers.
           startupProbe:
             {{- include "holdfast.probe" (dict "root" . "path" "/healthz") | nindent 12 }}
@@ -86,6 +92,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 3
             failureThreshold: 2
+          {{- end }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           {{- include "holdfast.confined" . | nindent 10 }}
           volumeMounts:
