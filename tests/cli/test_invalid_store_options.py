@@ -1,4 +1,4 @@
-"""A mistyped option in a PostgreSQL address is a usage error, not an outage."""
+"""A mistyped option in a store's address is a usage error, not an outage."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from holdfast.cli.app import command
 @pytest.mark.parametrize(
     ("words", "driver", "option", "named"),
     [
-        ("ls", "psycopg", "shema=locks", '"shema"'),
-        ("status", "psycopg", "shema=locks", '"shema"'),
-        ("doctor", "psycopg", "shema=locks", '"shema"'),
-        ("ls", "psycopg2", "shema=locks", '"shema"'),
-        ("ls", "psycopg", "sslmode=requier", '"requier"'),
+        ("ls", "psycopg", "scheme=locks", '"scheme"'),
+        ("status", "psycopg", "scheme=locks", '"scheme"'),
+        ("doctor", "psycopg", "scheme=locks", '"scheme"'),
+        ("ls", "psycopg2", "scheme=locks", '"scheme"'),
+        ("ls", "psycopg", "sslmode=required", '"required"'),
         ("ls", "psycopg", "connect_timeout=soon", "connect_timeout"),
     ],
 )
@@ -25,3 +25,9 @@ def test_invalid_postgres_option_is_a_usage_error(tmp_path, words, driver, optio
     assert result.exit_code == 2, result.output
     assert named in result.stderr
     assert "hunter2" not in result.output
+
+
+def test_unknown_redis_option_is_a_usage_error(tmp_path):
+    address = f"unix://{tmp_path}/redis.sock?database=1"
+    result = CliRunner().invoke(command, ["ls", "--endpoints", address])
+    assert (result.exit_code, "'database'" in result.stderr) == (2, True), result.output

@@ -80,7 +80,7 @@ class Release:
                 self.restore(pod, [self.localize(pod, each) for each in arguments])
             case ["kubectl", "exec", pod, "--", "sh", "-c", script]:
                 environ = {"NODE": pod, "PATH": os.environ["PATH"]}
-                subprocess.run(
+                subprocess.run(  # noqa: S603
                     ["/bin/sh", "-c", self.localize(pod, script)], env=environ, check=True
                 )
             case _:

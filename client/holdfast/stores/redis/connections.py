@@ -86,7 +86,7 @@ class CommandRejected(Exception):
 
 
 def create_pool(url: str) -> ConnectionPool:
-    """Create a lazy Redis connection pool. Settings in the URL override the defaults."""
+    """Create a lazy Redis connection pool. Settings in the URL override the defaults; an unknown one raises `ValueError`."""
     settings: dict[str, Any] = {}
     if url.startswith("rediss:"):
         # Before 6.0 the library checks the host name only on request, and cannot without a certificate.
@@ -100,6 +100,12 @@ def create_pool(url: str) -> ConnectionPool:
         decode_responses=True,
         **settings,
     )
+    try:
+        pool.connection_class(**pool.connection_kwargs)  # this does not connect
+    except TypeError as error:
+        raise ValueError(
+            f"the Redis address has an unknown option; correct or remove it ({error})"
+        ) from None
     return pool
 
 
