@@ -1,6 +1,6 @@
 """Raises the process's file descriptor limit and caps client connections to fit it.
 
-Clients can never exhaust the descriptors that the node needs for its journal, its peers and an operator's connection.
+Clients can never exhaust the descriptors that the node needs for its journal, its store, its peers and an operator's connection.
 """
 
 from __future__ import annotations
@@ -10,10 +10,18 @@ import resource
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from holdfast_coordinator.config import HttpLimits
 
 RESERVED_DESCRIPTORS: Final = 256
 """File descriptors reserved for the journal, snapshots, connections to up to nine peers, and the interpreter."""
+
+DESCRIPTORS_PER_STORE_FILE: Final = 5
+"""Every file is open in two generations at a switch, in transfers to two peers, and in a backup."""
+
+STORE_GROWTH_DESCRIPTORS: Final = 4_096
+"""The reserve for files that the store gains while the node runs: some 50 GiB. It takes a quarter of the limit at most."""
 
 LOW_CONNECTION_LIMIT: Final = 2_000
 """The connection limit below which a node logs a warning, since two busy clients could reach it."""
@@ -42,13 +50,21 @@ def raise_open_file_limit() -> int:
     return soft
 
 
-def cap_connection_limits(limits: HttpLimits, descriptors: int) -> HttpLimits:
+def count_store_files(data_dir: Path) -> int:
+    """Return the number of distinct table files in a data directory's store."""
+    return len({path.parts[-2:] for path in data_dir.glob("store-*/*/*.sst")})
+
+
+def cap_connection_limits(limits: HttpLimits, descriptors: int, store_files: int = 0) -> HttpLimits:
     """Return `limits` with the connection limits reduced to fit the available file descriptors.
 
-    A process with very few descriptors keeps half for itself. After a reduction, one client address gets at most half
-    of the connections.
+    A process with very few descriptors keeps half for itself, and more only for the store's existing files. After a
+    reduction, one client address gets at most half of the connections.
     """
-    room = max(1, descriptors - min(RESERVED_DESCRIPTORS, descriptors // 2))
+    growth = min(STORE_GROWTH_DESCRIPTORS, descriptors // 4)
+    reserved = min(RESERVED_DESCRIPTORS + growth, descriptors // 2)
+    unreserved = descriptors - reserved
+    room = max(1, unreserved // 8, unreserved - DESCRIPTORS_PER_STORE_FILE * store_files)
     if limits.connections_max <= room:
         return limits
     per_peer = min(limits.connections_per_peer_max, max(1, room // 2))

@@ -12,7 +12,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import structlog
 
@@ -113,7 +113,9 @@ async def _serve(
     reloader.find_outdated_limits = lambda new: find_outdated_limits(new, node.machine)
     node.apply_observer = metrics.observe_apply
     limits = descriptors.cap_connection_limits(
-        config.http_limits, descriptors.raise_open_file_limit()
+        config.http_limits,
+        descriptors.raise_open_file_limit(),
+        descriptors.count_store_files(config.node(name).data_dir),
     )
     if limits.connections_max < min(
         descriptors.LOW_CONNECTION_LIMIT, config.http_limits.connections_max
@@ -195,7 +197,7 @@ async def _serve(
     return EXIT_OK if reason is None else EXIT_FAILED
 
 
-def _disconnect_clients_soon(listeners: list[ConnectionListener | None]) -> None:
+def _disconnect_clients_soon(listeners: Sequence[ConnectionListener | None]) -> None:
     """End a damaged node's watches, streams and subscriptions, so that their clients move to another node."""
     for listener in filter(None, listeners):
         asyncio.get_running_loop().call_later(LAST_RESPONSES_SECONDS, listener.disconnect_clients)

@@ -26,6 +26,32 @@ tests:
       - {eval_time: 14m, alertname: HoldfastVersionsDiffer, exp_alerts: []}
       - {eval_time: 14m, alertname: HoldfastLeaderChanges, exp_alerts: []}
 
+  - name: a damaged store alerts until an hour after its repair, and a scrub after a day without one
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_store_damaged{instance="n1", cluster="c"}', values: 0x4 1x1 0x70}
+      - {series: 'holdfast_store_repairs_total{instance="n1", cluster="c"}', values: 0x6 1x70}
+      - {series: 'holdfast_scrub_age_seconds{instance="n2", cluster="c"}', values: 86000+60x20}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: HoldfastStoreDamaged, exp_alerts: []}
+      - eval_time: 5m
+        alertname: HoldfastStoreDamaged
+        exp_alerts: &damaged
+          - exp_labels: {severity: warning, instance: n1, cluster: c}
+            exp_annotations:
+              summary: n1 has found damage in its store.
+              runbook: docs/operations/runbook.md#holdfaststoredamaged
+      - {eval_time: 30m, alertname: HoldfastStoreDamaged, exp_alerts: *damaged}
+      - {eval_time: 70m, alertname: HoldfastStoreDamaged, exp_alerts: []}
+      - {eval_time: 5m, alertname: HoldfastScrubOverdue, exp_alerts: []}
+      - eval_time: 10m
+        alertname: HoldfastScrubOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n2, cluster: c}
+            exp_annotations:
+              summary: n2 has not verified its store for a day.
+              runbook: docs/operations/runbook.md#holdfastscruboverdue
+
   - name: one of three is dead; the majority is at risk
     interval: 15s
     input_series:

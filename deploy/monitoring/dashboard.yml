@@ -186,6 +186,19 @@ rows:
           - {legend: '{{instance}}: {{outcome}}', expr: 'increase(holdfast_snapshots_total{$C}[1h])'}
           - {legend: '{{instance}}: installed', expr: 'increase(holdfast_snapshots_installed_total{$C}[1h])'}
           - {legend: '{{instance}}: sent', expr: 'increase(holdfast_snapshots_sent_total{$C}[1h])'}
+      - title: Damage and repairs
+        unit: none
+        text: 'Counts are of the last day.'
+        queries:
+          - {legend: '{{instance}}: damaged now', expr: 'holdfast_store_damaged{$C}'}
+          - {legend: '{{instance}}: repairs', expr: 'increase(holdfast_store_repairs_total{$C}[1d])'}
+          - {legend: '{{instance}}: damaged files', expr: 'increase(holdfast_scrub_damaged_files_total{$C}[1d])'}
+          - {legend: '{{instance}}: scrubs', expr: 'increase(holdfast_scrub_passes_total{$C}[1d])'}
+      - title: Time since the last scrub
+        unit: s
+        text: 'A scrub verifies every file of the store.'
+        queries:
+          - {legend: '{{instance}}', expr: 'holdfast_scrub_age_seconds{$C}'}
       - title: Time of a snapshot
         unit: s
         text: 'Another process does the work.'

@@ -70,7 +70,18 @@ def test_open_file_limit_is_raised_to_a_finite_value_if_the_os_rejects_unlimited
     taken = descriptors.raise_open_file_limit()
     assert most // 2 <= taken == now[0] <= most
     room = descriptors.cap_connection_limits(HttpLimits(), taken).connections_max
-    assert room == min(HttpLimits().connections_max, taken - descriptors.RESERVED_DESCRIPTORS)
+    assert min(HttpLimits().connections_max, taken // 2) <= room
+    assert room < taken - descriptors.RESERVED_DESCRIPTORS
+
+
+def test_descriptors_are_reserved_for_the_files_of_the_store(tmp_path: Path) -> None:
+    for generation in ("store-1", "store-2"):
+        (tmp_path / generation / "records").mkdir(parents=True)
+        for number in range(20):
+            (tmp_path / generation / "records" / f"{number}.sst").touch()
+    files = descriptors.count_store_files(tmp_path)
+    assert descriptors.cap_connection_limits(HttpLimits(), 1_024, files).connections_max == 412
+    assert descriptors.cap_connection_limits(HttpLimits(), 1_024, 900).connections_max == 64
 
 
 def test_low_open_file_limit_caps_connections() -> None:

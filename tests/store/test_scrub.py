@@ -2,11 +2,13 @@
 
 import errno
 import os
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
 
 from holdfast_coordinator.raft.snapshot import scrub
+from holdfast_coordinator.raft.snapshot.backup_reader import BackupReader
 from holdfast_coordinator.raft.snapshot.scrub import FIRST_PASS_SECONDS, Scrubber
 from kit.waiting import until
 from store.stored_node import StoredNode
@@ -117,3 +119,15 @@ async def test_lack_of_descriptors_is_no_damage_and_the_pass_is_repeated(scrubbe
         assert await scrubbed.run_at(FIRST_PASS_SECONDS) == 0
     assert await scrubbed.run_at(2 * FIRST_PASS_SECONDS) == 1
     assert scrubbed.found == []
+
+
+@pytest.mark.parametrize("harm", [None, flip_last_bit, lambda path: os.truncate(path, 10)])
+def test_reading_a_damaged_backup_makes_the_store_suspect(scrubbed, harm):
+    store = scrubbed.node.snapshots
+    if harm is not None:
+        harm(scrubbed.table)
+    with closing(BackupReader(store, store.newest)) as reader:
+        offset = 0
+        while piece := reader.read(offset, 500):
+            offset += len(piece)
+    assert store.is_suspect == (harm is not None)

@@ -171,6 +171,7 @@ async def send_to_cluster(
     urls: Sequence[str],
     request: AdminRequest,
     read: Callable[[aiohttp.ClientResponse], Awaitable[dict[str, Any]]] = read_json_object,
+    on_failure: Callable[[str, str], None] = lambda url, reason: None,
 ) -> dict[str, Any]:
     """Send a request to the first of `urls` that can serve it, and wait for an election if there is one.
 
@@ -179,6 +180,7 @@ async def send_to_cluster(
         urls: The nodes, in the order in which they are tried.
         request: The request.
         read: Reads a successful response. It may raise `NotSent` to have the next node asked.
+        on_failure: Receives the URL and the reason of each attempt that fails.
 
     Returns:
         What `read` returned.
@@ -190,7 +192,7 @@ async def send_to_cluster(
     from holdfast.runtime.clock import BootClock
 
     clock = BootClock()
-    transport = _AdminTransport(http, urls, read, clock)
+    transport = _AdminTransport(http, urls, read, on_failure, clock)
     policy = RetryPolicy(backoff_max=RETRY_INTERVAL_SECONDS)
     # One command adds no load that a random first node or jitter would have to spread.
     requester = Requester(transport, Endpoints(urls, lambda: 0.0), clock, lambda: 0.0, policy)
@@ -235,9 +237,11 @@ class _AdminTransport:
         http: aiohttp.ClientSession,
         urls: Sequence[str],
         read: Callable[[aiohttp.ClientResponse], Awaitable[dict[str, Any]]],
+        on_failure: Callable[[str, str], None],
         clock: Clock,
     ) -> None:
         self._http = http
+        self._on_failure = on_failure
         self._untried = set(urls)
         self._read = read
         self._clock = clock
@@ -253,6 +257,7 @@ class _AdminTransport:
             await self._require_reachable(endpoint)
             response = await self._exchange(endpoint, call)
         except (NotSent, NoResponse) as failure:
+            self._on_failure(endpoint, str(failure))
             error = error_from_failure(failure)
             self._record_failure(call, error, may_have_acted=isinstance(failure, NoResponse))
             raise
@@ -262,6 +267,7 @@ class _AdminTransport:
                 isinstance(outcome, RetryableFailure) and outcome.failure is FailureKind.UNKNOWN
             )
             error = _error_from_response(response)
+            self._on_failure(endpoint, str(error))
             self._record_failure(call, error, may_have_acted=is_unknown)
             # An error without a code is not from a node.
             if not is_unknown and (error.code is None or error.code in call.failover_codes):

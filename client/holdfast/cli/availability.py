@@ -1,7 +1,7 @@
 """The checks of `holdfast doctor` on whether a quorum can serve: data directories, learners, leader, connections and lag.
 
-A node that is refused, joining or starting gets one finding that says so. The other checks leave it out, because their advice
-would be wrong for it.
+A node that is refused, joining, damaged or starting gets one finding that says so. The other checks leave it out, because their
+advice would be wrong for it.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from holdfast.cli.cluster_poll import (
     has_never_had_leader,
     has_quorum,
 )
+from holdfast.cli.damaged_stores import find_damaged_nodes
 from holdfast.cli.finding import Finding
 from holdfast.protocol.advice import LOST_QUORUM_ADVICE, advise_on_unreachable_learner
 
@@ -31,7 +32,7 @@ LAG_MS_BAD: Final = 1_000
 
 def check_availability(first: ClusterPoll, second: ClusterPoll) -> list[Finding]:
     """Return the findings on the cluster's ability to serve, given two polls of its members."""
-    explained = find_refused_nodes(second) | find_learners(second)
+    explained = find_refused_nodes(second) | find_learners(second) | find_damaged_nodes(second)
     starting = _find_starting_nodes(first, second) - explained
     explained |= starting
     seen, advice = "the node started during the check and is not ready yet", "run this check again"

@@ -23,6 +23,7 @@ from holdfast.cli.cluster_poll import (
     find_refused_nodes,
 )
 from holdfast.cli.config_concerns import check_config_concerns
+from holdfast.cli.damaged_stores import check_stores, find_damaged_nodes
 from holdfast.cli.denials import classify_denial, find_denial
 from holdfast.cli.doubts import check_doubts
 from holdfast.cli.finding import Finding, Severity
@@ -58,8 +59,12 @@ def diagnose(first: ClusterPoll, second: ClusterPoll, *, now_ms: int) -> list[Fi
     if second.reports:
         findings += _check_cluster_id(second)
         findings += check_availability(first, second)
+        findings += check_stores(second)
+        undamaged = _exclude_nodes(second, find_damaged_nodes(second))
         for check in _CHECKS:
             findings += check(second)
+        for check in _LOCK_TABLE_CHECKS if undamaged.reports else ():
+            findings += check(undamaged)
         findings += _check_clock_drift(first, second)
         findings += _check_certificates(second, now_ms)
         findings += _check_leader_changes_and_stalls(first, second)
@@ -396,16 +401,18 @@ def _node_names(poll: ClusterPoll) -> tuple[str, ...]:
 
 _CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
     _check_versions,
-    _check_format_levels,
     _check_disks,
     check_disk_space,
+    check_config_concerns,
+)
+_LOCK_TABLE_CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
+    _check_format_levels,
     check_limits,
     check_doubts,
     check_history_budget,
     _check_redis_port,
     _check_settings_match,
     _check_config_files,
-    check_config_concerns,
     check_incarnation,
 )
 

@@ -2669,6 +2669,9 @@ components:
             free_bytes: {type: [integer, "null"], description: Free space on the file system of the data directory.}
             used_bytes: {type: [integer, "null"], description: Used space on that file system.}
             store_bytes: {$ref: "#/components/schemas/Count", description: The size of the records and the history on disk.}
+            damage: {type: [string, "null"], description: "What is damaged, while the node serves no clients and awaits a peer's snapshot. The report then describes an empty lock table."}
+            waiting_for_copy: {type: boolean, description: "Whether the node is damaged, and no peer is sending it a snapshot."}
+            scrub_age_seconds: {$ref: "#/components/schemas/Count", description: "The time since all files of the store were last verified, or since the start."}
         certificates:
           type: array
           items:

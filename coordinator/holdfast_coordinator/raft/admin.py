@@ -19,6 +19,7 @@ from holdfast_coordinator.raft.membership.peers import ROLLED_BACK, explain_refu
 from holdfast_coordinator.raft.resources import EngineResources
 from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.snapshot import snapshots
+from holdfast_coordinator.raft.snapshot.backup_reader import BackupReader
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -169,14 +170,12 @@ class AdminCommands:
         compactor = self._resources.compactor
         return None if compactor is None else await compactor.take_snapshot_now()
 
-    async def open_backup(self) -> tuple[bytes, snapshots.SnapshotReader]:
+    async def open_backup(self) -> tuple[bytes, BackupReader]:
         """Return the header and a payload reader of a snapshot that covers every applied entry."""
         resources, kernel = self._resources, self._scheduler.running_kernel
         store, journal = resources.snapshots, resources.journal
         if kernel is None or store is None or journal is None:
             raise AdminRefused("no_leader", f"{self._node} is not running; try another node")
-        if kernel.damage is not None:
-            raise AdminRefused("no_leader", f"{self._node} is damaged: {kernel.damage}")
         applied = kernel.applied_index
         await self._wait_until(
             lambda: journal.durable_index >= applied, BACKUP_SYNC_TIMEOUT_SECONDS
@@ -185,6 +184,8 @@ class AdminCommands:
             if resources.snapshot_index >= applied:
                 break
             await self.take_snapshot()
+        if kernel.damage is not None:
+            raise AdminRefused("no_leader", f"{self._node} serves no clients: {kernel.damage}")
         if (info := store.newest) is None or info.index < applied:
             detail = f"{self._node} could not take a snapshot; check its log, or try another node"
             raise AdminRefused("conflict", detail)
@@ -194,7 +195,7 @@ class AdminCommands:
             installed=False,
             has_attachments=store.attached_bytes > 0,
         )
-        return snapshots.encode_header(header), store.open_reader(info)
+        return snapshots.encode_header(header), BackupReader(store, info)
 
     async def _forward_membership_change(
         self, kernel: Kernel, leader: str, member: Member, *, adds: bool

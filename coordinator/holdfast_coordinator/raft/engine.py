@@ -30,8 +30,9 @@ from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.ports import StorageStatus, TimingStatus
 from holdfast_coordinator.raft.resources import EngineResources
 from holdfast_coordinator.raft.scheduler import RoundScheduler
+from holdfast_coordinator.raft.snapshot.backup_reader import BackupReader
 from holdfast_coordinator.raft.snapshot.scrub import ScrubStats
-from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotReader
+from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo
 from holdfast_coordinator.raft.transport.peer_connection import SEND_BUFFER_HIGH_BYTES
 
 if TYPE_CHECKING:
@@ -300,7 +301,7 @@ class Engine:
         """
         return await self._admin.take_snapshot()
 
-    async def open_backup(self) -> tuple[bytes, SnapshotReader]:
+    async def open_backup(self) -> tuple[bytes, BackupReader]:
         """Return the header of an up-to-date snapshot, and a payload reader that the caller must close."""
         return await self._admin.open_backup()
 

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Final, Literal
+
+REPLACEMENT_ADVICE: Final = (
+    "only while `holdfast status` shows a ready majority without this node, move its data directory away and "
+    "replace the node, starting it with an empty data directory"
+)
+"""The last resort for a node that cannot start. Without a majority, its directory may hold the only copy of a grant."""
 
 
 class EngineFailure(Exception):

@@ -162,6 +162,27 @@ def test_bootstrap_is_suggested_only_if_all_nodes_respond() -> None:
     assert not any("--bootstrap" in each.advice for each in partly)
 
 
+@pytest.mark.parametrize(("is_waiting", "advice"), [(False, "wait"), (True, "still votes")])
+def test_damaged_node_gets_one_finding_and_no_advice_to_replace_it(
+    is_waiting: bool, advice: str
+) -> None:
+    storage = raw("n2")["storage"] | {"damage": "a.sst is corrupt", "waiting_for_copy": is_waiting}
+    levels = raw("n2")["format_levels"] | {"current": 1}
+    damaged = {"storage": storage, "ready": False, "format_levels": levels, "settings": {}}
+    (finding,) = wrong(look(10, n2=damaged), look(15, n2=damaged))
+    assert (finding.check, finding.severity, finding.nodes) == ("store", "bad", ("n2",))
+    assert "a.sst is corrupt" in finding.seen
+    assert advice in finding.advice
+    assert "replace" not in finding.advice
+
+
+def test_doctor_warns_of_a_store_that_was_not_verified_for_a_day() -> None:
+    overdue = {"storage": raw("n2")["storage"] | {"scrub_age_seconds": 90_000}}
+    (finding,) = wrong(look(10, n2=overdue), look(15, n2=overdue))
+    assert (finding.severity, finding.nodes) == ("warning", ("n2",))
+    assert "25 hours" in finding.seen
+
+
 def test_doctor_warns_with_one_of_three_nodes_down_and_reports_lost_quorum_with_two() -> None:
     """One of three is down; then two. A node that does not answer us, but is connected with others, is up."""
     gone = [{"name": "n3", "connected": False, "version": None, "format_level_max": None}]

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
-import os
-from collections.abc import Callable
+from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
@@ -16,7 +16,9 @@ from holdfast.cli.arguments import EXISTING_DIRECTORY, EXISTING_FILE, FILE_PATH,
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
-from holdfast.cli.output import fail, print_verified
+from holdfast.cli.output import fail, print_notice, print_verified
+from holdfast.cli.output_file import create_whole_file, name_partial_file
+from holdfast.connection.transport import NotSent
 from holdfast.protocol.advice import LOST_QUORUM_ADVICE
 from holdfast.wire import Code
 from holdfast_coordinator.cli.config_loading import (
@@ -37,8 +39,6 @@ READ_TIMEOUT_SECONDS: Final = 600.0
 The node first takes a low-priority snapshot, which can take minutes on a busy machine, and gives up after the same
 time.
 """
-FILE_MODE: Final = 0o600
-"""Owner-only permissions for backup files, which contain secret session IDs and possibly personal data."""
 
 
 @click.group(
@@ -74,7 +74,7 @@ def create(
     """Write a consistent backup of the running cluster to FILE.
 
     The backup includes every change acknowledged before it started. FILE is created only after verification. It
-    contains keys and session IDs, so only its owner can read it.
+    contains keys and session IDs, so only its owner can read it. A node whose backup is damaged is named and skipped.
 
     If the cluster has lost its quorum for good, stop a surviving node and pass --data-dir. The directory is only read.
     The backup then holds every log entry that this node has received, committed or not, and lacks those that it missed.
@@ -86,7 +86,8 @@ def create(
       69  no node responded, there is no leader, or the transfer was interrupted
     """
     if data_dir is None:
-        found = _write_verified(file, lambda out: asyncio.run(_download_backup(endpoints, out)))
+        with _create_backup_file(file) as out:
+            found = asyncio.run(_download_backup(endpoints, file, out))
         print_verified(file, found, as_json=as_json)
     else:
         _back_up_directory(data_dir, file, config_path, as_json=as_json)
@@ -120,7 +121,9 @@ def _back_up_directory(
         ) as replayed,
     ):
         on_progress = begin_step(f"writing {file}")
-        found = _write_verified(file, lambda out: replayed.write_backup(out, on_progress))
+        with _create_backup_file(file) as out:
+            replayed.write_backup(out, on_progress)
+            found = _inspect_backup(_flush_for_verification(file, out))
     summary = dataclasses.asdict(replayed.summary)
     if as_json:
         print_verified(file, found | {"source": summary}, as_json=True)
@@ -129,22 +132,19 @@ def _back_up_directory(
         print_warnings(replayed.summary.warnings)
 
 
-def _write_verified(file: Path, write: Callable[[IO[bytes]], None]) -> dict[str, Any]:
-    """Create `file` with the backup that `write` produces, once it has passed verification, and return its summary."""
-    partial = file.with_name(file.name + ".partial")
+@contextlib.contextmanager
+def _create_backup_file(file: Path) -> Iterator[IO[bytes]]:
+    """Yield a stream that becomes `file` after the block, which must verify it. Only its owner can read it."""
     try:
-        with open(partial, "wb", opener=_open_owner_only) as out:
-            write(out)
-            out.flush()
-            os.fsync(out.fileno())
-        found = _inspect_backup(partial)
-        partial.replace(file)
-        _sync_directory(file.parent)
+        with create_whole_file(file, may_replace=True) as out:
+            yield out
     except OSError as error:
         fail(f"{file}: {error.strerror or error}", exit_codes.FAILED)
-    finally:
-        partial.unlink(missing_ok=True)
-    return found
+
+
+def _flush_for_verification(file: Path, out: IO[bytes]) -> Path:
+    out.flush()
+    return name_partial_file(file)
 
 
 @exit_on_import_or_config_error()
@@ -155,42 +155,52 @@ def _inspect_backup(file: Path) -> dict[str, Any]:
         return backups.inspect_backup(file, ByteProgress("verifying"))
 
 
-async def _download_backup(endpoints: str, out: IO[bytes]) -> None:
-    """Write the backup from the first node that sends all of it to `out`, or print the error and exit."""
+async def _download_backup(endpoints: str, file: Path, out: IO[bytes]) -> dict[str, Any]:
+    """Write the first node's backup that passes verification to `out` and return its summary, or print the error and exit."""
+    with exit_on_import_or_config_error():
+        from holdfast_coordinator import backups
+
+    damaged: set[str] = set()
+    noticed: set[tuple[str, str]] = set()
 
     async def write_backup(response: aiohttp.ClientResponse) -> dict[str, Any]:
-        out.seek(0)  # another node's transfer may have been interrupted
+        out.seek(0)  # another node's transfer may have failed
         out.truncate()
         progress = ByteProgress("downloading")
         async for piece in response.content.iter_any():
             out.write(piece)
             progress(out.tell())
-        return {}
+        partial = _flush_for_verification(file, out)
+        try:
+            return backups.inspect_backup(partial, ByteProgress("verifying"))
+        except backups.BackupError as error:
+            damaged.add(str(response.url.origin()))
+            reason = str(error).removeprefix(f"{partial}: ")
+            raise NotSent(f"its backup is damaged: {reason}") from error
+
+    def report_failure(url: str, reason: str) -> None:
+        if (url, reason) not in noticed:
+            noticed.add((url, reason))
+            print_notice(f"no backup from {url}: {reason}")
 
     request = admin_api.AdminRequest(
         "POST", "/cluster/backup", is_idempotent=True, failover_codes=frozenset(Code)
     )
+    urls = admin_api.parse_node_urls(endpoints)
     async with admin_api.open_http_session(
         None, sock_connect=CONNECT_TIMEOUT_SECONDS, sock_read=READ_TIMEOUT_SECONDS
     ) as http:
         try:
-            await admin_api.send_to_cluster(
-                http, admin_api.parse_node_urls(endpoints), request, write_backup
+            return await admin_api.send_to_cluster(
+                http, urls, request, write_backup, report_failure
             )
         except admin_api.AdminRequestError as error:
+            if damaged:
+                fail(
+                    f"no node sent an intact backup; damaged: {', '.join(sorted(damaged))}. A node repairs itself if it "
+                    "can, so run `holdfast doctor`, and try again",
+                    exit_codes.FAILED,
+                )
             if error.exit_code == exit_codes.UNREACHABLE or error.code == Code.UNKNOWN_OUTCOME:
                 fail(f"{error}. {LOST_QUORUM_ADVICE}", error.exit_code)
             fail(str(error), error.exit_code)
-
-
-def _open_owner_only(name: str, flags: int) -> int:
-    return os.open(name, flags, FILE_MODE)
-
-
-def _sync_directory(directory: Path) -> None:
-    """Flush a directory to disk, so that a rename in it is durable."""
-    handle = os.open(directory, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)

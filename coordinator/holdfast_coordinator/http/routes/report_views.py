@@ -43,6 +43,9 @@ class StorageView(msgspec.Struct, frozen=True):
     free_bytes: int | None
     used_bytes: int | None
     store_bytes: int
+    damage: str | None
+    waiting_for_copy: bool
+    scrub_age_seconds: int
 
 
 class LockCountsView(msgspec.Struct, frozen=True):
@@ -168,6 +171,9 @@ def build_node_report_view(
             vitals.disk_free_bytes,
             vitals.disk_used_bytes,
             storage.store_bytes,
+            storage.damage,
+            storage.is_waiting_for_copy,
+            int(storage.scrub_age_seconds),
         ),
         certificates=list(vitals.certificates),
         settings={"limits": hash_limits(limits).hex(), **vitals.settings},

@@ -207,6 +207,16 @@ class Metrics:
         return encoder(self.registry), content_type
 
 
+_WITHOUT_LOCK_TABLE: Final = tuple(
+    f"holdfast_{start}"
+    for start in (
+        *("build_info", "ready", "raft_", "log_", "loop_", "journal_", "snapshot", "store_"),
+        *("scrub_", "disk_", "certificate_", "format_level_max"),
+    )
+)
+"""The prefixes of the metrics that a damaged node still reports. The others would describe an empty lock table."""
+
+
 class _NodeMetricsCollector(Collector):
     """A Prometheus collector that reads the node's state at scrape time."""
 
@@ -215,6 +225,11 @@ class _NodeMetricsCollector(Collector):
         self._node = node
 
     def collect(self) -> Iterator[Metric]:
+        for family in self._collect_all():
+            if not self._node.is_damaged or family.name.startswith(_WITHOUT_LOCK_TABLE):
+                yield family
+
+    def _collect_all(self) -> Iterator[Metric]:
         status = self._node.status()
         storage = status.storage
         report = self._node.diagnostic_report()
@@ -258,6 +273,12 @@ class _NodeMetricsCollector(Collector):
             ("snapshot_index", "Log index of the newest snapshot, or 0.", storage.snapshot_index),
             ("snapshot_bytes", "Bytes of the newest snapshot.", storage.snapshot_bytes),
             ("store_bytes", "Size of the records and the history on disk.", storage.store_bytes),
+            ("store_damaged", "1 while the store awaits a repair.", int(self._node.is_damaged)),
+            (
+                "scrub_age_seconds",
+                "Time since the store was last verified, or since the start.",
+                storage.scrub_age_seconds,
+            ),
             ("history_bytes", "Size of the history on disk.", history.bytes),
             ("history_max_bytes", "Disk budget of the history.", history.bytes_max),
             ("history_needed_bytes", "Size that the retention time needs.", history.needed_bytes),
@@ -302,6 +323,13 @@ class _NodeMetricsCollector(Collector):
             ("loop_stalls", "Event loop stalls of half an election timeout.", report.vitals.stalls),
             ("snapshots_sent", "Snapshots that brought a peer up to date.", storage.snapshots_sent),
             ("snapshots_installed", "Leader snapshots installed.", storage.snapshots_installed),
+            ("store_repairs", "Repairs from a peer's snapshot.", storage.repairs),
+            ("scrub_passes", "Complete verifications of the store.", storage.scrub_passes),
+            (
+                "scrub_damaged_files",
+                "Damaged files that scrubs found.",
+                storage.scrub_damaged_files,
+            ),
             ("forced", "Locks force-released by an operator.", counts.forced_total),
             ("deadlocks", "Acquires rejected to prevent a deadlock.", counts.deadlocks_total),
         )
@@ -322,6 +350,8 @@ class _UsageCollector(Collector):
         self._node = node
 
     def collect(self) -> Iterator[Metric]:
+        if self._node.is_damaged:
+            return
         machine, labels = self._node.machine, ("limit", "kind")
         used = GaugeMetricFamily("holdfast_limit_used", "Usage of a limit.", labels=labels)
         maximum = GaugeMetricFamily("holdfast_limit_max", "Value of a limit.", labels=labels)

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Any
 
 from crc32c import crc32c
 
-from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.errors import REPLACEMENT_ADVICE, EngineFailure
 from holdfast_coordinator.raft.storage.disk import read_file, replace_file
 
 if TYPE_CHECKING:
@@ -453,7 +453,7 @@ class PeerRegistry:
         if check != b"%08x" % crc32c(line):
             raise EngineFailure(
                 f"{where} has a wrong checksum, so this node cannot verify its peers. Restore the file "
-                "from a copy of this same directory, or replace the node with an empty data directory"
+                f"from a copy of this same directory. Or, {REPLACEMENT_ADVICE}"
             )
         fields = json.loads(line)
         if fields["format"] > FORMAT_VERSION:

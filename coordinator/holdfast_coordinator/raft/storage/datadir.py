@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from crc32c import crc32c
 
-from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.errors import REPLACEMENT_ADVICE, EngineFailure
 from holdfast_coordinator.raft.storage.disk import (
     TEMPORARY_SUFFIX,
     Directory,
@@ -133,8 +133,7 @@ def _load_or_create_identity(
     stored = fields.get("cluster"), fields.get("node")
     if version != FORMAT_VERSION or not isinstance(identity, str) or not _is_directory_id(identity):
         raise EngineFailure(
-            f"{where} cannot be read; restore it from a copy of the same data directory, or replace the node, "
-            "starting it with an empty data directory"
+            f"{where} cannot be read; restore it from a copy of the same data directory. Or, {REPLACEMENT_ADVICE}"
         )
     if stored != (cluster, node):
         raise EngineFailure(

@@ -23,7 +23,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, NoReturn
 
-from holdfast_coordinator.raft.errors import JournalError
+from holdfast_coordinator.raft.errors import REPLACEMENT_ADVICE, JournalError
 from holdfast_coordinator.raft.storage import segments
 from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX, File, read_file, replace_file
 from holdfast_coordinator.raft.storage.segments import Entry, GroupHeader, SegmentHeader
@@ -57,8 +57,8 @@ COMMAND_BYTES_MAX = 64 << 20
 
 _SEGMENT_PREFIX, _SEGMENT_SUFFIX = "journal-", ".segment"
 _RECOVERY_ADVICE = (
-    "Nothing was changed. Restore the file from a copy of this node's disk made after it last ran, or "
-    "replace the node, starting it with an empty data directory"
+    "Nothing was changed. Restore the file from a copy of this node's disk made after it last ran. Or, "
+    + REPLACEMENT_ADVICE
 )
 
 

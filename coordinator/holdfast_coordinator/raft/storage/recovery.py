@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.core.messages import ENTRY_NO_OP
-from holdfast_coordinator.raft.errors import SnapshotError
+from holdfast_coordinator.raft.errors import REPLACEMENT_ADVICE, SnapshotError
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotFileError, SnapshotInfo
 
 if TYPE_CHECKING:
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast_coordinator.raft.recovery")
 
 _RECOVERY_ADVICE = (
-    "Nothing was changed. Restore the data directory from a copy made after this node last ran. Or, only while "
-    "`holdfast status` shows a ready majority without this node, replace it, starting it with an empty data directory"
+    "Nothing was changed. Restore the data directory from a copy made after this node last ran. Or, "
+    + REPLACEMENT_ADVICE
 )
 
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 from crc32c import crc32c
 
-from holdfast_coordinator.raft.errors import JournalError
+from holdfast_coordinator.raft.errors import REPLACEMENT_ADVICE, JournalError
 from holdfast_coordinator.raft.storage.disk import Directory, File, replace_file
 
 if TYPE_CHECKING:
@@ -36,8 +36,7 @@ _CRC = struct.Struct("<I")
 _NO_VOTE = -1
 _RECOVERY_ADVICE = (
     "Without a valid vote file this node could vote twice in one term, so it does not start. Restore the "
-    "file from a copy of this node's disk made after it last ran, or replace the node, starting it with an "
-    "empty data directory"
+    "file from a copy of this node's disk made after it last ran. Or, " + REPLACEMENT_ADVICE
 )
 
 

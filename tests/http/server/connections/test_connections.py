@@ -472,6 +472,6 @@ def test_connection_limits_are_capped_by_file_descriptor_limit() -> None:
     limits = HttpLimits()
     assert descriptors.cap_connection_limits(limits, 100_000) == limits
     few = descriptors.cap_connection_limits(limits, 1_024)
-    assert (few.connections_max, few.connections_per_peer_max) == (768, 384)
+    assert (few.connections_max, few.connections_per_peer_max) == (512, 256)
     assert descriptors.cap_connection_limits(limits, 1).connections_max == 1
     assert descriptors.raise_open_file_limit() > 0

@@ -1,0 +1,108 @@
+"""Real nodes with a damaged store refuse clients, stay in the quorum, and heal without an operator."""
+
+import asyncio
+import json
+import os
+import shutil
+import signal
+
+import aiohttp
+import pytest
+
+import holdfast
+from kit.command import holdfast_command
+from kit.nodes import leader_of, readiness
+from kit.waiting import until
+
+pytestmark = pytest.mark.timeout(300)
+
+PAYMENTS = 40
+
+
+def overwrite_first_block(data_dir):
+    """Damage the done records in place, where a running node reads them."""
+    for table in data_dir.glob("store-*[0-9]/records/*.sst"):
+        with table.open("r+b") as file:
+            byte = os.pread(file.fileno(), 1, 100)[0]
+            os.pwrite(file.fileno(), bytes([byte ^ 1]), 100)
+
+
+async def get(http, url):
+    async with http.get(url) as response:
+        return response.status, await response.text()
+
+
+async def send_redis_command(address, command):
+    reader, writer = await asyncio.open_connection(*address.split(":"))
+    try:
+        writer.write(command)
+        return await reader.readline()
+    finally:
+        writer.close()
+
+
+async def test_damaged_nodes_heal_and_no_payment_or_lock_is_lost(new_cluster):
+    charges = []
+    async with (
+        new_cluster(redis=True, settings="snapshots: {keep_entries: 1}") as cluster,
+        aiohttp.ClientSession() as http,
+        holdfast.connect(cluster.endpoints, ttl=120) as client,
+    ):
+
+        @client.once("payments/{number}")
+        async def charge(number):
+            charges.append(number)
+            return os.urandom(20).hex()
+
+        async def charge_all():
+            return await asyncio.gather(*map(charge, range(PAYMENTS)))
+
+        async def wait_for_repair(name):
+            await until(lambda: "store_repaired" in cluster.log(name))
+            await until(lambda: readiness(http, cluster.url(name)), lambda status: status == 200)
+
+        receipts = await charge_all()
+        async with client.lock("held") as grant:
+            first = await leader_of(cluster, http)
+            second, third = (name for name in cluster.names if name != first)
+            for name in (first, second):
+                async with http.post(f"{cluster.url(name)}/v1/cluster/backup") as snapshot:
+                    await snapshot.read()
+
+            # A read meets the damage on the leader, which is needed for the quorum.
+            await cluster.kill(third)
+            overwrite_first_block(cluster.data_dir(first))
+            assert await charge_all() == receipts
+            await wait_for_repair(first)
+
+            # A node starts without its store while no peer runs.
+            await cluster.kill(second)
+            cluster.signal(first, signal.SIGSTOP)
+            try:
+                shutil.rmtree(next(cluster.data_dir(second).glob("store-*[0-9]")))
+                await cluster.start_without_waiting(second)
+                url = cluster.url(second)
+                assert await readiness(http, url) == 503
+                status, text = await get(http, f"{url}/v1/locks?key=payments/1&consistency=local")
+                assert (status, "damaged" in text) == (503, True)
+                metrics = (await get(http, f"{url}/metrics"))[1]
+                assert "holdfast_store_damaged 1.0" in metrics
+                assert "holdfast_locks_held" not in metrics
+                reply = await until(
+                    lambda: send_redis_command(
+                        cluster.redis[second], b"*2\r\n$3\r\nGET\r\n$4\r\nheld\r\n"
+                    ),
+                    ignoring=(ConnectionError,),
+                )
+                assert reply.startswith(b"-LOADING this node's store is damaged")
+                _, said = await holdfast_command("doctor", "--endpoints", url, "--seconds", 0.1)
+                assert "the node serves no clients" in " ".join(said.split())
+            finally:
+                cluster.signal(first, signal.SIGCONT)
+            await wait_for_repair(second)
+
+            assert await charge_all() == receipts
+            _, held = await get(http, f"{url}/v1/locks?key=held")
+            assert [each["token"] for each in json.loads(held)["holders"]] == [grant.token]
+        assert sorted(charges) == list(range(PAYMENTS))
+        assert not any("node_failed" in cluster.log(name) for name in cluster.names)
