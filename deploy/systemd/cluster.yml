@@ -1,5 +1,5 @@
-# /etc/holdfast/cluster.yml: the same file on all three machines. docs/reference/configuration.md has every setting, docs/operations/security.md says how
-# the certificates are made.
+# An example of /etc/holdfast/cluster.yml for your own authorities, with client certificates (docs/operations/security.md). `holdfast init`
+# writes one with bearer tokens, and all that it needs. docs/reference/configuration.md has every setting.
 cluster: payments
 data_dir: /var/lib/holdfast
 redis_databases: separate
@@ -9,6 +9,11 @@ nodes:
   - {name: n2, http: n2.example:7601, raft: 10.0.0.2:7701}
   - {name: n3, http: n3.example:7601, raft: 10.0.0.3:7701}
 # The unit gives the secret (HOLDFAST_SECRET_FILE).
+
+raft_tls:
+  ca: /etc/holdfast/tls/nodes-ca.pem
+  certificate: /etc/holdfast/tls/{node}.pem
+  key: /etc/holdfast/tls/{node}.key
 
 http_tls:
   certificate: /etc/holdfast/tls/{node}-http.pem
@@ -20,7 +25,7 @@ access:
   identities:
     - name: payments
       certificate_names: [payments.workers.example]
-      may: [{rights: [acquire, read], prefixes: [payments/]}]
+      may: [{rights: [acquire, read], prefixes: [payments/, customers/]}]
     - name: operators
       certificate_names: [operators.example]
       may: [{rights: [read, force, admin]}]

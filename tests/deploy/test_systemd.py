@@ -12,6 +12,7 @@ import pytest
 from deploy_files import KIT, run, tool
 
 from holdfast.cli import exit_codes
+from holdfast_coordinator.access import Right
 from holdfast_coordinator.config import ENV_SECRET_FILE, load
 from holdfast_coordinator.server import EXIT_CONFIGURATION, LEADERSHIP_TRANSFER_SECONDS
 
@@ -100,3 +101,7 @@ def test_example_cluster_config_loads_with_the_secret_file_of_the_systemd_unit(
     config = load(KIT / "systemd" / "cluster.yml", {ENV_SECRET_FILE: str(secret)})
     assert config.warnings == ()
     assert str(config.data_dir) == "/var/lib/" + Unit()["Service"]["StateDirectory"]
+    workers, _operators = config.access.identities
+    for key in ("payments/7/collect", "customers/7"):  # the keys of the README's handler
+        assert workers.can_access(Right.ACQUIRE, key)
+        assert workers.can_access(Right.READ, key)

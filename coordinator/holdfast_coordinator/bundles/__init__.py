@@ -1,0 +1,20 @@
+"""The bundles that `holdfast init` writes: one for each node, one for the workers and one for the operator.
+
+The authority's key and the operator's token are only in the operator's bundle, and the workers' bundle has no cluster secret.
+
+`hosts` parses the arguments, `authority` signs certificates, and `cluster_file` writes and extends cluster.yml. `contents`
+decides what each bundle contains, and `directory` reads and writes the disk. `files/` has the templates and the systemd unit.
+"""
+
+from __future__ import annotations
+
+from importlib import resources
+
+
+class BundleError(Exception):
+    """The arguments or the operator's bundle are unusable. Nothing was written; the message gives the remedy."""
+
+
+def read_packaged_file(name: str) -> str:
+    """Return the text of a file in `files/`."""
+    return resources.files(__name__).joinpath("files", name).read_text(encoding="utf-8")

@@ -1,0 +1,137 @@
+"""The files of each bundle, as a mapping from relative paths to contents. Nothing here writes to the disk."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+import shlex
+from dataclasses import dataclass, field
+from string import Template
+from typing import TYPE_CHECKING, Final
+
+from holdfast.cli.commands.credential import BEARER_PREFIX, RANDOM_BYTES
+from holdfast_coordinator.bundles import read_packaged_file
+from holdfast_coordinator.bundles.authority import Authority
+from holdfast_coordinator.bundles.cluster_file import render_config
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+    from datetime import datetime
+    from pathlib import Path
+
+    from holdfast_coordinator.bundles.hosts import Node
+
+Files = dict[str, bytes]
+
+OPERATOR: Final = "operator"
+WORKERS: Final = "workers"
+METRICS: Final = "metrics"
+"""The identities of a new cluster. The first two are also the folders of their bundles."""
+WORKERS_FOLDER: Final = "/etc/holdfast/workers"
+"""Where the workers' holdfast.env expects its bundle, because systemd and Docker expand nothing in such a file."""
+
+_SERVICE_ENVIRONMENT: Final = b"""\
+# The option has no effect on a data directory in use. Without it, a cluster that has lost all directories does not start empty.
+HOLDFAST_SERVE_OPTIONS=--bootstrap
+"""
+_ENDPOINTS_LINE: Final = re.compile(rb"^export HOLDFAST_ENDPOINTS='[^'\n]+(?=')", re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """What the bundles of the nodes are made from."""
+
+    nodes: Sequence[Node]
+    config_text: str = field(repr=False)
+    secret: bytes = field(repr=False)
+    """The content of the secret's file."""
+    authority: Authority
+    trusted: bytes
+    """The certificates of all trusted authorities; there are two while one replaces the other."""
+    base_text: str = field(repr=False)
+    """The operator's cluster.yml before any node was added."""
+
+
+def create_cluster(
+    name: str, nodes: Sequence[Node], now: datetime
+) -> tuple[Cluster, dict[str, str]]:
+    """Generate the secret and the authority of a new cluster, and return it with the token of each identity."""
+    tokens = {
+        identity: BEARER_PREFIX + secrets.token_urlsafe(RANDOM_BYTES)
+        for identity in (WORKERS, OPERATOR, METRICS)
+    }
+    authority = Authority.create(name, now)
+    secret = f"{secrets.token_hex(RANDOM_BYTES)}\n".encode()
+    config_text = render_config(name, nodes, tokens)
+    trusted = authority.export().certificate
+    return Cluster(nodes, config_text, secret, authority, trusted, config_text), tokens
+
+
+def build_node_bundles(
+    cluster: Cluster, now: datetime, expiry: datetime, wheel: Mapping[str, bytes]
+) -> Files:
+    """Return a bundle with new certificates for each node; `wheel` is the program's file, or empty."""
+    return {
+        f"{node.name}/{name}": content
+        for node in cluster.nodes
+        for name, content in {**_build_node_bundle(cluster, node, now, expiry), **wheel}.items()
+    }
+
+
+def _build_node_bundle(cluster: Cluster, node: Node, now: datetime, expiry: datetime) -> Files:
+    hosts = [each.host for each in node.addresses if not each.is_unspecified]
+    raft = cluster.authority.issue_for_raft(node.name, now, expiry)
+    http = cluster.authority.issue_for_http(node.name, hosts, now, expiry)
+    # install.sh writes them in this order: a running node must trust an authority before it shows its certificates.
+    installed = {
+        "cluster.secret": cluster.secret,
+        "tls/ca.pem": cluster.trusted,
+        f"tls/{node.name}.pem": raft.certificate,
+        f"tls/{node.name}.key": raft.key,
+        f"tls/{node.name}-http.pem": http.certificate,
+        f"tls/{node.name}-http.key": http.key,
+        "cluster.yml": cluster.config_text.encode(),
+        "holdfast.env": _SERVICE_ENVIRONMENT,
+        "holdfast.sysusers": read_packaged_file("holdfast.sysusers").encode(),
+        "holdfast@.service": read_packaged_file("holdfast@.service").encode(),
+    }
+    base = hashlib.sha256(cluster.base_text.encode()).hexdigest()
+    manifest = f"{node.name} {round(now.timestamp() * 1000)} {base}\n" + "".join(
+        f"{hashlib.sha256(content).hexdigest()} {name}\n" for name, content in installed.items()
+    )
+    script = read_packaged_file("install.sh")
+    return {**installed, "manifest": manifest.encode(), "install.sh": script.encode()}
+
+
+def build_caller_bundles(cluster: Cluster, tokens: Mapping[str, str], directory: Path) -> Files:
+    """Return the bundles of the workers and of the operator, which will be written to the absolute path `directory`."""
+    endpoints = ",".join(node.url for node in cluster.nodes)
+    files = {
+        f"{WORKERS}/holdfast.env": (
+            f"# For EnvironmentFile= of systemd and --env-file of Docker, with this bundle at {WORKERS_FOLDER}.\n"
+            f"HOLDFAST_ENDPOINTS={endpoints}\n"
+            f"HOLDFAST_CA_FILE={WORKERS_FOLDER}/ca.pem\n"
+            f"HOLDFAST_BEARER_FILE={WORKERS_FOLDER}/{WORKERS}.token\n"
+        ).encode(),
+        f"{OPERATOR}/ca.key": cluster.authority.export().key,
+        f"{OPERATOR}/cluster.secret": cluster.secret,
+        f"{OPERATOR}/cluster.yml": cluster.config_text.encode(),
+        f"{OPERATOR}/{METRICS}.token": f"{tokens[METRICS]}\n".encode(),
+    }
+    config_line = 'export HOLDFAST_CONFIG="$holdfast_bundle/cluster.yml"\n'
+    for identity, more in ((WORKERS, ""), (OPERATOR, config_line)):
+        folder = shlex.quote(str(directory / identity))
+        script = Template(read_packaged_file("env.sh.template")).substitute(
+            identity=identity, endpoints=endpoints, folder=folder, more=more
+        )
+        files[f"{identity}/env.sh"] = script.encode(errors="surrogateescape")
+        files[f"{identity}/ca.pem"] = cluster.trusted
+        files[f"{identity}/{identity}.token"] = f"{tokens[identity]}\n".encode()
+    return files
+
+
+def append_endpoints(script: bytes, nodes: Sequence[Node]) -> bytes:
+    """Return an env.sh with the URLs of `nodes` behind its endpoints, or unchanged if their line was rewritten."""
+    urls = "".join(f",{node.url}" for node in nodes).encode()
+    return _ENDPOINTS_LINE.sub(lambda line: line[0] + urls, script, count=1)

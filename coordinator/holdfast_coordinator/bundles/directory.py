@@ -1,0 +1,281 @@
+"""Writes the directory of bundles, and later the updates in it, completely or not at all.
+
+Only the owner can read what is written, whatever the umask. No file is replaced, except that added nodes are entered in the
+operator's cluster.yml and env.sh.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import errno
+import fcntl
+import os
+import re
+import shutil
+import tempfile
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from holdfast.cli.output_file import PRIVATE_MODE, create_whole_file
+from holdfast_coordinator import config
+from holdfast_coordinator.bundles import BundleError, cluster_file, contents, hosts
+from holdfast_coordinator.bundles.authority import Authority
+from holdfast_coordinator.bundles.contents import OPERATOR, Cluster, Files
+from holdfast_coordinator.bundles.hosts import Node
+from holdfast_coordinator.config.file import read_config_text
+from holdfast_coordinator.config.nodes import topology_warnings
+from holdfast_coordinator.config.secrets import load_secret
+from holdfast_coordinator.config.types import NAME_RULE, is_valid_name
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+PRIVATE_FOLDER_MODE: Final = 0o700
+_UPDATE_FOLDER: Final = re.compile(r"update-([0-9]+)")
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """The arguments that a new cluster and an update have in common."""
+
+    directory: Path
+    hosts: Sequence[str]
+    now: datetime
+    days: int
+    """The lifetime of the nodes' certificates."""
+    wheel: Mapping[str, bytes]
+    """The program's file name and content, or nothing."""
+
+
+@dataclass(frozen=True, slots=True)
+class Written:
+    """The result of a request: `folder` has a bundle for each of `nodes`, of which `added` are new."""
+
+    folder: Path
+    operator: Path
+    nodes: Sequence[Node]
+    added: Sequence[Node]
+    expiry: datetime
+    warnings: Sequence[str]
+
+
+def write_new_cluster(request: Request, name: str) -> Written:
+    """Write all bundles of a new cluster into a directory that is missing or empty.
+
+    Raises:
+        BundleError: An argument is invalid.
+        OSError: The directory has content, or cannot be written.
+    """
+    if not is_valid_name(name):
+        raise BundleError(f"{name!r} is not a valid cluster name: use {NAME_RULE}")
+    directory, nodes = request.directory, hosts.plan_new_cluster(request.hosts)
+    cluster, tokens = contents.create_cluster(name, nodes, request.now)
+    expiry, warnings = _plan_certificates(cluster, request)
+    files = {
+        **contents.build_node_bundles(cluster, request.now, expiry, request.wheel),
+        **contents.build_caller_bundles(cluster, tokens, directory.absolute()),
+        ".gitignore": b"*\n",
+    }
+    with _create_tree(directory, files):
+        return Written(directory, directory / OPERATOR, nodes, nodes, expiry, warnings)
+
+
+def write_update(request: Request) -> Written:
+    """Write new bundles for all nodes of the operator's cluster.yml, and for any further hosts, into `update-N`.
+
+    Raises:
+        BundleError: An argument or the operator's bundle is invalid.
+        ConfigError: The operator's cluster.yml is invalid.
+        OSError: A file cannot be read or written.
+    """
+    directory = request.directory
+    operator = _find_operator_bundle(directory)
+    with _lock_folder(operator):
+        cluster, warnings = _load_cluster(operator)
+        added = hosts.plan_added_nodes(request.hosts, cluster.nodes)
+        edits: dict[Path, bytes] = {}
+        if added:
+            text = cluster_file.insert_nodes(cluster.config_text, added)
+            cluster = dataclasses.replace(cluster, nodes=[*cluster.nodes, *added], config_text=text)
+            edits, edit_warnings = _plan_edits(operator, text, added)
+            warnings += edit_warnings
+        expiry, certificate_warnings = _plan_certificates(cluster, request)
+        matches = (_UPDATE_FOLDER.fullmatch(each.name) for each in directory.iterdir())
+        folder = directory / f"update-{max((int(m[1]) for m in matches if m), default=0) + 1}"
+        files = contents.build_node_bundles(cluster, request.now, expiry, request.wheel)
+        with _create_tree(folder, files):
+            _replace_files(edits)
+    return Written(folder, operator, cluster.nodes, added, expiry, warnings + certificate_warnings)
+
+
+def _plan_certificates(cluster: Cluster, request: Request) -> tuple[datetime, list[str]]:
+    """Return when the new certificates expire, and the warnings about them and about the nodes."""
+    wanted, limit = request.now + timedelta(days=request.days), cluster.authority.expiry
+    remedy = "replace the authority (docs/operations/security.md)"
+    if limit <= request.now:
+        raise BundleError(f"the authority expired on {limit:%Y-%m-%d}; {remedy}")
+    configured = (config.NodeConfig(n.name, n.http, n.raft, Path()) for n in cluster.nodes)
+    warnings = topology_warnings(tuple(configured))
+    warnings += hosts.find_shared_machine_warnings(cluster.nodes)
+    if limit < wanted:
+        warnings.append(f"the certificates expire with the authority on {limit:%Y-%m-%d}; {remedy}")
+    return min(wanted, limit), warnings
+
+
+def _plan_edits(
+    operator: Path, config_text: str, added: Sequence[Node]
+) -> tuple[dict[Path, bytes], list[str]]:
+    """Return the operator's files with the added nodes, and a warning if env.sh cannot take them."""
+    edits, script = {operator / "cluster.yml": config_text.encode()}, operator / "env.sh"
+    before = script.read_bytes() if script.exists() else b""
+    if (after := contents.append_endpoints(before, added)) == before:
+        return edits, [f"{script} was not changed; add the new nodes to your HOLDFAST_ENDPOINTS"]
+    return {**edits, script: after}, []
+
+
+def _find_operator_bundle(directory: Path) -> Path:
+    for folder in (directory / OPERATOR, directory):
+        if (folder / "ca.key").exists():
+            return folder
+    raise BundleError(
+        f"there is no {directory / OPERATOR / 'ca.key'}; pass --directory with the folder that `holdfast init` wrote, or "
+        "with the operator's bundle"
+    )
+
+
+def _load_cluster(operator: Path) -> tuple[Cluster, list[str]]:
+    """Read the operator's bundle, and return it with warnings about settings that ignore the new certificates."""
+    path = operator / "cluster.yml"
+    loaded = config.load(path, {})
+    if loaded.secondary_secret is not None:
+        raise BundleError(
+            f"{path} has a secondary secret, which bundles do not carry; finish the rotation first"
+        )
+    secret = (operator / "cluster.secret").read_bytes()
+    if loaded.secret != load_secret(path, None, "cluster.secret", {})[0]:
+        raise BundleError(
+            f"{path} does not use the secret in cluster.secret, which the nodes would get; put the current secret there, and "
+            "write secret_file: cluster.secret"
+        )
+    trusted = (operator / "ca.pem").read_bytes()
+    if b"PRIVATE KEY-----" in trusted:
+        raise BundleError(
+            f"{operator / 'ca.pem'} contains a private key, which would go to every node; remove it"
+        )
+    try:
+        authority = Authority.load(trusted, (operator / "ca.key").read_bytes())
+    except ValueError as error:
+        raise BundleError(
+            f"ca.pem and ca.key in {operator} cannot sign: {error}; put back the files that `holdfast init` wrote"
+        ) from None
+    warnings = []
+    for setting, suffix in (("raft_tls", ".pem"), ("http_tls", "-http.pem")):
+        tls, issued = getattr(loaded, setting), f"tls/{{node}}{suffix}"
+        if tls is None or not tls.files_for_node("{node}").certificate.match(issued):
+            warnings.append(f"{path}: {setting} does not name {issued}, so the nodes ignore it")
+    nodes = [Node(each.name, each.http, each.raft, each.redis) for each in loaded.nodes]
+    text = read_config_text(path)
+    return Cluster(nodes, text, secret, authority, trusted, text), warnings
+
+
+@contextlib.contextmanager
+def _lock_folder(folder: Path) -> Iterator[None]:
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            detail = "another `holdfast init` is using it; try again when that has finished"
+            raise BlockingIOError(errno.EAGAIN, detail, str(folder)) from None
+        yield
+    finally:
+        os.close(descriptor)
+
+
+@contextlib.contextmanager
+def _create_tree(directory: Path, files: Files) -> Iterator[None]:
+    """Write `files` into a missing or empty directory, and remove them again if that or the block fails."""
+    with contextlib.ExitStack() as undo:
+        for folder in reversed([directory, *directory.parents]):
+            if not os.path.lexists(folder):
+                _create_folder(folder)
+                undo.callback(_remove_if_empty, folder)
+        with _lock_folder(directory):
+            if (found := next(directory.iterdir(), None)) is not None:
+                raise FileExistsError(
+                    errno.EEXIST,
+                    f"is not empty (it has {found.name}), and nothing was overwritten. Choose another --directory, or "
+                    "change its cluster with --add or --renew",
+                    str(directory),
+                )
+            # Bundles appear only when all are written, so that a killed command leaves none that looks usable.
+            staging = Path(tempfile.mkdtemp(prefix="unfinished-", dir=directory))
+            undo.callback(_remove, staging)
+            staging.chmod(PRIVATE_FOLDER_MODE)
+            _write_files(staging, files)
+            for entry in list(staging.iterdir()):
+                undo.callback(_remove, directory / entry.name)
+                entry.rename(directory / entry.name)
+            staging.rmdir()
+            _sync_folder(directory)
+            yield
+        undo.pop_all()
+
+
+def _write_files(root: Path, files: Files) -> None:
+    folders = sorted({root / parent for name in files for parent in Path(name).parents} - {root})
+    for folder in folders:
+        _create_folder(folder)
+    for name, content in files.items():
+        descriptor = os.open(root / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE_MODE)
+        with open(descriptor, "wb") as stream:  # noqa: PTH123 - a descriptor has no path
+            os.fchmod(descriptor, 0o700 if name.endswith("/install.sh") else PRIVATE_MODE)
+            stream.write(content)
+            stream.flush()
+            os.fsync(descriptor)
+    for folder in folders:
+        _sync_folder(folder)
+
+
+def _replace_files(edits: Mapping[Path, bytes]) -> None:
+    """Replace the content of all files, or of none."""
+    with contextlib.ExitStack() as undo:
+        for path, content in edits.items():
+            before = path.read_bytes()
+            _replace_file(path, content)
+            undo.callback(_replace_file, path, before)
+        undo.pop_all()
+
+
+def _replace_file(path: Path, content: bytes) -> None:
+    with create_whole_file(path, may_replace=True) as stream:
+        os.fchmod(stream.fileno(), PRIVATE_MODE)
+        stream.write(content)
+
+
+def _create_folder(folder: Path) -> None:
+    folder.mkdir(PRIVATE_FOLDER_MODE)
+    folder.chmod(PRIVATE_FOLDER_MODE)
+
+
+def _sync_folder(folder: Path) -> None:
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
+
+
+def _remove_if_empty(folder: Path) -> None:
+    if next(folder.iterdir(), None) is None:
+        folder.rmdir()

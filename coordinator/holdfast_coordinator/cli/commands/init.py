@@ -1,0 +1,191 @@
+"""The `holdfast init` command, which writes everything that a secured cluster needs."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import zipfile
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from holdfast.cli import exit_codes
+from holdfast.cli.arguments import EXISTING_FILE
+from holdfast.cli.options import json_option
+from holdfast.cli.output import fail, print_json, print_line
+from holdfast_coordinator.bundles import BundleError
+from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error, print_warnings
+
+if TYPE_CHECKING:
+    from holdfast_coordinator.bundles.directory import Written
+
+CLUSTER_NAME_DEFAULT: Final = "holdfast"
+CERTIFICATE_DAYS_DEFAULT: Final = 365
+CERTIFICATE_DAYS_MAX: Final = 3650
+"""The lifetime of a new authority."""
+_WHEEL_NAME: Final = re.compile(r"holdfast_locks-[\w.+!-]+\.whl")
+
+
+@click.command(short_help="Write the bundles that set up a secured cluster.")
+@click.argument("hosts", nargs=-1, metavar="[HOST]...")
+@click.option(
+    "--directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    default="holdfast-cluster",
+    show_default=True,
+    help="The folder of the bundles. For a new cluster it must be missing or empty.",
+)
+@click.option("--name", help=f"The name of a new cluster (default: {CLUSTER_NAME_DEFAULT}).")
+@click.option(
+    "--wheel",
+    type=EXISTING_FILE,
+    help="Put this wheel of Holdfast into each node's bundle, for machines without /opt/holdfast.",
+)
+@click.option(
+    "--days",
+    type=click.IntRange(1, CERTIFICATE_DAYS_MAX),
+    default=CERTIFICATE_DAYS_DEFAULT,
+    show_default=True,
+    help="The lifetime of the nodes' certificates.",
+)
+@click.option("--add", "adds", is_flag=True, help="Add the HOSTs to the cluster in --directory.")
+@click.option("--renew", "renews", is_flag=True, help="Issue new certificates for all its nodes.")
+@json_option
+@exit_on_import_or_config_error()
+def init(
+    hosts: tuple[str, ...],
+    directory: Path,
+    name: str | None,
+    wheel: Path | None,
+    days: int,
+    adds: bool,
+    renews: bool,
+    as_json: bool,
+) -> None:
+    """Write a bundle for the node on each HOST, one for workers and one for the operator.
+
+    Together they have cluster.yml, the cluster secret, an authority, certificates, tokens, and the systemd unit with its
+    install step. No machine is contacted.
+
+    HOST is the name or IP address at which callers and the other nodes reach a machine. HOST:PORT changes the HTTP port from
+    7601. The Raft port is 100 higher, or else HOST:PORT:RAFT_PORT. Put an IPv6 address with a port in brackets.
+
+    --add and --renew write new bundles for all nodes into a new folder, from the operator's cluster.yml. --add also enters
+    the nodes in that file and in the operator's env.sh. No other file is ever changed.
+
+    \b
+      holdfast init a.example b.example c.example
+      holdfast init --add d.example e.example
+      holdfast init --renew
+
+    \b
+    Exit codes:
+      0  the bundles were written
+      1  the folder is not empty, or a file cannot be read or written
+      2  invalid arguments or configuration
+    """
+    if renews and (hosts or adds):
+        raise click.UsageError("--renew takes no HOST and no --add; --add renews all nodes too")
+    if not renews and not hosts:
+        raise click.UsageError("name the machines, as in: holdfast init HOST HOST HOST")
+    if name is not None and (adds or renews):
+        raise click.UsageError("--name is only for a new cluster; leave it out")
+    if not (adds or renews) and hosts[0] in ("add", "renew"):
+        raise click.UsageError(f"{hosts[0]!r} is an option: holdfast init --{hosts[0]}")
+    from holdfast_coordinator.bundles import directory as bundles
+
+    now = datetime.now(UTC)  # certificates are valid by the wall clock
+    request = bundles.Request(directory, hosts, now, days, _read_wheel(wheel))
+    try:
+        if adds or renews:
+            written = bundles.write_update(request)
+        else:
+            cluster = CLUSTER_NAME_DEFAULT if name is None else name
+            written = bundles.write_new_cluster(request, cluster)
+    except BundleError as error:
+        fail(str(error), exit_codes.USAGE)
+    print_warnings(written.warnings)
+    if as_json:
+        print_json(_summarize(written))
+        return
+    steps = _list_update_steps(written) if adds or renews else _list_first_steps(written, wheel)
+    for line in (*_list_node_bundles(written), *steps):
+        print_line(line)
+
+
+def _read_wheel(wheel: Path | None) -> dict[str, bytes]:
+    if wheel is None:
+        return {}
+    if not _WHEEL_NAME.fullmatch(wheel.name) or not zipfile.is_zipfile(wheel):
+        fail(
+            f"--wheel: {wheel} is not a wheel of Holdfast; build one in a clone with: pip wheel --no-deps .",
+            exit_codes.USAGE,
+        )
+    return {wheel.name: wheel.read_bytes()}
+
+
+def _summarize(written: Written) -> dict[str, object]:
+    nodes = [
+        {
+            "name": node.name,
+            "http": node.url,
+            "raft": str(node.raft),
+            "bundle": str(written.folder / node.name),
+            "new": node in written.added,
+        }
+        for node in written.nodes
+    ]
+    return {
+        "directory": str(written.folder),
+        "nodes": nodes,
+        "expires": written.expiry.isoformat(timespec="seconds"),
+        "warnings": written.warnings,
+    }
+
+
+def _list_node_bundles(written: Written) -> list[str]:
+    return [
+        f"Wrote {written.folder}, with certificates until {written.expiry:%Y-%m-%d}:",
+        *(
+            f"  {node.name + '/':10} for {node.http.host} (HTTPS port {node.http.port}, Raft port {node.raft.port})"
+            for node in written.nodes
+        ),
+    ]
+
+
+def _list_first_steps(written: Written, wheel: Path | None) -> list[str]:
+    without_wheel = [
+        "   A machine without /opt/holdfast also needs the wheel in that folder: pip wheel --no-deps ."
+    ]
+    return [
+        "  workers/   for programs that take locks; after `. workers/env.sh`, holdfast.connect() needs no argument",
+        "  operator/  for you alone: it has the authority's key. Back it up",
+        "Next:",
+        _format_install_step(written),
+        *(without_wheel if wheel is None else ()),
+        f"2. {_format_source_command(written)} && holdfast doctor",
+    ]
+
+
+def _list_update_steps(written: Written) -> list[str]:
+    steps = ["Next:", _format_install_step(written)]
+    if not written.added:
+        return [
+            *steps,
+            f"2. {_format_source_command(written)} && holdfast reload && holdfast doctor",
+        ]
+    return [
+        *steps,
+        f"2. {_format_source_command(written)} && holdfast members apply && holdfast doctor",
+        f"3. Add to the workers' HOLDFAST_ENDPOINTS: {','.join(node.url for node in written.added)}",
+    ]
+
+
+def _format_install_step(written: Written) -> str:
+    return f"1. Copy each node's folder to its machine, and run there: sudo sh {written.nodes[0].name}/install.sh"
+
+
+def _format_source_command(written: Written) -> str:
+    return f". {shlex.quote(str(written.operator.absolute() / 'env.sh'))}"

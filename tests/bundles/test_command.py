@@ -1,0 +1,258 @@
+"""What `holdfast init` writes for a new cluster, and later for added nodes and new certificates."""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import ssl
+import stat
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+import yaml
+
+import holdfast
+from holdfast_coordinator import config, server_certificates
+from holdfast_coordinator.access import Right
+from holdfast_coordinator.bundles import BundleError, cluster_file, directory, hosts
+from holdfast_coordinator.bundles.authority import Authority
+from kit.command import run, run_for_json
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.fixture(autouse=True)
+def fast_disk(monkeypatch):
+    """A command syncs sixty files, and no test here depends on that."""
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+
+
+def read_tree(folder):
+    files = (each for each in folder.rglob("*") if each.is_file())
+    return {str(each.relative_to(folder)): each.read_bytes() for each in files}
+
+
+def shake_hands(bundle, host, authority):
+    """Connect in memory to the node's HTTPS as a client on Python 3.13 does."""
+    client = holdfast.tls_context(ca_file=authority)
+    client.verify_flags |= ssl.VERIFY_X509_STRICT
+    files = config.load(bundle / "cluster.yml", {}).http_tls.files_for_node(bundle.name)
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    caller = client.wrap_bio(back, there, server_hostname=host)
+    node = server_certificates.load_server_context(files).wrap_bio(there, back, server_side=True)
+    for end in (caller, node):
+        with pytest.raises(ssl.SSLWantReadError):
+            end.do_handshake()
+    caller.do_handshake()
+
+
+@pytest.mark.parametrize(
+    ("node", "host"), [("n1", "a.example"), ("n2", "192.0.2.2"), ("n3", "2001:db8::3")]
+)
+def test_node_bundle_passes_strict_verification_for_its_host_only(original_bundles, node, host):
+    loaded = config.load(original_bundles / node / "cluster.yml", {})
+    assert [*loaded.warnings, *loaded.check_certificates(node)] == []
+    authority = original_bundles / "workers/ca.pem"
+    shake_hands(original_bundles / node, host, authority)
+    with pytest.raises(ssl.SSLCertVerificationError, match="mismatch"):
+        shake_hands(original_bundles / node, "other.example", authority)
+
+
+def test_operators_file_can_be_checked_without_the_certificates_of_a_node(original_bundles):
+    summary = run_for_json("config", "check", original_bundles / "operator/cluster.yml")
+    (warning,) = summary["warnings"]
+    assert "certificates were not checked" in warning
+
+
+def test_each_secret_is_only_in_the_bundles_that_need_it(original_bundles):
+    files = read_tree(original_bundles)
+    for secret, holders in {
+        "operator/ca.key": {"operator"},
+        "operator/operator.token": {"operator"},
+        "operator/cluster.secret": {"operator", "n1", "n2", "n3"},
+        "workers/workers.token": {"workers"},
+        "n1/tls/n1.key": {"n1"},
+        "n1/tls/n1-http.key": {"n1"},
+    }.items():
+        found = {name.split("/")[0] for name in files if files[secret].strip() in files[name]}
+        assert found == holders, secret
+
+
+def test_tokens_have_the_rights_of_their_roles(original_bundles):
+    access = config.load(original_bundles / "operator/cluster.yml", {}).access
+    for file, rights in {
+        "workers/workers.token": {Right.ACQUIRE, Right.READ},
+        "operator/operator.token": set(Right),
+        "operator/metrics.token": set(),
+    }.items():
+        identity = access.identify_by_token((original_bundles / file).read_bytes().strip())
+        assert identity.rights == dict.fromkeys(rights, ("",))
+
+
+def test_bundle_has_the_unit_of_the_deploy_folder(original_bundles):
+    for name in ("holdfast@.service", "holdfast.sysusers"):
+        shipped = ROOT / "deploy/systemd" / name
+        assert shipped.is_symlink()
+        assert (original_bundles / "n1" / name).read_bytes() == shipped.read_bytes()
+
+
+@pytest.mark.parametrize(("umask", "count"), [(0o000, 1), (0o777, 7)])
+def test_only_the_owner_has_access_whatever_the_umask(tmp_path, umask, count):
+    before = os.umask(umask)
+    try:
+        arguments = (f"host-{number}" for number in range(count))
+        run_for_json("init", *arguments, "--name", "1e3", "--directory", tmp_path / "a/b")
+    finally:
+        os.umask(before)
+    for path in tmp_path.rglob("*"):
+        expected = 0o700 if path.is_dir() or path.name == "install.sh" else 0o600
+        assert stat.S_IMODE(path.stat().st_mode) == expected, path
+    loaded = config.load(tmp_path / f"a/b/n{count}/cluster.yml", {})
+    assert (loaded.cluster, len(loaded.nodes)) == ("1e3", count)
+
+
+def test_empty_directory_is_used_and_then_never_overwritten(tmp_path):
+    first = run("init", "a", "--directory", tmp_path)
+    assert "sudo sh n1/install.sh" in first.stdout
+    assert "the cluster has one node" in first.stderr
+    before = read_tree(tmp_path)
+    assert before["operator/operator.token"].strip().decode() not in first.output
+    second = run("init", "a", "--directory", tmp_path)
+    assert (second.exit_code, read_tree(tmp_path)) == (1, before)
+    assert "nothing was overwritten" in second.stderr
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ([], "name the machines"),
+        (["a", "b", "a"], "already an address"),
+        (["a", "--name", "a: b"], "not a valid cluster name"),
+        (["a", "--wheel", __file__], "not a wheel of Holdfast"),
+        (["renew"], "holdfast init --renew"),
+        (["--renew", "a"], "takes no HOST"),
+        (["--add", "a"], "pass --directory"),
+    ],
+)
+def test_invalid_arguments_exit_2_and_write_nothing(tmp_path, arguments, message):
+    result = run("init", *arguments, "--directory", tmp_path / "new")
+    assert (result.exit_code, list(tmp_path.iterdir())) == (2, [])
+    assert message in result.stderr
+
+
+def fail_call(monkeypatch, owner, name, number):
+    """Let one call of a function fail as on a full disk."""
+    calls, original = iter(range(1, 1000)), getattr(owner, name)
+
+    def failing(*arguments):
+        if next(calls) == number:
+            raise OSError(errno.ENOSPC, "No space left on device", "file")
+        return original(*arguments)
+
+    monkeypatch.setattr(owner, name, failing)
+
+
+@pytest.mark.parametrize(("owner", "name"), [(os, "fsync"), (Path, "rename")])
+def test_failed_write_leaves_nothing(tmp_path, monkeypatch, owner, name):
+    fail_call(monkeypatch, owner, name, 3)
+    result = run("init", "a", "--directory", tmp_path / "a/b")
+    assert (result.exit_code, list(tmp_path.iterdir())) == (1, [])
+
+
+def test_add_that_fails_at_its_last_file_is_undone(bundles, monkeypatch):
+    before = read_tree(bundles)
+    fail_call(monkeypatch, Path, "replace", 2)
+    assert run("init", "--add", "d", "--directory", bundles).exit_code == 1
+    assert read_tree(bundles) == before
+    assert not (bundles / "update-1").exists()
+
+
+def test_renewal_changes_no_file_and_carries_the_operators_edits(bundles):
+    edited = bundles / "operator/cluster.yml"
+    edited.write_text(edited.read_text().replace("a.example", "moved.example") + "epoch: 1  # é\n")
+    before = read_tree(bundles)
+    summary = run_for_json("init", "--renew", "--days", 40, "--directory", bundles)
+    assert before.items() <= read_tree(bundles).items()
+    renewed = read_tree(bundles / "update-1/n1")
+    assert renewed["cluster.yml"] == edited.read_bytes()
+    assert renewed["cluster.secret"] == before["n1/cluster.secret"]
+    assert renewed["tls/n1.key"] != before["n1/tls/n1.key"]
+    shake_hands(bundles / "update-1/n1", "moved.example", bundles / "workers/ca.pem")
+    assert (datetime.fromisoformat(summary["expires"]) - datetime.now(UTC)).days == 39
+    assert run_for_json("init", "--renew", "--directory", bundles)["directory"].endswith("update-2")
+
+
+def test_added_nodes_are_entered_in_the_operators_bundle_only(bundles):
+    before = read_tree(bundles)
+    summary = run_for_json("init", "--add", "my_host", "e", "--directory", bundles)
+    assert [each["name"] for each in summary["nodes"] if each["new"]] == ["n4", "n5"]
+    after = read_tree(bundles)
+    changed = {name for name in before if before[name] != after[name]}
+    assert changed == {"operator/cluster.yml", "operator/env.sh"}
+    endpoints = config.load(bundles / "update-1/n4/cluster.yml", {}).endpoints
+    assert f"'{endpoints}'" in after["operator/env.sh"].decode()
+    shake_hands(bundles / "update-1/n4", "my_host", bundles / "workers/ca.pem")
+    again = run("init", "--add", "e", "--directory", bundles)
+    assert (again.exit_code, read_tree(bundles)) == (2, after)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "nodes:\n  - {name: a}  # first\n  # - {name: b}\nepoch: 1\n",
+        "nodes:\n- name: a\n  raft: x  # é\n\n# next\nepoch: 1\n",
+        "nodes:\r\n    -   name: a\r\nepoch: 1\r\n",
+        "nodes: [{name: a},]\n",
+        "nodes:\n  - {name: a}",
+    ],
+)
+def test_adding_a_node_keeps_every_character_of_the_file(text):
+    changed = cluster_file.insert_nodes(text, hosts.plan_new_cluster(["::1"]))
+    assert yaml.safe_load(changed)["nodes"][-1]["http"] == "[::1]:7601"
+    assert re.sub(r"(\r?\n *- |, )\{name: n1.*\"\}", "", changed) == text
+
+
+def test_list_that_cannot_be_extended_is_refused_with_the_entry_to_add():
+    with pytest.raises(BundleError, match=r"add \{name: n1, .* --renew"):
+        cluster_file.insert_nodes("<<: {nodes: [{name: a}]}\n", hosts.plan_new_cluster(["b"]))
+
+
+@pytest.mark.parametrize(
+    ("file", "source", "message"),
+    [
+        ("ca.key", "n1/tls/n1.key", "the key belongs to another certificate"),
+        ("ca.key", "operator/ca.pem", "not a private key"),
+        ("ca.pem", "operator/ca.key", "would go to every node"),
+        ("cluster.yml", "n1/manifest", "cluster.yml"),
+    ],
+)
+def test_damaged_operator_bundle_is_named(bundles, file, source, message):
+    (bundles / "operator" / file).write_bytes((bundles / source).read_bytes())
+    result = run("init", "--renew", "--directory", bundles)
+    assert (result.exit_code, (bundles / "update-1").exists()) == (2, False)
+    assert message in result.stderr
+
+
+def test_renewal_signs_with_the_new_one_of_two_authorities(bundles, tmp_path):
+    new = Authority.create("holdfast", datetime.now(UTC)).export()
+    (tmp_path / "new.pem").write_bytes(new.certificate)
+    (bundles / "operator/ca.key").write_bytes(new.key)
+    with (bundles / "operator/ca.pem").open("ab") as trusted:
+        trusted.write(new.certificate)
+    run_for_json("init", "--renew", "--directory", bundles / "operator")
+    for authority in (tmp_path / "new.pem", bundles / "operator/update-1/n1/tls/ca.pem"):
+        shake_hands(bundles / "operator/update-1/n1", "a.example", authority)
+
+
+def test_certificates_never_outlive_their_authority(bundles):
+    def renew(days_from_now):
+        now = datetime.now(UTC) + timedelta(days=days_from_now)
+        return now, directory.write_update(directory.Request(bundles, (), now, 365, {}))
+
+    now, written = renew(3600)
+    assert (written.expiry - now).days == 52
+    assert "expire with the authority" in written.warnings[0]
+    with pytest.raises(BundleError, match="the authority expired"):
+        renew(3700)
