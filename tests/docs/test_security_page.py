@@ -1,24 +1,21 @@
-"""What docs/operations/security.md shows works: its cluster.yml, its commands for certificates, its figures, its words."""
+"""What docs/operations/security.md shows works: its cluster.yml, the certificates of `holdfast init`, its figures, its words."""
 
 from __future__ import annotations
 
 import dataclasses
 import re
-import ssl
 import subprocess
 from pathlib import Path
 
 import pytest
 
-import holdfast
 from holdfast.connection import credentials
-from holdfast_coordinator import server_certificates
 from holdfast_coordinator.access import Right
-from holdfast_coordinator.config import INSECURE, HttpLimits, certificates, load
+from holdfast_coordinator.config import INSECURE, HttpLimits, load
+from kit.command import run_for_json
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/operations/security.md").read_text(encoding="utf-8")
-OPENSSL_SECONDS_MAX = 50
 
 
 def blocks(language: str) -> list[str]:
@@ -26,76 +23,57 @@ def blocks(language: str) -> list[str]:
 
 
 def test_documented_secure_config_loads_and_grants_stated_rights(tmp_path: Path) -> None:
-    """Without a warning; everybody in it may do what the page says."""
-    (written,) = blocks("yaml")
+    """In the example for one's own certificates, without a warning; everybody in it may do what the page says."""
+    (access,) = blocks("yaml")
+    example = (ROOT / "deploy/systemd/cluster.yml").read_text()
     path = tmp_path / "cluster.yml"
-    path.write_text(written)
+    path.write_text(example.partition("\naccess:")[0] + access)
     found = load(path, {"HOLDFAST_SECRET": "a secret that stands in for the file"})
     assert found.warnings == ()
     assert found.access is not None
     assert found.http_tls is not None
     who = {identity.name: identity for identity in found.access.identities}
-    assert who["payments"].can_access(Right.ACQUIRE, "payments/1")
-    assert not who["payments"].can_access(Right.READ, "payments/1")
+    for right in (Right.ACQUIRE, Right.READ):
+        assert who["payments"].can_access(right, "payments/1")
+        assert who["payments"].can_access(right, "customers/7")
+        assert not who["payments"].can_access(right, "payments-old/1")
+    assert not who["payments"].can_access(Right.FORCE, "payments/1")
     assert who["ann"].can_access_all_keys(Right.ADMIN)
-    assert who["prometheus"].rights == {}
-
-
-def strict_client(authority: Path) -> ssl.SSLContext:
-    """As `ssl.create_default_context` makes it on Python 3.13 and later, whatever Python this is."""
-    context = ssl.create_default_context(cafile=authority)
-    context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
-    context.check_hostname = False  # there is no host: the names are compared below
-    return context
-
-
-def server_of(pair: Path) -> ssl.SSLContext:
-    """Shows the certificate of `pair`, without suffix."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(pair.with_suffix(".pem"), pair.with_suffix(".key"))
-    return context
 
 
 @pytest.mark.usefixtures("external_programs")
-def test_documented_openssl_commands_produce_valid_certificates(tmp_path: Path) -> None:
-    """With the openssl of this machine; and a client can show the one of the worker."""
-    (commands,) = blocks("sh")
-    subprocess.run(  # noqa: S603 - the page's own commands
-        ["/bin/bash", "-eu", "-c", commands],
-        cwd=tmp_path,
-        check=True,
-        capture_output=True,
-        timeout=OPENSSL_SECONDS_MAX,
-    )
-    nodes, callers = tmp_path / "nodes-ca.pem", tmp_path / "callers-ca.pem"
-    files = (tmp_path / "n1.pem", tmp_path / "n1.key")
-    certificates.load_peer_tls_contexts(certificates.CertificateFiles(nodes, *files), "n1")
-    for authority, name in (("nodes", "n1"), ("nodes", "n1-http"), ("callers", "worker")):
-        chain = ["-CAfile", f"{authority}-ca.pem", f"{name}.pem"]
-        strict = ["openssl", "verify", "-x509_strict", *chain]
-        subprocess.run(strict, cwd=tmp_path, check=True, capture_output=True)  # noqa: S603 - names of this test
-        at_node = certificates.handshake_in_memory(
-            strict_client(tmp_path / f"{authority}-ca.pem"), server_of(tmp_path / name)
-        )
-        assert at_node[0].version() == "TLSv1.3"
-    shown = (tmp_path / "n1-http.pem", tmp_path / "n1-http.key")
-    served = server_certificates.HttpsCertificateFiles(*shown, ca=callers)
-    server_certificates.load_server_context(served)
-    assert server_certificates.find_certificate_warnings(served, "n1.example") == []
-    holdfast.tls_context(
-        ca_file=nodes,
-        certificate_file=tmp_path / "worker.pem",
-        key_file=tmp_path / "worker.key",
-    )
+def test_documented_command_produces_certificates_that_openssl_verifies(tmp_path: Path) -> None:
+    """The first command of deployment.md, with the openssl of this machine and its strict rules."""
+    deployment = (ROOT / "docs/operations/deployment.md").read_text(encoding="utf-8")
+    (hosts,) = re.findall(r"^holdfast init (.*) --wheel", deployment, re.MULTILINE)
+    run_for_json("init", *hosts.split(), "--directory", tmp_path)
+    for name, purpose, host in (
+        ("n1", "sslclient", "n1"),
+        ("n1", "sslserver", "n1"),
+        ("n1-http", "sslserver", hosts.split()[0]),
+    ):
+        strict = [
+            "openssl",
+            "verify",
+            "-x509_strict",
+            "-purpose",
+            purpose,
+            "-verify_hostname",
+            host,
+        ]
+        chain = ["-CAfile", "workers/ca.pem", f"n1/tls/{name}.pem"]
+        verdict = subprocess.check_output([*strict, *chain], cwd=tmp_path, text=True)  # noqa: S603 - names of this test
+        assert verdict.endswith(": OK\n")
 
 
 def test_documented_limits_match_defaults() -> None:
-    rows = dict(re.findall(r"^\| `(\w+)` \| (\d+) \|", PAGE, re.MULTILINE))
-    defaults = dataclasses.asdict(HttpLimits())
-    elsewhere = {"list_limit_max", "waiters_shown_max", "watchers_max"}
-    assert {name: int(value) for name, value in rows.items()} == {
-        name: value for name, value in defaults.items() if name not in elsewhere
-    }
+    """The page refers to the table of the configuration reference."""
+    assert "configuration.md#limits-of-the-http-server" in PAGE
+    reference = (ROOT / "docs/reference/configuration.md").read_text(encoding="utf-8")
+    table = reference.partition("### Limits of the HTTP server")[2].partition("\n#")[0]
+    rows = re.findall(r"^\| `(\w+)` \| \w+ \| ([\d,]+) \|", table, re.MULTILINE)
+    documented = {name: int(value.replace(",", "")) for name, value in rows}
+    assert documented == dataclasses.asdict(HttpLimits())
 
 
 def test_page_lists_the_permissions_env_variables_and_insecure_setting_of_the_code() -> None:
