@@ -8,7 +8,7 @@ nodes:
   - {name: n1, http: n1.example:7601, raft: 10.0.0.1:7701}
   - {name: n2, http: n2.example:7601, raft: 10.0.0.2:7701}
   - {name: n3, http: n3.example:7601, raft: 10.0.0.3:7701}
-# The unit gives the secret (HOLDFAST_SECRET_FILE).
+secret_file: cluster.secret   # for commands; the unit gives the node a copy (HOLDFAST_SECRET_FILE)
 
 raft_tls:
   ca: /etc/holdfast/tls/nodes-ca.pem

@@ -57,6 +57,7 @@ class Machines:
         prefix = self.network.command_prefix(name) if self.network else ()
         command = [*prefix, *die_with_parent_prefix(), sys.executable, "-m", "holdfast"]
         environ = {"PATH": os.environ["PATH"], "HOME": str(self.folder / name)}
+        environ["HOLDFAST_SECRET_FILE"] = str(etc / "holdfast/cluster.secret")
         node = self.stack.enter_context(subprocess.Popen([*command, *line.split()], env=environ))  # noqa: S603 - ours
         self.stack.callback(node.kill)
 

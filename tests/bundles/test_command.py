@@ -235,6 +235,14 @@ def test_damaged_operator_bundle_is_named(bundles, file, source, message):
     assert message in result.stderr
 
 
+def test_renewal_is_refused_while_the_file_names_another_secret(bundles):
+    file = bundles / "operator/cluster.yml"
+    file.write_text(file.read_text().replace("cluster.secret", "metrics.token"))
+    result = run("init", "--renew", "--directory", bundles)
+    assert result.exit_code == 2
+    assert "does not use the secret in cluster.secret" in result.stderr
+
+
 def test_renewal_signs_with_the_new_one_of_two_authorities(bundles, tmp_path):
     new = Authority.create("holdfast", datetime.now(UTC)).export()
     (tmp_path / "new.pem").write_bytes(new.certificate)

@@ -94,7 +94,7 @@ def test_the_unit_survives_an_oom_kill_of_the_snapshot_subprocess() -> None:
 def test_example_cluster_config_loads_with_the_secret_file_of_the_systemd_unit(
     tmp_path: Path,
 ) -> None:
-    """With the secret that the unit gives, and without one it is refused."""
+    """With the secret that the unit gives."""
     secret = tmp_path / "secret"
     secret.write_text("0123456789abcdef" * 4)
     secret.chmod(0o600)

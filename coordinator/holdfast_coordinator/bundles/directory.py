@@ -155,7 +155,7 @@ def _load_cluster(operator: Path) -> tuple[Cluster, list[str]]:
             f"{path} has a secondary secret, which bundles do not carry; finish the rotation first"
         )
     secret = (operator / "cluster.secret").read_bytes()
-    if loaded.secret != load_secret(path, None, "cluster.secret", {})[0]:
+    if loaded.secret != load_secret(path, None, "cluster.secret", {}).value:
         raise BundleError(
             f"{path} does not use the secret in cluster.secret, which the nodes would get; put the current secret there, and "
             "write secret_file: cluster.secret"
