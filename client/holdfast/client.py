@@ -53,7 +53,7 @@ from holdfast.runtime.functions import function_name
 from holdfast.sessions.caller_requests import AcquireRecord, record_acquire
 from holdfast.sessions.hold import MANUAL, Hold
 from holdfast.sessions.holds import log_nothing_released
-from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, settings_of
+from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ __all__ = [
 
 
 def connect(
-    endpoints: str | Sequence[str] | SqlUrl | SqlEngine,
+    endpoints: str | Sequence[str] | SqlUrl | SqlEngine | Omitted = Omitted.FROM_ENVIRONMENT,
     *,
     ttl: float = TTL_SECONDS,
     owner: str | None = None,
@@ -102,7 +102,8 @@ def connect(
     Args:
         endpoints: The nodes of a cluster, as a sequence or as `"http://a:7601,http://b:7602"`. Or the address of a store,
             such as `"memory://"`, `"sqlite:///locks.db"`, `"postgresql+psycopg://host/name"` or `"redis://host:6379/0"`.
-            Or a SQLAlchemy URL or engine; the client opens connections of its own as the engine would.
+            Or a SQLAlchemy URL or engine; the client opens connections of its own as the engine would. If omitted,
+            `HOLDFAST_ENDPOINTS` gives the address, and `credentials_from_environment` the defaults of `token` and `tls`.
         ttl: The lease in seconds, after which a crashed client's locks are freed.
         owner: The holder name that other clients and operators see.
         timeout: Seconds for which a call is retried, in addition to its `wait`.
@@ -120,7 +121,7 @@ def connect(
 
     Raises:
         ValueError: An argument is invalid.
-        TypeError: `endpoints` is None or no address.
+        TypeError: `endpoints` is None or no address, or is omitted while `HOLDFAST_ENDPOINTS` is not set.
         Unsuitable: The store does not meet `require`.
     """
     return AsyncClient(

@@ -7,16 +7,19 @@ there from its files.
 from __future__ import annotations
 
 import math
+import os
 import random
 import secrets
 from dataclasses import dataclass, field, fields, replace
+from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from holdfast.connection.credentials import TlsFiles, tls_files_of
+from holdfast.connection.credentials import TlsFiles, credentials_from_environment, tls_files_of
 from holdfast.connection.http import Encoding, parse_endpoints
 from holdfast.connection.transport import Transport
 from holdfast.options import check_ttl, is_number
 from holdfast.protocol.bearer import find_bearer_token_error
+from holdfast.reading.small_files import read_env_variable
 from holdfast.runtime.clock import BootClock, Clock
 from holdfast.sessions.hold import Hooks
 from holdfast.stores import capabilities
@@ -33,6 +36,13 @@ TIMEOUT_SECONDS: Final = 15.0
 """The default request timeout, which outlasts a leader election, a hung node or a restart of a local cluster."""
 SESSION_ID_BYTES: Final = 16
 """The random bytes in a session id. It must be unguessable, because it authorizes requests for the session."""
+ENV_ENDPOINTS: Final = "HOLDFAST_ENDPOINTS"
+
+
+class Omitted(Enum):
+    """The default of `endpoints`. It is not None, which is what a program passes when its own variable is unset."""
+
+    FROM_ENVIRONMENT = ENV_ENDPOINTS
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +104,7 @@ class Ports:
 
 
 def settings_of(
-    endpoints: str | Sequence[str] | SqlUrl | SqlEngine,
+    endpoints: str | Sequence[str] | SqlUrl | SqlEngine | Omitted,
     *,
     ttl: float,
     owner: str | None,
@@ -118,6 +128,8 @@ def settings_of(
         raise ValueError(f"encoding must be 'json' or 'msgpack', not {encoding!r}")
     if token is not None and (reason := find_bearer_token_error(token)) is not None:
         raise ValueError(f"the bearer token {reason}")
+    if isinstance(endpoints, Omitted):
+        endpoints, token, tls = _read_environment(token, tls)
     given: object = endpoints
     if given is None:
         raise TypeError("endpoints must be an address, not None: is the variable set?")
@@ -147,3 +159,18 @@ def settings_of(
         on_renewed=on_renewed,
         store=store,
     )
+
+
+def _read_environment(
+    token: str | None, tls: ssl.SSLContext | None
+) -> tuple[str, str | None, ssl.SSLContext | None]:
+    """Return the endpoints that the environment names, and its credentials where the caller gave none."""
+    endpoints = read_env_variable(os.environ, ENV_ENDPOINTS)
+    if endpoints is None:
+        raise TypeError(
+            f"no endpoints were given, and {ENV_ENDPOINTS} is not set; pass an address, or source the env.sh of `holdfast init`"
+        )
+    if parse_store_address(endpoints) is not None:
+        return endpoints, token, tls
+    found = credentials_from_environment(os.environ)
+    return endpoints, token or found.token, tls or found.tls

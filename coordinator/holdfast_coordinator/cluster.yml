@@ -29,7 +29,7 @@ data_dir: ./data
 #   key: tls/{node}.key           # without a passphrase; chmod 600
 
 # HTTPS (TLS 1.3) for callers. The certificate contains the host name that callers use. `ca` signs client certificates; without it the node
-# asks for none. New files need no restart. docs/operations/security.md has the commands.
+# asks for none. New files need no restart. `holdfast init` makes them.
 # http_tls:
 #   certificate: tls/{node}-http.pem
 #   key: tls/{node}-http.key
@@ -45,7 +45,7 @@ data_dir: ./data
 #       bearer_sha256: [f4e1c53bcc4204f083eec1b5ebec6ddcdb0790e032c64db3b0f9208bfe8a0e3e]
 #       certificate_names: [payments.workers.example]   # DNS or URI names; needs `ca` above
 #       may:
-#         - {rights: [acquire], prefixes: [payments/]}  # without prefixes: every key
+#         - {rights: [acquire, read], prefixes: [payments/, customers/]}  # without prefixes: every key
 
 # Allows addresses that other machines can reach without a secret and without access. Requires this exact phrase:
 # insecure: "whoever reaches these addresses may do everything"

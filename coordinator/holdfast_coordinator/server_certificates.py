@@ -7,6 +7,7 @@ Client certificates are requested only if `ca` is set.
 
 from __future__ import annotations
 
+import ipaddress
 import ssl
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -55,7 +56,7 @@ def find_certificate_warnings(
     known = [certificates.read_pem("ca", path) for path in authorities]
     known.append(certificates.read_pem("certificate", files.certificate))
     found += certificates.strict_verification_warnings(files.certificate, files.key, known)
-    names, host = read_certificate_hostnames(files), host.lower()
+    names, host = read_certificate_hostnames(files), _normalize_host(host)
     wildcard = f"*.{host.partition('.')[2]}"
     if host not in names and wildcard not in names:
         held = ", ".join(sorted(names)) or "none"
@@ -97,6 +98,13 @@ def _verify_hostnames(files: HttpsCertificateFiles, text: str) -> frozenset[str]
         detail = f"cannot be used: {certificates.describe_ssl_error(error)}"
         raise certificates.CertificateError("certificate", files.certificate, detail) from None
     shown = dialer.getpeercert()
-    return certificates.subject_alt_names(shown) | certificates.subject_alt_names(
-        shown, "IP Address"
-    )
+    addresses = certificates.subject_alt_names(shown, "IP Address")
+    return certificates.subject_alt_names(shown) | frozenset(map(_normalize_host, addresses))
+
+
+def _normalize_host(host: str) -> str:
+    """Return one spelling for each host; OpenSSL writes `::1` as `0:0:0:0:0:0:0:1`."""
+    try:
+        return str(ipaddress.ip_address(host))
+    except ValueError:
+        return host.lower()

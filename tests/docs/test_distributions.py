@@ -45,6 +45,8 @@ def test_wheel_contains_product_and_no_test_code(wheel: zipfile.ZipFile) -> None
     assert "holdfast_demo/sample_messages.jsonl" in names
     for read in (
         "cluster.yml",
+        "bundles/files/holdfast@.service",
+        "bundles/files/install.sh",
         "http/openapi.yaml",
         "console/static/main.js",
     ):

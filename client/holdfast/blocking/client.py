@@ -56,7 +56,7 @@ from holdfast.runtime.threads import new_caller_local
 from holdfast.sessions import holds
 from holdfast.sessions.caller_requests import record_acquire
 from holdfast.sessions.hold import MANUAL, Hold
-from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Ports, Settings, settings_of
+from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ log: logging.Logger = logging.getLogger("holdfast")
 
 @share_docstring(connect)
 def connect_sync(
-    endpoints: str | Sequence[str] | SqlUrl | SqlEngine,
+    endpoints: str | Sequence[str] | SqlUrl | SqlEngine | Omitted = Omitted.FROM_ENVIRONMENT,
     *,
     ttl: float = TTL_SECONDS,
     owner: str | None = None,

@@ -31,6 +31,7 @@ _HELP = """Distributed locks you can trust: run commands under a lock, inspect l
 
 \b
   holdfast up                       start a cluster on this machine
+  holdfast init HOST HOST HOST      set up a secured cluster
   holdfast lock -n KEY -- COMMAND   run COMMAND unless KEY is held
   holdfast ls payments/             list locks and their holders
   holdfast explain payments/1234    show what blocks each waiter

@@ -146,7 +146,7 @@ def strict_verification_warnings(
     if reason is None:
         return []
     return [
-        f"{certificate}: clients on Python 3.13 and later refuse it: {reason}. docs/operations/security.md has commands that make "
+        f"{certificate}: clients on Python 3.13 and later refuse it: {reason}. `holdfast init` makes "
         "certificates for every client"
     ]
 

@@ -348,11 +348,15 @@ class ClusterConfig:
     def check_local_certificates(self) -> list[str]:
         """Verify the TLS files of every node that has some on this machine, and return warnings.
 
-        If TLS is configured, the files of at least one node must be present.
+        If TLS is configured, the files of at least one node must be present, except in the operator's bundle.
         """
         if self.raft_tls is None and self.http_tls is None:
             return []
         names = [node.name for node in self.nodes if self._has_local_certificate(node.name)]
+        if not names and self.file.with_name("operator.token").exists():
+            return [
+                "the nodes' certificates were not checked, because the operator's bundle has none"
+            ]
         return [
             warning
             for name in names or [self.nodes[0].name]
