@@ -29,6 +29,7 @@ from holdfast.cli.doubts import check_doubts
 from holdfast.cli.finding import Finding, Severity
 from holdfast.cli.incarnation import check_incarnation
 from holdfast.cli.slow_disks import explain_slow_disks
+from holdfast.cli.versions import check_versions, find_builds
 from holdfast.errors import HoldfastError, Refused
 from holdfast.results.reports import NodeReport
 from holdfast.wire import Code
@@ -127,24 +128,9 @@ def _check_cluster_id(poll: ClusterPoll) -> list[Finding]:
     return [Finding("cluster", "bad", _node_names(poll), seen, "give the addresses of one cluster")]
 
 
-def _check_versions(poll: ClusterPoll) -> list[Finding]:
-    versions = sorted({report.version for report in poll.reports})
-    if len(versions) > 1:
-        seen = f"nodes run different versions: {', '.join(versions)}"
-        advice = "finish the rolling upgrade, one node at a time (docs/operations/upgrading.md)"
-        return [Finding("versions", "warning", _node_names(poll), seen, advice)]
-    return _build_ok_finding(poll, "versions", f"all nodes run version {versions[0]}")
-
-
 def _check_format_levels(poll: ClusterPoll) -> list[Finding]:
     current = max(int(report.raw["format_levels"]["current"]) for report in poll.reports)
-    known = {
-        peer["name"]: int(peer["format_level_max"])
-        for report in poll.reports
-        for peer in report.raw["peers"]
-        if peer["connected"] and peer["format_level_max"] and peer["name"] not in poll.by_node
-    }
-    known |= {report.node: int(report.raw["format_levels"]["max"]) for report in poll.reports}
+    known = {node: build.level_max for node, build in find_builds(poll).items()}
     common, highest = min(known.values()), max(known.values())
     if highest == current:
         return _build_ok_finding(poll, "format level", f"the log uses format level {current}")
@@ -256,13 +242,14 @@ def _differ_only_in_members(poll: ClusterPoll, node_lists: Iterable[str]) -> boo
 
 
 def _differs_only_between_versions(poll: ClusterPoll, setting: str) -> bool:
-    """Return whether all nodes of the same version agree on a setting."""
+    """Return whether all nodes of the same build agree on a setting."""
+    builds = find_builds(poll)
     pairs = {
-        (report.version, str(report.raw["settings"][setting]))
+        (builds[report.node], str(report.raw["settings"][setting]))
         for report in poll.reports
         if setting in report.raw["settings"]
     }
-    return len(pairs) == len({version for version, _ in pairs})
+    return len(pairs) == len({build for build, _ in pairs})
 
 
 def _check_config_files(poll: ClusterPoll) -> list[Finding]:
@@ -400,7 +387,7 @@ def _node_names(poll: ClusterPoll) -> tuple[str, ...]:
 
 
 _CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
-    _check_versions,
+    check_versions,
     _check_disks,
     check_disk_space,
     check_config_concerns,

@@ -301,7 +301,8 @@ def test_restart_during_upgrade_is_not_blamed_on_network_or_config() -> None:
 
 def test_doctor_advises_upgrading_an_unpolled_node_that_blocks_a_newer_data_format() -> None:
     newer = {"format_levels": {"current": 2, "min": 1, "max": 3}}
-    (found,) = wrong(ClusterPoll(look(n1=newer, n2=newer).reports[:2]))
+    mixed, found = wrong(ClusterPoll(look(n1=newer, n2=newer).reports[:2]))
+    assert mixed.check == "versions"
     assert (found.nodes, "upgrade these nodes" in found.advice) == (("n3",), True)
 
 
@@ -339,7 +340,8 @@ def test_doctor_names_the_node_that_keeps_the_cluster_on_an_older_data_format() 
     """A node that knows no higher one; or one that is not there."""
     low = {"format_levels": {"current": 1, "min": 1, "max": 2}}
     held = {"format_levels": {"current": 1, "min": 1, "max": 1}}
-    (found,) = wrong(look(n1=low, n2=held, n3=low))
+    mixed, found = wrong(look(n1=low, n2=held, n3=low))
+    assert "differ in format_level_max" in mixed.seen
     assert (found.check, found.severity, found.nodes) == ("format level", "warning", ("n2",))
     n1, n2 = (low | cut_off(name, "n3") for name in ("n1", "n2"))
     away = {each.check: each for each in wrong(look(without=("n3",), n1=n1, n2=n2))}

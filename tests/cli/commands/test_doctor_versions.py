@@ -1,0 +1,64 @@
+"""`holdfast doctor` calls a cluster uniform only if it has seen the same version and format level on every node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from holdfast.cli.cluster_poll import ClusterPoll
+from holdfast.cli.versions import check_versions
+from holdfast.results.reports import parse_node_report
+
+
+def poll(*builds: tuple[str, int] | None, responding: int = 3) -> ClusterPoll:
+    """Poll the first nodes of a cluster with these versions and highest levels; None is a node that is down."""
+    peers: list[dict[str, Any]] = [
+        {
+            "name": f"n{number}",
+            "connected": build is not None,
+            "version": build and build[0],
+            "format_level_max": build and build[1],
+        }
+        for number, build in enumerate(builds, 1)
+    ]
+    reports = [
+        {
+            "node": own["name"],
+            "version": own["version"],
+            "format_levels": {"current": 2, "min": 1, "max": own["format_level_max"]},
+            "peers": [peer for peer in peers if peer is not own],
+            **{"leader": "n1", "ready": True, "clock_us": 0, "term": 1, "applied_index": 1},
+        }
+        for own in peers[:responding]
+    ]
+    return ClusterPoll(tuple(parse_node_report(each, 0.0, 0.0) for each in reports))
+
+
+@pytest.mark.parametrize("responding", [1, 2, 3])
+@pytest.mark.parametrize(
+    ("third", "words"),
+    [
+        (("0.1.0", 7), "different builds of one version"),
+        (("0.2.0", 8), "different versions: 0.1.0, 0.2.0"),
+        (("0.2.0", 4), "different versions: 0.1.0, 0.2.0"),
+    ],
+)
+def test_mixed_cluster_is_a_warning_even_if_the_odd_node_is_known_only_from_its_peers(
+    third, words, responding
+) -> None:
+    (found,) = check_versions(poll(("0.1.0", 4), ("0.1.0", 4), third, responding=responding))
+    assert found.severity == "warning"
+    assert words in found.seen
+    assert f"n1, n2: 0.1.0 up to level 4; n3: {third[0]} up to level {third[1]}" in found.seen
+
+
+def test_equal_nodes_are_called_uniform() -> None:
+    (found,) = check_versions(poll(*[("0.2.0", 8)] * 3))
+    assert found.severity == "ok"
+    assert found.seen == "all nodes run version 0.2.0 and support format level 8"
+
+
+def test_node_that_is_down_is_named_instead_of_counted_as_equal() -> None:
+    (found,) = check_versions(poll(("0.2.0", 8), ("0.2.0", 8), None, responding=2))
+    assert found.seen.startswith("the version of n3 is unknown; the others run version 0.2.0")
