@@ -138,7 +138,7 @@ $(BIN)/python:
 	"$$found" -m venv $(VENV)
 
 # An older $(VENV) has the distribution under its former name, `holdfast`: two of them would own the same command.
-$(VENV)/.ready-to-run: pyproject.toml constraints.txt | $(BIN)/python
+$(VENV)/.ready-to-run: pyproject.toml constraints.txt client/holdfast/_version.py | $(BIN)/python
 	@echo "Installing Holdfast into $(VENV)"
 	@if [ -n "$$(find $(VENV)/lib -maxdepth 3 -name 'holdfast-[0-9]*.dist-info')" ]; then \
 	  $(BIN)/python -m pip uninstall --quiet --yes holdfast; fi
