@@ -1,26 +1,22 @@
-"""What a program may use of a release, kept for the tests of all later versions: tests/fixtures/surface/NAME.json.
+"""Collect the public surface of the installed version, and compare it with that of another.
 
-    python tools/public_surface.py NAME [--out tests/fixtures/surface]
+A surface has seven parts: the import paths of Python, the Python calls, the command line, the HTTP API, the settings of
+cluster.yml, the commands of the Redis port, and the format levels. Each part maps a thing (a function, a command, a body) to what
+it consists of (arguments, options, fields), and each of those to a `Need`.
 
-Run it once, with the release whose surface is to be kept, and never change what it wrote. (`first` was made by commit b3ce5fc, with
-its own interpreter.) `tests/client/test_surface.py` compares the present version with every kept file.
-
-A surface has five parts: the import paths of Python, the Python calls, the command line, the HTTP API, and the settings of
-cluster.yml. Each part maps a thing (a function, a command, a body) to what it consists of (arguments, options, fields), and each of
-those to a `Need`.
+`version_record.py` keeps the surface of each version in tests/fixtures/surface; `first.json` is that of commit b3ce5fc.
+`tests/client/test_surface.py` compares the present version with every kept file.
 """
 
 from __future__ import annotations
 
-import argparse
 import enum
 import importlib
 import importlib.resources
 import importlib.util
 import inspect
 import json
-import sys
-from pathlib import Path
+import re
 from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, TypeAlias, TypeVar
 
 import click
@@ -34,8 +30,6 @@ Need: TypeAlias = Literal["there", "optional", "required", "always"]
 """`required`: a program has to give it. `optional`: it may. `always`: every response has it. `there`: it exists."""
 Part: TypeAlias = dict[str, dict[str, Need]]
 Surface: TypeAlias = dict[str, Part]
-
-OUT: Final = Path(__file__).parents[1] / "tests" / "fixtures" / "surface"
 
 MODULES: Final = (
     "holdfast",
@@ -70,6 +64,8 @@ def surface(paths: Iterable[str] = ()) -> Surface:
         "command": dict(_commands()),
         "http": _merged(_http()),
         "settings": dict(_settings()),
+        "redis": _redis_commands(),
+        "format": _format_levels(),
     }
 
 
@@ -77,12 +73,16 @@ def broken(old: Surface, new: Surface) -> list[str]:
     """What a program written against `old` may use, and can no longer. One sentence for each."""
     found = []
     for part, things in old.items():
+        if part == "format":
+            continue  # programs do not use levels, and a release may drop the lowest
         for thing, pieces in things.items():
             now = new[part].get(thing)
             if now is None:
                 found.append(f"{part}: {thing}: gone")
                 continue
             for piece, need in pieces.items():
+                if piece.startswith("*") and piece.count("*") in {each.count("*") for each in now}:
+                    continue  # no caller can use the name of `*args` or `**kwargs`
                 if piece not in now:
                     found.append(f"{part}: {thing}: {piece}: gone")
                 elif need == "optional" and now[piece] == "required":
@@ -95,6 +95,20 @@ def broken(old: Surface, new: Surface) -> list[str]:
                 if need == "required" and piece not in pieces
             ]
     return found
+
+
+def differences(old: Surface, new: Surface) -> list[str]:
+    """Return a line for everything that only one of the surfaces has, compatible or not."""
+    before, after = set(_lines(old)), set(_lines(new))
+    removed, added = sorted(before - after), sorted(after - before)
+    return [f"- {line}" for line in removed] + [f"+ {line}" for line in added]
+
+
+def _lines(found: Surface) -> Iterator[str]:
+    for part, things in found.items():
+        for thing, pieces in things.items():
+            yield f"{part}: {thing}"
+            yield from (f"{part}: {thing}: {piece} ({need})" for piece, need in pieces.items())
 
 
 # -- Python
@@ -238,7 +252,7 @@ def _merged(found: Iterator[tuple[str, dict[str, Need]]]) -> Part:
 def _http() -> Iterator[tuple[str, dict[str, Need]]]:
     """From openapi.yaml, which the tests hold the coordinator to."""
     files = importlib.resources.files("holdfast_coordinator.http")
-    specification = yaml.safe_load((files / "openapi.yaml").read_text())
+    specification = yaml.load((files / "openapi.yaml").read_text(), yaml.CSafeLoader)
 
     def resolved(schema: dict[str, Any]) -> dict[str, Any]:
         while "$ref" in schema:
@@ -323,17 +337,22 @@ def _section(kind: Any, path: str) -> Iterator[tuple[str, dict[str, Need]]]:
             yield from _section(each.type, f"{path} {each.encode_name}")
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0] if __doc__ else None)
-    parser.add_argument("name")
-    parser.add_argument("--out", type=Path, default=OUT)
-    arguments = parser.parse_args()
-    path = arguments.out / f"{arguments.name}.json"
-    if path.exists():
-        sys.exit(f"{path} is kept as it is: choose another name")
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(written(surface()))
-    return 0
+# -- the Redis port and the log
+
+
+def _redis_commands() -> Part:
+    """The commands in the port's tables, and those that the dispatcher handles itself."""
+    from holdfast_coordinator.redis import commands, connection, handshake
+
+    names = {name.decode() for name in (*commands.COMMANDS, *handshake.HANDSHAKE_COMMANDS)}
+    names.update(re.findall(r'b"([A-Z]+)"', inspect.getsource(connection)))
+    return {name: {} for name in names}
+
+
+def _format_levels() -> Part:
+    from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL
+
+    return {f"level {level}": {} for level in range(LOWEST_LEVEL, HIGHEST_LEVEL + 1)}
 
 
 def written(found: Surface) -> str:
@@ -343,7 +362,3 @@ def written(found: Surface) -> str:
         lines = [f"  {json.dumps(name)}: {json.dumps(things[name])}" for name in sorted(things)]
         parts.append(f" {json.dumps(part)}: {{\n" + ",\n".join(lines) + "\n }")
     return "{\n" + ",\n".join(parts) + "\n}\n"
-
-
-if __name__ == "__main__":
-    sys.exit(main())

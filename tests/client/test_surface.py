@@ -46,3 +46,9 @@ def test_api_check_accepts_compatible_additions() -> None:
     new = changed(ttl="optional", color="optional")
     new["python"]["reconnect()"] = {"endpoints": "required"}
     assert broken(old, new) == []
+
+
+def test_api_check_accepts_renamed_but_not_removed_variadic_parameters() -> None:
+    old = changed(**{"*args": "optional", "**kwargs": "optional"})
+    assert broken(old, changed(**{"*more": "optional", "**options": "optional"})) == []
+    assert broken(old, changed(**{"*args": "optional"})) == ["python: connect(): **kwargs: gone"]

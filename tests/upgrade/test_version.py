@@ -1,0 +1,165 @@
+"""The version rises with the format level and the public surface, and every file that repeats it agrees."""
+
+from __future__ import annotations
+
+import copy
+import re
+import shlex
+from pathlib import Path
+
+import click
+import pytest
+import upgrade_steps
+import yaml
+from public_surface import written
+from version_record import VersionError, Versions, read_present_surface
+
+import holdfast
+from holdfast.cli.app import command
+from holdfast.table import levels
+from holdfast_coordinator.redis.commands import COMMANDS
+
+ROOT = Path(__file__).parents[2]
+SURFACE = {"python": {"connect()": {"ttl": "optional"}}, "format": {"level 1": {}}}
+GROWN = SURFACE | {"format": {"level 1": {}, "level 2": {}}}
+
+
+@pytest.fixture(scope="module")
+def present():
+    return read_present_surface()
+
+
+@pytest.fixture
+def developed(tmp_path) -> Versions:
+    """A repository whose only version, 1.0.0, is unreleased."""
+    (tmp_path / "tests" / "fixtures" / "surface").mkdir(parents=True)
+    (tmp_path / "CHANGELOG.md").write_text("# Changelog\n\n## 1.0.0 (unreleased)\n\nText.\n")
+    return Versions(tmp_path, "1.0.0")
+
+
+@pytest.fixture
+def released(developed) -> Versions:
+    developed.release(SURFACE)
+    return developed
+
+
+def edit_changelog(versions: Versions, old: str, new: str) -> None:
+    changelog = versions.root / "CHANGELOG.md"
+    changelog.write_text(changelog.read_text().replace(old, new))
+
+
+def test_format_level_and_public_surface_are_those_recorded_for_this_version(present) -> None:
+    Versions(ROOT, holdfast.__version__).check(present)
+
+
+def test_new_level_name_flag_and_redis_command_in_the_product_fail_the_check(
+    developed, present, monkeypatch
+) -> None:
+    developed.release(present)
+    monkeypatch.setattr(levels, "HIGHEST_LEVEL", levels.HIGHEST_LEVEL + 1)
+    monkeypatch.setattr(holdfast.AsyncClient, "added", lambda _self: None, raising=False)
+    monkeypatch.setattr(command, "params", [*command.params, click.Option(["--added"])])
+    monkeypatch.setitem(COMMANDS, b"ADDED", COMMANDS[b"GET"])
+    with pytest.raises(VersionError, match="raise the version") as refusal:
+        developed.check(read_present_surface())
+    assert {
+        f"+ format: level {levels.HIGHEST_LEVEL}",
+        "+ python: holdfast.AsyncClient.added()",
+        "+ command: holdfast: --added (optional)",
+        "+ redis: ADDED",
+    } <= set(str(refusal.value).splitlines())
+
+
+@pytest.mark.parametrize(
+    ("part", "thing"), [("http", "POST /v1/locks/acquire request"), ("settings", "cluster.yml")]
+)
+def test_new_field_or_setting_fails_the_check(developed, present, part, thing) -> None:
+    developed.release(present)
+    changed = copy.deepcopy(present)
+    changed[part][thing]["added"] = "optional"
+    with pytest.raises(VersionError, match=f"{part}: {thing}: added"):
+        developed.check(changed)
+
+
+def test_change_of_an_unreleased_version_fails_until_it_is_recorded(developed) -> None:
+    developed.update(SURFACE)
+    with pytest.raises(VersionError, match=r"lines: run `python tools/version_record\.py update`"):
+        developed.check(GROWN)
+    developed.update(GROWN)
+    developed.check(GROWN)
+
+
+@pytest.mark.parametrize("action", [Versions.update, Versions.release])
+def test_released_version_cannot_be_recorded_again(released, action) -> None:
+    with pytest.raises(VersionError, match="raise the version"):
+        action(released, GROWN)
+    released.check(SURFACE)
+
+
+def test_rewritten_or_deleted_record_of_a_released_version_fails_the_check(released) -> None:
+    record = released.root / "tests" / "fixtures" / "surface" / "1.0.0.json"
+    record.write_text(written(GROWN))
+    with pytest.raises(VersionError, match=r"released version 1\.0\.0 has changed"):
+        released.check(GROWN)
+    record.unlink()
+    with pytest.raises(VersionError, match=r"released version 1\.0\.0 has changed"):
+        released.update(GROWN)
+
+
+@pytest.mark.parametrize(
+    ("version", "heading", "words"),
+    [
+        ("1.1.0", "## 1.0.0", r"does not begin with version 1\.1\.0"),
+        ("1.0.0", "## 1.0.0 (unreleased)", "without a digest"),
+        ("1.0.0", "## 1.0.0 (unreleased)\n\n## 1.0.0", "make each higher"),
+        ("0.9.0", "## 0.9.0 (unreleased)\n\n## 1.0.0", "make each higher"),
+        ("1.1.0", "## 1.1.0\n\n## 1.0.0", "has no digest"),
+    ],
+)
+def test_changelog_that_reopens_or_misorders_a_version_is_refused(
+    released, version, heading, words
+) -> None:
+    edit_changelog(released, "## 1.0.0", heading)
+    with pytest.raises(VersionError, match=words):
+        Versions(released.root, version).update(GROWN)
+
+
+def test_higher_version_may_change_the_surface(released) -> None:
+    edit_changelog(released, "## 1.0.0", "## 1.1.0 (unreleased)\n\n## 1.0.0")
+    following = Versions(released.root, "1.1.0")
+    following.release(GROWN)
+    with pytest.raises(VersionError, match="- format: level 2"):
+        following.check(SURFACE)
+
+
+def test_command_that_is_declared_but_not_installed_is_not_recorded_as_absent(tmp_path) -> None:
+    project = (ROOT / "pyproject.toml").read_text().replace("\nserve = ", "\nadded = ")
+    (tmp_path / "pyproject.toml").write_text(project)
+    with pytest.raises(VersionError, match="added, serve: run `make install`"):
+        read_present_surface(tmp_path)
+
+
+def test_chart_and_pages_name_the_current_version() -> None:
+    chart = yaml.safe_load((ROOT / "deploy" / "helm" / "holdfast" / "Chart.yaml").read_text())
+    named = {("Chart.yaml", chart["version"]), ("Chart.yaml", chart["appVersion"])}
+    for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("deploy/**/*.md")):
+        found = re.findall(r"(?:holdfast_locks-|\[version )(\d+\.\d+\.\d+)", page.read_text())
+        named |= {(page.name, version) for version in found}
+    assert {"README.md", "upgrading.md"} <= {name for name, _ in named}
+    assert [each for each in named if each[1] != holdfast.__version__] == []
+
+
+def test_upgrading_page_lists_every_format_level() -> None:
+    listed = re.findall(r"^\| (\d+) \| \d+\.\d+\.\d+", upgrade_steps.PAGE.read_text(), re.MULTILINE)
+    assert list(map(int, listed)) == list(range(levels.LOWEST_LEVEL, levels.HIGHEST_LEVEL + 1))
+
+
+def test_upgrading_page_has_the_blocks_that_its_tool_follows_and_only_existing_commands(
+    present,
+) -> None:
+    """`tools/upgrade_steps.py` runs them, which takes minutes."""
+    lines = [line for block in upgrade_steps.read_steps() for line in block]
+    calls = [shlex.split(line.partition("bin/holdfast ")[2], comments=True) for line in lines]
+    used = {" ".join(word for word in call if word.isalpha()) for call in calls if call}
+    assert {"config check", "doctor"} <= used
+    assert {f"holdfast {each}" for each in used} <= present["command"].keys()
