@@ -39,6 +39,7 @@ SETTINGS: Final = "snapshots: {after_entries: 100, keep_entries: 5}"
 GRANTS_BETWEEN: Final = 150
 """Before each step: enough entries for a snapshot."""
 WITHIN_SECONDS: Final = 120.0
+READS_AT_ONCE: Final = 32
 DAY_MS: Final = 86_400_000
 
 
@@ -103,13 +104,17 @@ class Records:
     async def verify(self, url: str, keys: list[str], subject: str) -> bool:
         """Return whether the node at `url` knows the records of `keys`, and report it."""
         wrong = []
-        for key in keys:
+
+        async def verify_key(key: str) -> None:
             async with self._http.get(f"{url}/v1/locks", params={"key": key}) as response:
                 lock = await response.json(content_type=None)
             previous, closed = lock["previous"] or {}, lock["closed"] or {}
             found = (previous or closed).get("token"), closed.get("by"), closed.get("result")
             if found != self.expected[key] or not (closed or previous.get("ended") == "forced"):
                 wrong.append(key)
+
+        for first in range(0, len(keys), READS_AT_ONCE):
+            await asyncio.gather(*map(verify_key, keys[first : first + READS_AT_ONCE]))
         say(
             f"{subject} knows {len(keys) - len(wrong)} of {len(keys)} records {' '.join(wrong[:5])}".strip()
         )
