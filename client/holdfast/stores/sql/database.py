@@ -7,6 +7,7 @@ Invariants:
 * The tables are checked whenever the store is at a new place: another file under the same path, a restarted server, or a server
   after a failover. A new file has lost data, and the others may have (`losses.py`). They are also checked when one is missing,
   and after a connection to PostgreSQL was lost.
+* All statements of a read-only transaction see one snapshot, so a response never mixes the states before and after a commit.
 * On PostgreSQL, work gets a connection whose `schema_translate_map` names the schema of the tables (`namespaces.py`).
 """
 
@@ -344,6 +345,8 @@ class Database:
 
     def _connect(self, prepared: _Prepared | None, *, read_only: bool) -> Connection:
         options: dict[str, Any] = {READ_ONLY_OPTION: read_only}
+        if read_only and self.engine.dialect.name == "postgresql":
+            options["isolation_level"] = "REPEATABLE READ"
         if prepared is not None and prepared.placement is not None:
             options["schema_translate_map"] = {None: prepared.placement.schema}
         try:

@@ -20,7 +20,7 @@ from psycopg.adapt import PyFormat, Transformer
 from sqlalchemy.dialects.postgresql import psycopg as psycopg_dialect
 from sqlalchemy.exc import DBAPIError
 
-from holdfast.stores.sql.engines import READ_ONLY_STATE
+from holdfast.stores.sql.engines import READ_ONLY_OPTION, READ_ONLY_STATE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -52,6 +52,7 @@ class _Compiled(NamedTuple):
 
 
 _BEGIN: Final = _Compiled(b"BEGIN ISOLATION LEVEL READ COMMITTED", has_plan=False)
+_BEGIN_READ: Final = _Compiled(b"BEGIN ISOLATION LEVEL REPEATABLE READ", has_plan=False)
 _COMMIT: Final = _Compiled(b"COMMIT", has_plan=False)
 
 
@@ -151,7 +152,10 @@ class LibpqPipeline:
         if not queue:
             return None
         if self.is_idle:
-            queue.insert(0, _QueuedStatement(self, connection, _BEGIN, None))
+            begin = (
+                _BEGIN_READ if connection.get_execution_options().get(READ_ONLY_OPTION) else _BEGIN
+            )
+            queue.insert(0, _QueuedStatement(self, connection, begin, None))
         if commits:
             queue.append(_QueuedStatement(self, connection, _COMMIT, None))
         results: list[PGresult] = []

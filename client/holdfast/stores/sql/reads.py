@@ -45,7 +45,8 @@ def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockSta
         for each in rows
         if each.left_ms is None
     }
-    found = records.read_records(connection, keys)
+    held = {each.token for each in rows if each.left_ms is not None}
+    found = records.read_records(connection, keys, held)
     previous |= {key: each.found for key, each in found.items() if each.restores_found}
     closed = {
         key: build_closed_key_view(closed_views.build_closed_key_view(each.moment, each.closure))

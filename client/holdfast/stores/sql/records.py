@@ -104,7 +104,7 @@ def send_attempt_query(connection: Connection, token: int) -> Rows:
 def decode_records(rows: Rows, held: Collection[int] | None) -> dict[str, KeyRecord]:
     """Decode records by key.
 
-    A transaction that has locked the keys gives the tokens that it found `held`, because a lease may have run out since.
+    A transaction that has read the holders gives the tokens that it found `held`, because a lease may have run out since.
     """
     return {
         row.key: decode_record(row, is_held=row.is_held if held is None else row.token in held)
