@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,6 +14,7 @@ import pytest
 from holdfast_jepsen.cli import mutants as command
 from holdfast_jepsen.mutation import child_process, detectors, targets
 from holdfast_jepsen.mutation.campaign import Campaign
+from holdfast_jepsen.mutation.forks import ForkPool
 from holdfast_jepsen.mutation.operators import compiles, find_mutations
 from holdfast_jepsen.mutation.results import SEEDS, TESTS, DetectorResult, MutantResult, ResultLog
 from holdfast_jepsen.mutation.switches import SWITCHES_GLOBAL, Switches, instrument
@@ -215,12 +218,26 @@ def test_crashing_mutant_reports_its_exception() -> None:
     assert list(child_process.run_in_child(breaks)) == ["it breaks: OSError('no')"]
 
 
+@FORKS
+def test_fork_that_ends_without_a_result_reports_how_it_ended() -> None:
+    forks = ForkPool(1)
+    if forks.fork(1, 60):
+        os.kill(os.getpid(), signal.SIGKILL)
+    if forks.fork(2, 60):
+        os._exit(3)
+    killed, exited = forks.finish().values()
+    assert killed.startswith("its process died of signal 9 (")
+    assert exited == "its process exited with status 3"
+    assert "CPU time limit" in child_process.describe_death(-signal.SIGXCPU)
+
+
 @pytest.mark.slow
 @FORKS
 def test_simulation_detects_a_harmful_mutant_and_passes_an_equivalent_mutant(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One grants a lock that others hold. The other makes no difference, and its run is a valid one to the end."""
+    monkeypatch.setattr(detectors, "sort_seeds_by_cost", lambda _: [1])  # a short run
     wanted = {
         "if occupant is not None and (can_share_or_recover_key(occupant, terms)):": "client/holdfast/table/table.py",
         "_checkpoints_of(checkpoints, keys) if True else (),": "client/holdfast/table/table.py",
@@ -235,7 +252,7 @@ def test_simulation_detects_a_harmful_mutant_and_passes_an_equivalent_mutant(
     book = ResultLog(tmp_path, "now")
     Campaign(mutants, targets.read_sources(), book, print).run_seeds(1, 1, is_thorough=False)
     grants_twice, harmless = (book.results_for(name)[SEEDS] for name in mutants)
-    assert grants_twice.found.startswith("seed 0 is invalid")
+    assert grants_twice.found.startswith("seed 1: invalid")
     assert harmless == DetectorResult("", 1, 1)
 
 

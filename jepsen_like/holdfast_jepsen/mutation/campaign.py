@@ -154,7 +154,7 @@ class Campaign:
                 raise RuntimeError(f"cannot simulate: {message}")  # noqa: TRY004 - the str is an error message
             seed, results = message
             for number in [each for each in results if results[each]]:
-                self._add(number, SEEDS, f"seed {seed} is {results[number]}", count, 1)
+                self._add(number, SEEDS, f"seed {seed}: {results[number]}", count, 1)
                 placed.discard(number)
             done = known.setdefault(str(seed), {})
             for number in dict(plan)[seed]:
@@ -171,7 +171,8 @@ class Campaign:
             for message in self._run_with_fresh_import(
                 number, detectors.simulate_imported_mutant, seeds
             ):
-                seed, violation = message if isinstance(message, tuple) else ("of them", message)
+                running = seeds[min(tried, count - 1)]
+                seed, violation = message if isinstance(message, tuple) else (running, message)
                 tried += 1
-                found = violation and f"seed {seed} is {violation}"
+                found = violation and f"seed {seed}: {violation}"
             self._add(number, SEEDS, found, count, tried)

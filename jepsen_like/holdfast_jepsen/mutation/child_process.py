@@ -46,8 +46,9 @@ PRELOADED_MODULES: Final = (
 """The dependencies that the parent imports once for all children."""
 PR_SET_PDEATHSIG: Final = 1
 MEMORY_BYTES_MAX: Final = 4 * 2**30
-STEP_CPU_SECONDS_MAX: Final = 60
-"""The CPU time that a child may use between two messages."""
+"""The address space that a child may add to the one that it inherits."""
+STEP_CPU_SECONDS_MAX: Final = 300
+"""The CPU time that a child may use between two messages: several times what the longest seed needs on a slow machine."""
 POLL_SECONDS: Final = 5.0
 HANG_MESSAGE: Final = "it waits without end"
 IDLE_POLLS_MAX: Final = 6
@@ -120,7 +121,7 @@ def run_in_child(
                 message = ours.recv()
             except EOFError:
                 child.join()
-                yield f"its process died ({child.exitcode})"
+                yield describe_death(child.exitcode or 0)
                 return
             if message is None:
                 return
@@ -129,6 +130,15 @@ def run_in_child(
         child.kill()
         child.join()
         ours.close()
+
+
+def describe_death(exit_code: int) -> str:
+    """Describe how a child ended without a result. A negative `exit_code` is the number of a signal."""
+    if exit_code == -signal.SIGXCPU:
+        return "its process exceeded its CPU time limit"
+    if exit_code < 0:
+        return f"its process died of signal {-exit_code} ({signal.strsignal(-exit_code)})"
+    return f"its process exited with status {exit_code}"
 
 
 class HangDetector:
@@ -161,7 +171,8 @@ def _child(
 ) -> None:
     os.setsid()
     end_with_parent()
-    resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    bytes_max = _read_address_space_bytes() + MEMORY_BYTES_MAX
+    resource.setrlimit(resource.RLIMIT_AS, (bytes_max, bytes_max))
     with open(os.devnull, "w") as nowhere:  # noqa: PTH123 - a device
         os.dup2(nowhere.fileno(), 1)
         os.dup2(nowhere.fileno(), 2)
@@ -194,6 +205,13 @@ def end_with_parent() -> None:
     """Make Linux kill the calling process when its parent exits. This has no effect on other systems."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def _read_address_space_bytes() -> int:
+    """Return the size of the calling process's address space, or 0 without /proc."""
+    sizes = Path("/proc/self/statm")
+    pages = int(sizes.read_text(encoding="ascii").split()[0]) if sizes.exists() else 0
+    return pages * resource.getpagesize()
 
 
 def _extend_cpu_limit() -> None:

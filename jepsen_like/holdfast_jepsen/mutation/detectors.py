@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import math
 import os
 import resource
 import signal
@@ -50,15 +51,20 @@ TEST_SECONDS_MAX: Final = 2.0
 TEST_BUDGET_SECONDS: Final = 5.0
 """The CPU time budget of all tests for one mutant, measured on unmutated code."""
 HANG_ALLOWANCE: Final = (5, 10)
-"""(factor, seconds): a test counts as hung after `factor` times its usual CPU time plus `seconds`."""
-SEED_SECONDS_MAX: Final = 8
-"""The CPU time limit for the rest of a simulated run after it reaches a mutant. Most runs need one second."""
-STORM_SECONDS_MAX: Final = 60
+"""(factor, seconds): a test or seed counts as hung after `factor` times its usual CPU time plus `seconds`.
+
+The usual time is measured on unmutated code. A fixed limit would count every mutant as killed on a slow machine.
+"""
 
 MEASURING_SECONDS_MAX: Final = 3_000
 
 ReachByTest = dict[str, tuple[float, list[int]]]
 """For each test id, the test's CPU seconds and the numbers of the mutants that it reaches."""
+
+
+def _allow_seconds(usual_seconds: float) -> int:
+    factor, seconds = HANG_ALLOWANCE
+    return math.ceil(factor * usual_seconds + seconds)
 
 
 # Seeds.
@@ -79,7 +85,7 @@ def simulate(
     plan: Sequence[tuple[int, Iterable[int]]],
     at_once: int,
 ) -> None:
-    """Simulate each seed once, and fork the run for every surviving mutant that it reaches.
+    """Time each seed on unmutated code, then simulate it again and fork the run for every surviving mutant that it reaches.
 
     Args:
         say: Called after each seed with (seed, the violation of each reached mutant). The violation is empty for a survivor.
@@ -111,18 +117,25 @@ def simulate(
     RaftInvariants.report_violation = violated  # type: ignore[method-assign]
     switches.on_reached = on_met
     found: set[int] = set()
-    seconds_max = SEED_SECONDS_MAX
+    seconds_max = 0
     for seed, left in plan:
+        switches.unreached = set()
+        seconds_max = _allow_seconds(_time_unmutated_run(seed))
         switches.unreached = set(left) - found
-        seconds_max = STORM_SECONDS_MAX if _is_storm(seed) else SEED_SECONDS_MAX
         outcome = run_without_threads(seed)
         if switches.active:
             forks.report_and_exit(_first_violation(outcome))
         results = forks.finish()
-        if outcome.verdict != "valid":
-            raise RuntimeError(f"seed {seed} without a mutant is {_first_violation(outcome)}")
         found |= {number for number, what in results.items() if what}
         say((seed, results))
+
+
+def _time_unmutated_run(seed: int) -> float:
+    """Return the CPU seconds that a seed takes, which must be valid."""
+    began = time.process_time()
+    if violation := _first_violation(run_without_threads(seed)):
+        raise RuntimeError(f"seed {seed} without a mutant is {violation}")
+    return time.process_time() - began
 
 
 def run_without_threads(seed: int) -> RunResult:
@@ -329,7 +342,7 @@ class _ForkingPlugin(_FailureRecorder):
         try:
             for item, following in itertools.zip_longest(chosen, chosen[1:]):
                 usual, _ = self._known[item.nodeid]
-                seconds = int(time.process_time() + HANG_ALLOWANCE[0] * usual + HANG_ALLOWANCE[1])
+                seconds = int(time.process_time()) + _allow_seconds(usual)
                 resource.setrlimit(resource.RLIMIT_CPU, (seconds, resource.RLIM_INFINITY))
                 item.config.hook.pytest_runtest_protocol(item=item, nextitem=following)
                 if self.failed:

@@ -69,11 +69,7 @@ class ForkPool:
         while True:
             ready, _, _ = select.select(list(self._pipes), [], [], child_process.POLL_SECONDS)
             for read_end in ready:
-                self._reap(
-                    read_end,
-                    os.read(read_end, RESULT_BYTES_MAX).decode(errors="replace")
-                    or "its process died",
-                )
+                self._reap(read_end, os.read(read_end, RESULT_BYTES_MAX).decode(errors="replace"))
             for read_end in [
                 each for each in detectors if each in self._pipes and detectors[each].is_hung()
             ]:
@@ -86,5 +82,5 @@ class ForkPool:
         os.close(read_end)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
-        self._results[number] = result.strip("\0")
+        exit_code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        self._results[number] = (result or child_process.describe_death(exit_code)).strip("\0")
