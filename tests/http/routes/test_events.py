@@ -21,6 +21,7 @@ from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import Metrics, start_http
 from holdfast_coordinator.http.server.chunked_response import TCP_USER_TIMEOUT, StreamTimeouts
 from holdfast_coordinator.http.stream.watchers import WAKE_BATCH_SIZE, WatcherRegistry
+from kit.waiting import until
 
 from ..openapi import validator  # noqa: TID252 - tests are not on the path
 
@@ -51,9 +52,7 @@ class Watch:
     async def next(self) -> Event | None:
         """The next event, None at the end of the stream. Checks it against `openapi.yaml`."""
         fields: dict[str, str] = {}
-        while line := (
-            await asyncio.wait_for(self.response.content.readline(), WAIT_SECONDS)
-        ).decode():
+        while line := await self._read_line():
             if line.startswith(":"):
                 self.comments += 1
             elif line != "\n":
@@ -65,6 +64,12 @@ class Watch:
                     return self._event(fields)
                 fields = {}
         return None
+
+    async def _read_line(self) -> str:
+        # On Python 3.11, `wait_for` drops a cancellation that arrives together with the line.
+        async with asyncio.timeout(WAIT_SECONDS):
+            line: bytes = await self.response.content.readline()
+        return line.decode()
 
     @staticmethod
     def _event(fields: dict[str, str]) -> Event:
@@ -216,9 +221,8 @@ async def test_idle_stream_sends_heartbeat_with_current_revision(serve, node):
         await watch.next()
         await _cycle(node, "loud/1")
         reading = asyncio.ensure_future(watch.next())
-        while not (watch.comments and watch.last_id == "2"):  # bounded: reading fails after a while
-            await asyncio.wait([reading], timeout=0.005)
-            assert not reading.done()
+        await until(lambda: reading.done() or (watch.comments and watch.last_id == "2"))
+        assert not reading.done()
         reading.cancel()
         await asyncio.wait([reading])
 
