@@ -13,6 +13,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from holdfast.__main__ import GC_THRESHOLD
+
 pytest_plugins = ("kit.requirements", "kit.tiers", "kit.postgres", "kit.redis", "kit.cluster")
 
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -29,4 +31,5 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(GC_THRESHOLD)
         gc.enable()

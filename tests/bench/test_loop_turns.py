@@ -12,11 +12,9 @@ HEARTBEAT_MS = 100
 
 async def test_largest_requests_block_event_loop_for_less_than_heartbeat_interval() -> None:
     """In CPU time of the loop: what else the machine does counts for nothing. The end of the session in one go takes longer."""
+    gc.collect()
     gc.freeze()  # a full collection would also visit the objects of all earlier tests
-    try:
-        turns = await MEASURE(30_000)
-    finally:
-        gc.unfreeze()
+    turns = await MEASURE(30_000)
     for name, (status, turn_ms) in turns.items():
         assert status in (200, 409), name
         assert turn_ms < HEARTBEAT_MS, name

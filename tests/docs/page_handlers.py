@@ -11,6 +11,7 @@ import copy
 import re
 import textwrap
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -39,12 +40,16 @@ class Handler:
     def __str__(self) -> str:
         return f"{self.page}:{self.name}"
 
-    @property
+    @cached_property
     def is_async(self) -> bool:
         return any(isinstance(node, ast.AsyncFunctionDef) for node in ast.walk(self.program))
 
+    @cached_property
+    def source(self) -> str:
+        return ast.unparse(self.program)
+
     def mentions(self, text: str) -> bool:
-        return text in ast.unparse(self.program)
+        return text in self.source
 
     def instrument(self) -> tuple[CodeType, set[str]]:
         """Compile the program with calls of `failure_point`, and return the names of these points too."""

@@ -22,6 +22,7 @@ def collector() -> Iterator[GcTuner]:
     made.install()
     yield made
     made.uninstall()
+    gc.freeze()  # as tests/conftest.py had, or each full collection in a later test takes a second
 
 
 def test_objects_that_survive_a_full_gc_are_moved_to_the_permanent_generation(
