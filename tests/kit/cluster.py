@@ -1,6 +1,7 @@
 """Fixtures that construct clusters of real node processes.
 
-No cluster lasts for the whole run, because idle nodes would take CPU time from all later tests.
+No cluster lasts for the whole run, because idle nodes would take CPU time from all later tests. The nodes are forks
+(`fork_server.py`), except those of `smoke_cluster`, which start as a user's do.
 """
 
 from __future__ import annotations
@@ -14,23 +15,51 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
+from kit.fork_server import ForkServer
 from kit.requirements import cannot_run
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
+    from collections.abc import AsyncIterator, Iterator, Sequence
     from pathlib import Path
 
 ClusterFactory = Callable[..., LocalCluster]
 """Takes the options of `LocalCluster`. The cluster runs inside `async with`, or inside `with run_in_background(...)`."""
+FORK_SERVERS = 3
+"""Forks share their parent's hash seed. Each of three nodes has a parent of its own, so that their sets differ in order."""
+
+
+class ForkedCluster(LocalCluster):
+    """A cluster whose nodes are forks of `servers`, unless the test has changed how an interpreter starts."""
+
+    def __init__(self, servers: Sequence[ForkServer], directory: Path, **options: Any) -> None:
+        super().__init__(directory, **options)
+        self._servers = servers
+
+    async def _spawn(self, name: str, *options: str) -> None:
+        server = self._servers[int(name.removeprefix("n")) % len(self._servers)]
+        if not server.fits_environment():
+            return await super()._spawn(name, *options)
+        arguments = [*self.build_arguments(name, self.config_path), *options]
+        arguments[arguments.index("--supervised-by") + 1] = "{parent}"
+        process: Any = await server.start(arguments, self.directory / f"{name}.log")
+        self._processes[name] = process
+        return None
+
+
+@pytest.fixture(scope="session")
+def fork_servers(node_processes: None) -> Iterator[Sequence[ForkServer]]:
+    """Return the parents of this worker's nodes."""
+    with contextlib.ExitStack() as stack:
+        yield [stack.enter_context(contextlib.closing(ForkServer())) for _ in range(FORK_SERVERS)]
 
 
 @pytest.fixture
-def new_cluster(node_processes: None, tmp_path: Path) -> Iterator[ClusterFactory]:
+def new_cluster(fork_servers: Sequence[ForkServer], tmp_path: Path) -> Iterator[ClusterFactory]:
     """Return a factory of clusters for one test, in `tmp_path` by default. The test fails if it leaves nodes running."""
     clusters: list[LocalCluster] = []
 
     def build(directory: Path = tmp_path, **options: Any) -> LocalCluster:
-        clusters.append(LocalCluster(directory, **options))
+        clusters.append(ForkedCluster(fork_servers, directory, **options))
         return clusters[-1]
 
     yield build
@@ -40,10 +69,12 @@ def new_cluster(node_processes: None, tmp_path: Path) -> Iterator[ClusterFactory
 
 @pytest.fixture(scope="session")
 def new_shared_cluster(
-    node_processes: None, tmp_path_factory: pytest.TempPathFactory
+    fork_servers: Sequence[ForkServer], tmp_path_factory: pytest.TempPathFactory
 ) -> ClusterFactory:
     """Return a factory of clusters for fixtures of a wider scope; each cluster gets a new directory."""
-    return lambda **options: LocalCluster(tmp_path_factory.mktemp("cluster"), **options)
+    return lambda **options: ForkedCluster(
+        fork_servers, tmp_path_factory.mktemp("cluster"), **options
+    )
 
 
 @pytest.fixture(scope="module")
