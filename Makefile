@@ -6,7 +6,8 @@
 VENV ?= .venv
 BIN := $(VENV)/bin
 # The first of these that is 3.11 or later and can make a virtual environment. Say PYTHON=... to choose.
-PYTHONS := $(if $(PYTHON),$(PYTHON),python3 python3.11 python3.12 python3.13 python3.14 python)
+# The system's comes first: a distribution optimizes it by a profile, so it needs a third less time than a plain build.
+PYTHONS := $(if $(PYTHON),$(PYTHON),/usr/bin/python3 python3 python3.11 python3.12 python3.13 python3.14 python)
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 # What `make demo MESSAGES=file.csv` and `make test ARGS="-k waiter"` pass on.
 MESSAGES ?=
