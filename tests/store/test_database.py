@@ -1,10 +1,13 @@
 """The RocksDB wrapper reads what was written, and reports damage instead of an absent key."""
 
+import errno
+import os
 import random
 import shutil
 
 import pytest
 
+from holdfast_coordinator.store import database
 from holdfast_coordinator.store.database import Database, StoreDamaged
 
 ITEMS = {b"key%05d" % number: random.Random(number).randbytes(40) for number in range(2_000)}  # noqa: S311 - seeded test data
@@ -73,3 +76,45 @@ def test_absent_keys_are_filtered_without_reading_table_files(path):
     reader = Database(path, "records", writable=False)
     assert sum(reader.may_contain(key + b"/absent") for key in ITEMS) < len(ITEMS) / 10
     reader.close()
+
+
+def test_misplaced_block_is_reported_as_damage(tmp_path):
+    rng, keys = random.Random(1), [b"payments/%04d" % number for number in range(5)]  # noqa: S311 - seeded test data
+    writer = Database(tmp_path / "records", "records", writable=True)
+    writer.write((key, rng.randbytes(17_000)) for key in keys)  # blocks of equal length
+    writer.close()
+    (table,) = writer.path.glob("*.sst")
+    content = bytearray(table.read_bytes())
+    length = content.index(keys[1]) - content.index(keys[0])
+    content[length : 2 * length] = content[:length]
+    table.write_bytes(content)
+    with pytest.raises(StoreDamaged, match="checksum mismatch"):
+        Database(writer.path, "records", writable=False).get(keys[1])
+
+
+def test_tables_of_format_5_are_read_beside_those_of_format_6(tmp_path, monkeypatch):
+    path = tmp_path / "records"
+    for version in (5, database.FILE_FORMAT_VERSION):
+        monkeypatch.setattr(database, "FILE_FORMAT_VERSION", version)
+        writer = Database(path, "records", writable=True)
+        writer.write([(b"%d" % version, b"done")])
+        writer.close()
+    # A table ends with its format, in four bytes, and a magic number of eight.
+    assert [table.read_bytes()[-12] for table in sorted(path.glob("*.sst"))] == [5, 6]
+    assert Database(path, "records", writable=False).scan(b"", 9) == [
+        (b"5", b"done"),
+        (b"6", b"done"),
+    ]
+
+
+@pytest.mark.parametrize("number", [errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC])
+def test_read_that_lacks_a_resource_is_not_reported_as_damage(path, monkeypatch, number):
+    def fail(_key):
+        raise Exception(f"IO error: While pread {path}: {os.strerror(number)}")  # noqa: TRY002 - as the library does
+
+    reader, reports = Database(path, "records", writable=False), []
+    reader.on_damage = reports.append
+    monkeypatch.setattr(reader, "may_contain", fail)
+    with pytest.raises(OSError, match=os.strerror(number)):
+        reader.get(b"key00001")
+    assert reports == []

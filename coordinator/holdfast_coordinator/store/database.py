@@ -6,13 +6,14 @@ which it never unpickles. There is no write-ahead log: a writer's changes count 
 
 from __future__ import annotations
 
-import errno
 import os
 import time
 from itertools import islice
 from typing import TYPE_CHECKING, Final, Literal, cast
 
 import rocksdict
+
+from holdfast_coordinator.raft.snapshot.attachments import ERRNOS_WITHOUT_DAMAGE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -34,19 +35,13 @@ WRITE_BATCH_ITEMS: Final = 10_000
 SYNC_BYTES: Final = 1 << 20
 """The bytes written between syncs, so that the journal's syncs never wait for a whole file."""
 
-FILE_FORMAT_VERSION: Final = 5
-"""RocksDB's table format, fixed so that nodes with different versions of the library read each other's files."""
+FILE_FORMAT_VERSION: Final = 6
+"""RocksDB's table format for new files, fixed so that nodes with different versions of the library read each other's files.
+
+From format 6 on, a block's checksum depends on its file and offset, which reveals a misplaced block. Format 5 is still read.
+"""
 
 COMPACTION_POLL_SECONDS: Final = 0.005
-
-_ERRNOS_WITHOUT_DAMAGE: Final = (
-    errno.ENOSPC,
-    errno.EDQUOT,
-    errno.EMFILE,
-    errno.EACCES,
-    errno.EROFS,
-)
-"""Reasons why a sound database cannot be opened. Even a reader writes one small file."""
 
 _SCRATCH_FILES: Final = ("LOCK", "LOG", "LOG.old.*", "rocksdict-config.json")
 """Files that the library recreates whenever it opens a database."""
@@ -57,7 +52,7 @@ class StoreDamaged(Exception):
 
 
 class Database:
-    """An open RocksDB database. Reads raise `StoreDamaged`; opening and writing also raise `OSError`, for example on a full disk.
+    """An open RocksDB database. Its methods raise `StoreDamaged`, or `OSError` for another cause, such as a full disk.
 
     Attributes:
         on_damage: A callback that receives each `StoreDamaged` before it is raised.
@@ -77,7 +72,7 @@ class Database:
                 str(path), options, column_families={"default": options}, access_type=access
             )
         except Exception as error:  # the library raises only this type
-            if any(os.strerror(number) in str(error) for number in _ERRNOS_WITHOUT_DAMAGE):
+            if _has_cause_without_damage(error):
                 raise OSError(f"{path} cannot be opened: {error}") from error
             raise self._translate(error) from error
 
@@ -196,10 +191,20 @@ class Database:
             return error
         if self._is_writable and "Corruption" not in str(error):
             return OSError(f"{self.path} cannot be written: {error}")
+        if _has_cause_without_damage(error):
+            return OSError(f"{self.path} cannot be read: {error}")
         damage = StoreDamaged(f"{self.path} cannot be read: {error}")
         if self.on_damage is not None:
             self.on_damage(damage)
         return damage
+
+
+def _has_cause_without_damage(error: Exception) -> bool:
+    """Return whether an error of the library, which has only a message, comes from a lack of resources or rights."""
+    message = str(error)
+    return isinstance(error, MemoryError) or any(
+        os.strerror(number) in message for number in ERRNOS_WITHOUT_DAMAGE
+    )
 
 
 def _build_options(kind: DatabaseKind, *, create: bool) -> rocksdict.Options:

@@ -12,6 +12,7 @@ The payload of such a snapshot begins with the manifest, so the payload's SHA-25
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import os
 import re
@@ -45,6 +46,12 @@ This also applies to the subprocess, because the node's syncs may wait for other
 
 SMALL_FILE_BYTES: Final = 1 << 20
 """The size up to which a file is hashed at every start. The host must checksum what it reads from larger ones."""
+
+ERRNOS_WITHOUT_DAMAGE: Final = frozenset(
+    {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.ENOSPC, errno.EDQUOT}
+    | {errno.EFBIG, errno.EACCES, errno.EPERM, errno.EROFS}
+)
+"""The reasons why a sound file cannot be used: a lack of resources or rights. Even a reader of the store writes one small file."""
 
 _PATH_PATTERN: Final = re.compile(r"[\w-]{1,64}/[\w-][\w.-]{0,63}", re.ASCII)
 
