@@ -84,7 +84,7 @@ if TYPE_CHECKING:
         Waiter,
     )
     from holdfast.results.reconciliation import ReconciledKey, Reconciliation
-    from holdfast.results.records import HistoryPage, LateWrite, Record, Restarted
+    from holdfast.results.records import HistoryGap, HistoryPage, LateWrite, Record, Restarted
     from holdfast.results.reports import NodeReport
     from holdfast.results.transfer import ImportResult, RecordPage, VerificationPeriod
     from holdfast.watch import Watch
@@ -116,6 +116,7 @@ __all__ = [
     "Explanation",
     "Forced",
     "Grant",
+    "HistoryGap",
     "HistoryPage",
     "Holder",
     "HoldfastError",
@@ -196,7 +197,7 @@ _LAZY_NAMES = {
         "Waiter",
     ),
     "results.reconciliation": ("ReconciledKey", "Reconciliation"),
-    "results.records": ("HistoryPage", "LateWrite", "Record", "Restarted"),
+    "results.records": ("HistoryGap", "HistoryPage", "LateWrite", "Record", "Restarted"),
     "results.reports": ("NodeReport",),
     "results.transfer": ("ImportResult", "RecordPage", "VerificationPeriod"),
     "watch": ("Watch",),

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -32,7 +33,7 @@ from holdfast.protocol.requests import ListPeriodsBody, NodeReportBody, Request,
 from holdfast.results.closed import Forced, parse_closed_page
 from holdfast.results.explanation import parse_explanation
 from holdfast.results.locks import parse_cluster_info, parse_lock_info, parse_lock_page
-from holdfast.results.records import parse_history_page, to_unix_ms
+from holdfast.results.records import HistoryGap, parse_history_page, to_unix_ms
 from holdfast.results.reports import parse_node_report
 from holdfast.results.transfer import ImportResult, parse_periods, parse_record_page
 from holdfast.runtime.forks import count_forks
@@ -53,6 +54,8 @@ if TYPE_CHECKING:
     from holdfast.results.reports import NodeReport
     from holdfast.results.transfer import RecordPage, VerificationPeriod
     from holdfast.settings import Ports, Settings
+
+log = logging.getLogger("holdfast")
 
 T = TypeVar("T")
 
@@ -322,6 +325,8 @@ class ClusterCalls:
     ) -> AsyncIterator[Record]:
         """Iterate over all retained events of a key, oldest first.
 
+        Each gap in the range is logged as a warning; `history_page` returns them.
+
         Args:
             key: The key whose events to read.
             since: The earliest time, inclusive, as an aware datetime or Unix seconds.
@@ -336,10 +341,15 @@ class ClusterCalls:
             Unsuitable: The store is SQL or Redis.
         """
         after: int | None = 0
+        reported: set[HistoryGap] = set()
         while after is not None:
             page = await self.history_page(
                 key, since=since, until=until, after=after, limit=HISTORY_PAGE_SIZE
             )
+            for gap in page.gaps:
+                if gap not in reported:
+                    reported.add(gap)
+                    log.warning("%s, so events of the key may be missing", gap)
             for record in page.records:
                 yield record
             after = page.next

@@ -23,6 +23,8 @@ from holdfast.errors import HoldfastError
 FORMAT: Final = 1
 FORMAT_WITH_RESTORES: Final = 2
 """The format in which revisions may jump to the first of an incarnation, as they do at a restore."""
+FORMAT_WITH_GAPS: Final = 3
+"""The format that also has a line for each range of revisions that the node lost to damage."""
 REVISIONS_PER_INCARNATION: Final = 1 << 40
 HASHED_FIELDS: Final = (
     "kind",
@@ -59,6 +61,7 @@ class Verified:
         before: The hash that precedes the first block, which is the `head` of the previous export.
         head: The hash of the last block.
         restores: The number of restores in the export, at each of which the revisions jump.
+        gaps: The first and last revision of each range that is missing. Only the summary in `Incomplete` has any.
     """
 
     cluster: str
@@ -70,6 +73,23 @@ class Verified:
     before: str
     head: str
     restores: int = 0
+    gaps: tuple[tuple[int, int], ...] = ()
+
+
+class Incomplete(HoldfastError):
+    """The export has gaps, where it says that its node lost events to damage. Export from another node.
+
+    All its records match their hashes. No hash covers a gap, or ties the records before it to `head`: confirm the gaps with
+    `holdfast doctor`.
+
+    Attributes:
+        found: The summary of the export, with its `gaps`.
+    """
+
+    def __init__(self, found: Verified) -> None:
+        ranges = ", ".join(f"{first} to {last}" for first, last in found.gaps)
+        super().__init__(f"the history has a gap: revisions {ranges} are marked as lost to damage")
+        self.found: Verified = found
 
 
 class Tampered(HoldfastError):
@@ -99,32 +119,34 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
         A summary of the verified records.
 
     Raises:
-        Tampered: The export is malformed, incomplete or altered.
+        Tampered: The export is malformed, cut off or altered.
+        Incomplete: The export passes every check, but has gaps.
     """
     reader = _ExportReader(lines)
     head = reader.expect_line("trail")
-    if head.get("format") not in (FORMAT, FORMAT_WITH_RESTORES):
+    if head.get("format") not in (FORMAT, FORMAT_WITH_RESTORES, FORMAT_WITH_GAPS):
         raise reader.tampered_error(f"format {head.get('format')!r} is not known to this version")
     first = revision = _read_integer(reader, head, "first_revision")
     before: str | None = None
     began_after = ""
     blocks = records = restores = 0
+    gaps: list[tuple[int, int]] = []
     while True:
         block = reader.read_json_line()
+        if block.get("line") == "gap" and head["format"] == FORMAT_WITH_GAPS:
+            gaps.append(_read_gap(reader, block, revision))
+            revision, before, block = gaps[-1][1] + 1, None, reader.read_json_line()
         kind = block.get("line")
         if kind not in ("block", "open"):
             raise reader.tampered_error("a block was expected")
         reader.block = _read_integer(reader, block, "first")
-        if (
-            blocks
-            and head["format"] == FORMAT_WITH_RESTORES
-            and _is_restore(revision, reader.block)
-        ):
+        if before and head["format"] != FORMAT and _is_restore(revision, reader.block):
             revision, restores = reader.block, restores + 1
         if reader.block != revision:
             raise reader.tampered_error(f"revision {revision} was expected: records are missing")
         if before is None:
-            began_after = before = _read_hash(reader, block, "before")
+            before = _read_hash(reader, block, "before")
+            began_after = began_after or before
         if block.get("before") != before:
             raise reader.tampered_error("the block does not follow the previous block's hash")
         count = _read_integer(reader, block, "count")
@@ -145,7 +167,7 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
     if end.get("records") != records:
         raise reader.tampered_error("the number of records differs from the count in the end line")
     reader.expect_end()
-    return Verified(
+    found = Verified(
         cluster=str(head.get("cluster")),
         first_revision=first,
         last_revision=revision - 1,
@@ -155,7 +177,18 @@ def verify(lines: Iterable[str | bytes]) -> Verified:
         before=began_after,
         head=before,
         restores=restores,
+        gaps=tuple(gaps),
     )
+    if gaps:
+        raise Incomplete(found)
+    return found
+
+
+def _read_gap(reader: _ExportReader, line: dict[str, Any], revision: int) -> tuple[int, int]:
+    first, last = _read_integer(reader, line, "first"), _read_integer(reader, line, "last")
+    if not revision == first <= last:
+        raise reader.tampered_error(f"the gap is empty, or does not begin at revision {revision}")
+    return first, last
 
 
 def _is_restore(expected: int, first: int) -> bool:

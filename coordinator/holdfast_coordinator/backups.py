@@ -67,6 +67,8 @@ class RestoreResult:
     directories: dict[str, str]
     changed_limits: dict[str, str] = dataclasses.field(default_factory=dict)
     """The limits that cluster.yml sets to other values than the backup had, as "old -> new"."""
+    warnings: tuple[str, ...] = ()
+    """What the restored history lacks, as sentences for the operator."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,12 +105,15 @@ def restore(
     keep_holds: bool,
     data_dir: Path | None = None,
     on_progress: Progress | None = None,
+    is_temporary: bool = False,
 ) -> RestoreResult:
     """Write the data directories of `nodes` (all nodes if empty) from a backup.
 
-    `data_dir` overrides the configured directory. Raises `BackupError`, or `ConfigError` for an unknown node.
+    `data_dir` overrides the configured directory. The directories share files with the backup only if it `is_temporary`. A damaged
+    history is salvaged, with a warning. Raises `BackupError`, or `ConfigError` for an unknown node.
     """
-    backup = _read_backup(path, on_progress)
+    backup = _read_backup(path, on_progress, rescue=True)
+    warnings: list[str] = []
     machine = _load_state_machine(backup, NO_LIMITS)
     changed_limits: dict[str, str] = {}
     if machine.level < STORED_RECORDS_LEVEL:
@@ -126,11 +131,18 @@ def restore(
         return machine.snapshot_beside_store()
 
     def write_store(directory: Path) -> bytes:
-        _copy_store(backup, directory, on_progress)
+        _copy_store(backup, directory, on_progress, may_link=is_temporary)
         with closing(StoreGeneration(directory, writable=True)) as generation:
             machine.attach_store(generation.records)
             state = begin_incarnation()
+            first_revision = generation.archive.first_revision
             generation.archive_events(machine, serialize_history_settings(config.history))
+        warnings.extend(generation.list_history_warnings())
+        if (archive := generation.archive).is_cut_short and archive.first_revision > first_revision:
+            warnings.append(
+                f"The history before revision {archive.first_revision} was left out, because it exceeds "
+                "history.size_mib_max or half of the disk. The source still has it."
+            )
         return attachments.prepend_manifest(
             attachments.seal_directory(directory, backup.manifest), state
         )
@@ -143,15 +155,22 @@ def restore(
         write_store if backup.manifest else None,
     )
     result = _write_data_dirs(config, nodes, data_dir, machine, seed)
-    return dataclasses.replace(result, changed_limits=changed_limits)
+    unique = tuple(dict.fromkeys(warnings))
+    return dataclasses.replace(result, changed_limits=changed_limits, warnings=unique)
 
 
-def _copy_store(backup: _Backup, directory: Path, on_progress: Progress | None) -> None:
-    if snapshots.has_attachments_beside(backup.path):
-        source = backup.path.with_name(snapshots.attachments_name(backup.path.name))
+def _copy_store(
+    backup: _Backup, directory: Path, on_progress: Progress | None, *, may_link: bool
+) -> None:
+    source = backup.path
+    if snapshots.has_attachments_beside(source):
+        source = source.with_name(snapshots.attachments_name(source.name))
+    if may_link:
         attachments.clone_directory(source, backup.manifest, directory)
     else:
-        attachments.extract_attachments(backup.path, backup.manifest, directory, on_progress)
+        attachments.extract_attachments(
+            source, backup.manifest, directory, on_progress, rescue=True
+        )
 
 
 def _describe_changed_limits(before: table.Limits, after: table.Limits) -> dict[str, str]:
@@ -242,10 +261,10 @@ def _is_listening(host: str, port: int) -> bool:
         return False
 
 
-def _read_backup(path: Path, on_progress: Progress | None) -> _Backup:
+def _read_backup(path: Path, on_progress: Progress | None, *, rescue: bool = False) -> _Backup:
     """Read and verify a backup, dropping its membership, which cluster.yml replaces."""
     try:
-        header, payload = snapshots.read_verified_snapshot(path, on_progress)
+        header, payload = snapshots.read_verified_snapshot(path, on_progress, rescue=rescue)
         manifest, payload = attachments.split_manifest(payload)
         return _Backup(path, header, split_snapshot_payload(payload)[1], manifest)
     except (ValueError, OSError) as error:

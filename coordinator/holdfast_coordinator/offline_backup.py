@@ -15,14 +15,13 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, Any, Final
 
 import msgspec
 
-from holdfast import wire
 from holdfast.table import Limits
 from holdfast.table.limits import hash_limits, with_former_defaults
 from holdfast_coordinator.backups import BackupError, Progress
@@ -42,9 +41,7 @@ from holdfast_coordinator.store.database import StoreDamaged
 BeginStep = Callable[[str], Progress]
 """A callback that receives the description of a step, and returns the callback for that step's progress."""
 
-_KEEP_HISTORY: Final = {
-    "history": {"retention_ms": wire.INTEGER_MAX, "bytes_max": wire.INTEGER_MAX}
-}
+_KEEP_HISTORY: Final = {"history": {"keeps_all": True}}
 """The replay parameters that prune no history; a restore applies the settings of its cluster.yml."""
 
 
@@ -174,6 +171,7 @@ def _replay(
         payload=attachments.prepend_manifest(manifest, replayer.snapshot()),
     )
     summary = _summarize(directory, replayer.machine.state.wall_ms, limits_warning)
+    summary = replace(summary, warnings=(*summary.warnings, *replayer.history_warnings))
     return ReplayedDirectory(work / name, directory.cluster, info, summary)
 
 
@@ -205,15 +203,11 @@ def _choose_initial_limits(source: Path, configured: Limits | None) -> tuple[Lim
 def _copy_store(
     directory: StoppedDirectory, manifest: attachments.Manifest, target: Path, on_progress: Progress
 ) -> None:
-    """Copy and verify the snapshot's store. Hard links would share files between the source and a restored node."""
+    """Copy and verify the snapshot's store, whose history may be damaged. Hard links would tie a restored node to the source."""
     assert directory.snapshot is not None  # noqa: S101 - the manifest is that of the snapshot
     name = snapshots.attachments_name(snapshots.file_name(directory.snapshot.info.index))
-    with (
-        closing(attachments.AttachmentReader(directory.files.path / name, manifest)) as reader,
-        closing(attachments.AttachmentWriter(target, manifest)) as writer,
-    ):
-        _copy_stream(reader.read, writer.write, attachments.total_size(manifest), on_progress)
-        writer.verify_and_close()
+    source = directory.files.path / name
+    attachments.extract_attachments(source, manifest, target, on_progress, rescue=True)
 
 
 def _copy_stream(

@@ -13,11 +13,11 @@ from holdfast.protocol.export import export_event_log
 from holdfast.protocol.history_search import HistorySearch
 from holdfast.protocol.problems import Problem
 from holdfast.table import EventRecord, Limits, Machine, NoLongerKept
-from holdfast.table.event_log import EventQuery
+from holdfast.table.event_log import ArchiveDamaged, EventQuery
 from holdfast.verifying import Tampered, verify
 from holdfast.wire import INTEGER_MAX
 from holdfast_coordinator.store import history_layout, history_writer
-from holdfast_coordinator.store.database import Database, StoreDamaged
+from holdfast_coordinator.store.database import Database
 from holdfast_coordinator.store.history import HistoryArchive, archive_events
 
 if TYPE_CHECKING:
@@ -290,7 +290,7 @@ def test_running_export_survives_a_snapshot_but_fails_if_its_events_are_pruned(n
         list(slow)
 
 
-def test_missing_block_raises_store_damaged(node):
+def test_missing_block_raises_archive_damaged(node):
     node.write(5 * BLOCK, "k")
     node.snapshot()
     writer = Database(node.path, "history", writable=True)
@@ -298,8 +298,6 @@ def test_missing_block_raises_store_damaged(node):
     writer.write([(history_layout.build_block_key(segment, 0), None)])
     writer.close()
     node.snapshot()
-    reported: list[StoreDamaged] = []
-    node.database.on_damage = reported.append
-    with pytest.raises(StoreDamaged) as raised:
+    with pytest.raises(ArchiveDamaged, match="lacks the entry") as raised:
         node.search(whole("k"))
-    assert reported == [raised.value]
+    assert node.log.archive.damage == str(raised.value)

@@ -10,6 +10,7 @@ import math
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.cli.finding import Finding, Severity
+from holdfast.results.records import parse_history_gap
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -92,6 +93,25 @@ def check_history_budget(poll: ClusterPoll) -> list[Finding]:
             "history.retention_days; then restart the nodes one at a time"
         )
         findings.append(Finding("history", "warning", (report.node,), seen, advice))
+    return findings
+
+
+def check_history_damage(poll: ClusterPoll) -> list[Finding]:
+    """Warn of each node whose history is damaged, or has lost events to damage."""
+    findings = []
+    for report in poll.reports:
+        history = report.raw.get("history") or {}
+        if history.get("damaged"):
+            seen = "the history is damaged; locks and done records are not affected"
+            advice = "the node salvages it with its next snapshot. If this persists, read its log; check its disk"
+            findings.append(Finding("history", "warning", (report.node,), seen, advice))
+        for gap in history.get("gaps", ()):
+            advice = (
+                "check this node's disk. The gap stays until the retention passes; to keep its events, "
+                "export them from a node without it: holdfast history export FILE --endpoints URL"
+            )
+            seen = str(parse_history_gap(gap))
+            findings.append(Finding("history", "warning", (report.node,), seen, advice))
     return findings
 
 

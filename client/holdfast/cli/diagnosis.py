@@ -12,7 +12,13 @@ from itertools import combinations
 from typing import Any, Final
 
 from holdfast.cli.availability import check_availability
-from holdfast.cli.capacity import DAY_MS, check_disk_space, check_history_budget, check_limits
+from holdfast.cli.capacity import (
+    DAY_MS,
+    check_disk_space,
+    check_history_budget,
+    check_history_damage,
+    check_limits,
+)
 from holdfast.cli.cluster_poll import (
     ClusterPoll,
     find_best_informed,
@@ -397,6 +403,7 @@ _LOCK_TABLE_CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
     check_limits,
     check_doubts,
     check_history_budget,
+    check_history_damage,
     _check_redis_port,
     _check_settings_match,
     _check_config_files,

@@ -213,7 +213,7 @@ class HttpTransport:
     async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ByteStream:
         """Start downloading the event log after a revision."""
         path = f"/history/export?after={after}"
-        headers = {"Accept": "*/*", wire.HEADER_EXPORT_FORMAT: "2"}
+        headers = {"Accept": "*/*", wire.HEADER_EXPORT_FORMAT: "3"}
         return await self._open_download(endpoint, path, headers, seconds)
 
     async def _open_download(

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from holdfast.protocol.history_search import HistorySearch, NewestEventSearch
 from holdfast.protocol.history_views import DurationsView, GrantStatistics, build_event_view
-from holdfast.table.event_log import EventQuery
+from holdfast.table.event_log import ArchiveDamaged, EventQuery
 
 if TYPE_CHECKING:
     from holdfast.protocol.history_views import ExplanationView
@@ -53,8 +53,12 @@ class ExplanationSearch:
         horizon = since = event_log.find_horizon()
         if search.following is not None:
             since = search.found[-1].revision, search.found[-1].wall_ms
-        waited = [each.waited_ms or 0 for each in search.found if each.kind == "granted"]
-        ends = [each for each in search.found if each.kind == "ended"]
+        for gap in event_log.gaps[-1:]:  # an end before a gap need not be the last one
+            horizon = gap.last_revision + 1, gap.to_wall_ms
+            since = since if since[0] > horizon[0] else horizon
+        found = [each for each in search.found if each.revision >= since[0]]
+        waited = [each.waited_ms or 0 for each in found if each.kind == "granted"]
+        ends = [each for each in found if each.kind == "ended"]
         held = [each.held_ms or 0 for each in ends]
         closed = self.view.closed
         if closed is not None:
@@ -121,8 +125,12 @@ class ClosedKeysSearch:
         search = self._search = self._search or NewestEventSearch(
             closed.key, lambda event: event.kind == "ended" and event.token == closed.token
         )
-        if search.scan_blocks(event_log):
-            self._cache.add(closed, _describe_end(search.found[0]) if search.found else None)
+        try:
+            if search.scan_blocks(event_log):
+                self._cache.add(closed, _describe_end(search.found[0]) if search.found else None)
+        except ArchiveDamaged:  # `reconcile` needs the list, and can do without the owner
+            self._position += 1
+            self._search = None
 
 
 def _describe_end(event: EventRecord) -> HoldEnd:

@@ -47,7 +47,7 @@ class HistorySearch:
     """
 
     def __init__(self, query: EventQuery, limit: int) -> None:
-        self._rest = query
+        self.query = self._rest = query
         self._limit = limit
         self.found: list[EventRecord] = []
         self.following: int | None = None

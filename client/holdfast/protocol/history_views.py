@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from holdfast.protocol import views
+from holdfast.table.event_log import EventGap
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -51,7 +52,10 @@ class LateWriteView(msgspec.Struct, frozen=True):
 
 
 class HistoryPage(msgspec.Struct, frozen=True):
-    """One page of a key's event history. The history of all keys begins at `first_revision` and `first_wall_ms`."""
+    """One page of a key's event history. The history of all keys begins at `first_revision` and `first_wall_ms`.
+
+    `gaps` has the lost events within the request's range, on every page.
+    """
 
     key: str
     records: list[LockEventView]
@@ -62,6 +66,7 @@ class HistoryPage(msgspec.Struct, frozen=True):
     consistency: str | msgspec.UnsetType = msgspec.UNSET
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
     first_wall_ms: int | None = None
+    gaps: list[EventGap] | msgspec.UnsetType = msgspec.UNSET
 
 
 class BlockerView(msgspec.Struct, frozen=True):

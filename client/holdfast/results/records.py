@@ -100,6 +100,30 @@ class Restarted:
 
 
 @dataclass(frozen=True, slots=True)
+class HistoryGap:
+    """Events of any key that the responding node has lost to damage on its disk. Another node may still have them.
+
+    Attributes:
+        first_revision: The first lost revision.
+        last_revision: The last lost revision.
+        since: The time of the event before the gap, or None if it is unknown.
+        until: The time of the event after the gap.
+    """
+
+    first_revision: int
+    last_revision: int
+    since: datetime | None
+    until: datetime
+
+    def __str__(self) -> str:
+        since = "" if self.since is None else f"from {self.since:%Y-%m-%dT%H:%M:%SZ} "
+        return (
+            f"the history has a gap: revisions {self.first_revision} to {self.last_revision} "
+            f"({since}until {self.until:%Y-%m-%dT%H:%M:%SZ}) were lost to damage"
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class HistoryPage:
     """One page of the event history of a key.
 
@@ -112,6 +136,7 @@ class HistoryPage:
         raw: The decoded response body.
         late_writes: Recently reported writes with a stale fencing token.
         horizon: The time of `first_revision`, at which the history begins. None without events, or from an older node.
+        gaps: The lost events within the requested range, which may have included some of this key.
     """
 
     key: str
@@ -122,6 +147,7 @@ class HistoryPage:
     raw: Mapping[str, Any] = field(repr=False, compare=False)
     late_writes: tuple[LateWrite, ...] = ()
     horizon: datetime | None = None
+    gaps: tuple[HistoryGap, ...] = ()
 
 
 def parse_event_record(raw: Mapping[str, Any]) -> Record:
@@ -159,6 +185,17 @@ def parse_history_page(raw: Mapping[str, Any]) -> HistoryPage:
         raw=raw,
         late_writes=parse_late_writes(raw),
         horizon=parse_optional_time(raw.get("first_wall_ms")),
+        gaps=tuple(map(parse_history_gap, raw.get("gaps") or ())),
+    )
+
+
+def parse_history_gap(raw: Mapping[str, Any]) -> HistoryGap:
+    """Parse a gap in a history response or a node's report."""
+    return HistoryGap(
+        int(raw["first_revision"]),
+        int(raw["last_revision"]),
+        parse_optional_time(raw["from_wall_ms"]),
+        _to_datetime(raw["to_wall_ms"]),
     )
 
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 import msgspec
@@ -107,8 +107,32 @@ class Probe(NamedTuple):
     block: SealedEventBlock | None = None
 
 
+class EventGap(msgspec.Struct, frozen=True):
+    """A range of revisions whose events an archive has lost to damage, between the wall times of the events around it.
+
+    `from_wall_ms` is None if it is unknown how far back the lost events went.
+    """
+
+    first_revision: int
+    last_revision: int
+    from_wall_ms: int | None
+    to_wall_ms: int
+
+    def affects(self, query: EventQuery) -> bool:
+        """Return whether a lost event may have matched `query`."""
+        is_in_range = query.first <= self.last_revision and self.first_revision <= query.last
+        return is_in_range and query.overlaps_time(
+            min(self.from_wall_ms or 0, self.to_wall_ms),
+            max(self.from_wall_ms or 0, self.to_wall_ms),
+        )
+
+
+class ArchiveDamaged(Exception):
+    """The archive cannot be read until the node has salvaged it. Ask another node, or retry."""
+
+
 class EventArchive(Protocol):
-    """An immutable, indexed copy of older sealed blocks. A restore leaves a gap in its revisions.
+    """An immutable, indexed copy of older sealed blocks. Its revisions jump at a restore. Reads raise `ArchiveDamaged`.
 
     A node replaces its archive after each snapshot and closes the old one, so keep neither it nor its iterators across an await.
     """
@@ -127,7 +151,15 @@ class EventArchive(Protocol):
 
     @property
     def chain_first_revision(self) -> int:
-        """The oldest revision from which the hash chain reaches `head` without a missing block."""
+        """The oldest revision from which the hash chain reaches `head` without a missing block, other than those in `gaps`."""
+
+    @property
+    def gaps(self) -> Sequence[EventGap]:
+        """The events that were lost to damage and would still be retained, oldest first."""
+
+    @property
+    def damage(self) -> str | None:
+        """The damage that has been found and still awaits its salvage, if any."""
 
     @property
     def oldest_wall_ms(self) -> int | None:
@@ -277,6 +309,11 @@ class EventLog:
     def first_revision_in_memory(self) -> int:
         """The revision of the oldest event that can be read without the archive."""
         return self.unarchived[0].first if self.unarchived else self.first_revision
+
+    @property
+    def gaps(self) -> Sequence[EventGap]:
+        """The events that the archive has lost to damage, oldest first."""
+        return () if self.archive is None else self.archive.gaps
 
     def find_horizon(self) -> tuple[int, int | None]:
         """Return the revision and wall time of the oldest event in the archive or in memory. The time is None without events."""

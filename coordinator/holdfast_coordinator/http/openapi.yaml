@@ -718,7 +718,7 @@ paths:
       description: |
         The responding node's history starts at `first_revision` and `first_wall_ms`. `from_ms` and `to_ms` filter by `wall_ms`, both
         inclusive. Pass `next` as `after` for the next page. With `before`, the order is newest first, and `next` is the next `before`.
-        A page may be shorter than `limit` without being the last.
+        A page may be shorter than `limit` without being the last. A node that meets damage in its history responds with 503.
       parameters:
         - {name: key, in: query, required: true, schema: {$ref: "#/components/schemas/Key"}}
         - {name: from_ms, in: query, required: false, description: "Unix milliseconds.", schema: {$ref: "#/components/schemas/Count"}}
@@ -779,11 +779,14 @@ paths:
 
         The file begins after the last restore, unless the request has the header `Holdfast-Export-Format: 2`. A file that spans a
         restore has `format` 2: the revisions jump to a multiple of 2^40 plus 1, and the hash chain continues.
+
+        If the node has lost events to damage, the response is 410, unless that header is 3. The file then has `format` 3, and a line
+        `gap` with `first` and `last` in place of those revisions, after which a new chain begins.
       parameters:
         - {name: after, in: query, required: false, description: Only events after this revision., schema: {$ref: "#/components/schemas/Count"}}
       responses:
         "200":
-          description: The history as of the request. If pruning overtakes the download, it breaks off without its `end` line.
+          description: The history as of the request. If pruning overtakes the download, or it meets damage, it breaks off without its `end` line.
           content: {application/jsonl: {schema: {type: string}}}
         "400": {$ref: "#/components/responses/BadRequest"}
         "401": {$ref: "#/components/responses/Unauthenticated"}
@@ -2312,9 +2315,22 @@ components:
         first_revision: {$ref: "#/components/schemas/Count", description: The oldest retained revision of any key.}
         first_wall_ms: {$ref: "#/components/schemas/OptionalCount", description: The time of that revision in Unix milliseconds. Null if there are no events.}
         last_revision: {$ref: "#/components/schemas/Count"}
+        gaps: {$ref: "#/components/schemas/HistoryGaps", description: Those within the requested range. Absent if there are none.}
         late_writes: {$ref: "#/components/schemas/LateWrites"}
         consistency: {$ref: "#/components/schemas/Local"}
         age_ms: {$ref: "#/components/schemas/Age"}
+    HistoryGaps:
+      description: The events, of any key, that the responding node has lost to damage, between the times of the events around them.
+      type: array
+      items:
+        type: object
+        additionalProperties: false
+        required: [first_revision, last_revision, from_wall_ms, to_wall_ms]
+        properties:
+          first_revision: {$ref: "#/components/schemas/Count"}
+          last_revision: {$ref: "#/components/schemas/Count"}
+          from_wall_ms: {$ref: "#/components/schemas/OptionalCount", description: Null if it is unknown how far back the lost events went.}
+          to_wall_ms: {$ref: "#/components/schemas/Count"}
     Event:
       type: object
       additionalProperties: false
@@ -2746,6 +2762,8 @@ components:
             bytes_max: {$ref: "#/components/schemas/Count"}
             needed_bytes: {$ref: "#/components/schemas/Count", description: "The size that `retention_ms` needs at the rate of the retained events."}
             retention_ms: {$ref: "#/components/schemas/Count"}
+            damaged: {type: boolean, description: Whether damage has been found and is not yet salvaged.}
+            gaps: {$ref: "#/components/schemas/HistoryGaps"}
         config:
           description: The state of this node's cluster.yml.
           type: object

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+import structlog
+
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, SnapshotError
+from holdfast_coordinator.raft.snapshot import attachments, snapshots
 from holdfast_coordinator.store.database import StoreDamaged
 from holdfast_coordinator.store.generation import StoreGeneration
+from holdfast_coordinator.store.history_salvage import describe_damage
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -14,41 +19,113 @@ if TYPE_CHECKING:
 
     from holdfast.table import Machine
 
+log = structlog.get_logger("holdfast.node")
+
 CHANGES_BEFORE_SNAPSHOT: Final = 50_000
 """The number of changed records in memory (about 30 MiB) at which a snapshot moves them to the store."""
 
 
 class NodeStore:
-    """The holder of a node's open store generation. `on_damage` receives the error of every failed read."""
+    """The holder of a node's open store generation. `on_damage` receives the error of every failed read of the records.
+
+    Damage in the history is instead marked in the generation's directory, and the next snapshot salvages the history.
+    """
 
     def __init__(self, on_damage: Callable[[AttachmentsDamaged], None]) -> None:
         self._on_damage = on_damage
         self._generation: StoreGeneration | None = None
+        self._machine: Machine | None = None
+        self._is_damage_logged = False
+        self.is_salvage_due = False
+        """Whether the history is marked as damaged, so that a snapshot would salvage it."""
 
     def switch(self, machine: Machine, directory: Path | None) -> None:
         """Make `machine` read the generation in `directory`, if any, and close the previous generation.
 
         Raises:
-            AttachmentsDamaged: The generation is damaged, or does not belong to the machine's state.
-            SnapshotError: It cannot be opened for another reason, such as a full disk.
+            AttachmentsDamaged: The records are damaged, or do not belong to the machine's state.
+            SnapshotError: The generation cannot be opened for another reason, such as a full disk.
         """
-        generation = None
+        generation, previous = None, self._generation
         try:
             if directory is not None:
-                generation = StoreGeneration(directory, on_damage=self._report_damage)
+                # The files of a later generation have just been hashed.
+                damage = _check_history_files(directory) if previous is None else None
+                generation = StoreGeneration(
+                    directory, on_damage=self._report_damage, history_damage=damage
+                )
                 generation.attach_to(machine)
         except (StoreDamaged, ValueError) as error:
             raise AttachmentsDamaged.because(error) from error
         except OSError as error:
             raise SnapshotError(f"{error}. Remove the cause, then start the node again") from error
+        is_successor = machine is self._machine
         self.close()
-        self._generation = generation
+        self._generation, self._machine = generation, machine
+        if generation is not None:
+            _review_history(generation, previous if is_successor else None)
+            self.mark_history_damage()
+
+    def report_history_damage(self, reason: str) -> None:
+        """Have the next snapshot salvage the history, in which a damaged file was found."""
+        if self._generation is not None:
+            self._generation.archive.damage = reason
+            self.mark_history_damage()
+
+    def mark_history_damage(self) -> None:
+        """Log and mark damage that has been found in the history; called periodically, because a read only records it."""
+        generation = self._generation
+        if generation is None or generation.archive.damage is None or self.is_salvage_due:
+            return
+        failure = None
+        try:
+            attachments.mark_damage(generation.directory, {})
+            self.is_salvage_due = True
+        except OSError as error:  # the next call tries again
+            failure = str(error)
+        if not self._is_damage_logged:
+            self._is_damage_logged = True
+            delay = {} if failure is None else {"salvage_delayed_by": failure}
+            log.error("history_damaged", reason=generation.archive.damage, **delay)
+
+    def needs_entry_for_salvage(self, applied_index: int) -> bool:
+        """Return whether a salvage is due, but no entry follows the newest snapshot, so that no other can be taken."""
+        generation = self._generation
+        return (
+            self.is_salvage_due
+            and generation is not None
+            and applied_index <= generation.records.applied_index
+        )
 
     def close(self) -> None:
         """Close the open generation."""
         generation, self._generation = self._generation, None
+        self._machine = None
+        self.is_salvage_due = self._is_damage_logged = False
         if generation is not None:
             generation.close()
 
     def _report_damage(self, damage: StoreDamaged) -> None:
         self._on_damage(AttachmentsDamaged.because(damage))
+
+
+def _check_history_files(directory: Path) -> str | None:
+    """Return what is wrong with the sizes of the history's files or with the small ones, which RocksDB may not notice."""
+    files = [each for each in snapshots.read_manifest_beside(directory) if each.is_expendable]
+    damage = attachments.find_damage(directory, files, thoroughly=False)
+    return f"{directory}: {describe_damage(damage)}" if damage else None
+
+
+def _review_history(generation: StoreGeneration, base: StoreGeneration | None) -> None:
+    """Log a salvage and new gaps, and keep damage that was not salvaged. `base` is the generation that this one was made from."""
+    archive = generation.archive
+    if base is None:
+        if archive.damage is None and (generation.directory / attachments.DAMAGE_FILE).exists():
+            archive.damage = "it was marked as damaged before this start"
+    elif archive.salvaged_index >= base.records.applied_index:
+        log.info("history_salvaged", index=generation.records.applied_index, gaps=len(archive.gaps))
+    else:  # the snapshot may have begun before the damage was found
+        archive.damage = archive.damage or base.archive.damage
+    for gap in archive.gaps:
+        if base is None or gap not in base.archive.gaps:
+            log.warning("history_has_gap", **msgspec.structs.asdict(gap))

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
+from holdfast.table.event_log import EventGap
 from holdfast_coordinator.config import HistorySettings
 from holdfast_coordinator.raft.ports import TimingStatus
 
@@ -66,6 +67,9 @@ class HistoryUsage:
     bytes_max: int
     needed_bytes: int
     retention_ms: int
+    damaged: bool = False
+    """Whether damage has been found and is not yet salvaged."""
+    gaps: tuple[EventGap, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

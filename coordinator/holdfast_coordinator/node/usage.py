@@ -99,4 +99,6 @@ def measure_history(machine: Machine, settings: HistorySettings) -> HistoryUsage
     budget = (
         settings.bytes_max if archive is None else min(settings.bytes_max, archive.disk_cap_bytes)
     )
-    return HistoryUsage(size, budget, needed, settings.retention_ms)
+    is_damaged = archive is not None and archive.damage is not None
+    gaps = tuple(machine.event_log.gaps)
+    return HistoryUsage(size, budget, needed, settings.retention_ms, is_damaged, gaps)

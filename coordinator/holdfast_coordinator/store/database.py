@@ -7,6 +7,7 @@ which it never unpickles. There is no write-ahead log: a writer's changes count 
 from __future__ import annotations
 
 import os
+import shutil
 import time
 from itertools import islice
 from typing import TYPE_CHECKING, Final, Literal, cast
@@ -42,6 +43,9 @@ From format 6 on, a block's checksum depends on its file and offset, which revea
 """
 
 COMPACTION_POLL_SECONDS: Final = 0.005
+
+_SET_ASIDE_FOLDER: Final = "lost"
+"""The folder into which the library's repair moves the files that it does not use."""
 
 _SCRATCH_FILES: Final = ("LOCK", "LOG", "LOG.old.*", "rocksdict-config.json")
 """Files that the library recreates whenever it opens a database."""
@@ -150,12 +154,21 @@ class Database:
         except Exception as error:
             raise self._translate(error) from error
 
+    def settle(self) -> None:
+        """Flush the changes and finish the compactions that they cause, which may find damage."""
+        self.flush()
+        self._wait_for_compactions()
+
+    def abandon(self) -> None:
+        """Close a writer after an error. Its files are left as after a crash."""
+        self._rocks.cancel_all_background(True)
+        del self._rocks
+
     def close(self) -> None:
         """Close the database. A writer first syncs its changes and finishes the compactions that they cause."""
         try:
             if self._is_writable:
-                self._rocks.flush()
-                self._wait_for_compactions()
+                self.settle()
                 self._rocks.close()
         except Exception as error:
             raise self._translate(error) from error
@@ -197,6 +210,22 @@ class Database:
         if self.on_damage is not None:
             self.on_damage(damage)
         return damage
+
+
+def rebuild_from_tables(path: Path, kind: DatabaseKind) -> None:
+    """Make a database of a directory that has only table files. This reads them all, and removes the unreadable ones.
+
+    Raises:
+        StoreDamaged: The library cannot make a database of them.
+        OSError: There is another cause, such as a full disk.
+    """
+    try:
+        rocksdict.Rdict.repair(str(path), _build_options(kind, create=False))
+    except Exception as error:
+        kind_of_error = OSError if _has_cause_without_damage(error) else StoreDamaged
+        raise kind_of_error(f"{path} cannot be rebuilt: {error}") from error
+    if (path / _SET_ASIDE_FOLDER).exists():
+        shutil.rmtree(path / _SET_ASIDE_FOLDER)
 
 
 def _has_cause_without_damage(error: Exception) -> bool:

@@ -10,7 +10,7 @@ import shutil
 from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.table.event_log import Probe
+from holdfast.table.event_log import ArchiveDamaged, Probe
 from holdfast.table.packing import pack
 from holdfast.wire import INTEGER_MAX
 from holdfast_coordinator.store import history_layout as layout
@@ -40,14 +40,25 @@ def archive_events(database: Database, machine: Machine, parameters: Mapping[str
     Args:
         database: The `history` database of a new generation, open for writing.
         machine: The lock table, whose event log has kept its unarchived blocks.
-        parameters: The snapshot job's parameters. `history` may give `retention_ms` and `bytes_max`.
+        parameters: The snapshot job's parameters. `history` may give `retention_ms` and `bytes_max`, or `keeps_all`.
     """
+    finish_archive(create_writer(database, parameters), machine)
+
+
+def create_writer(
+    database: Database, parameters: Mapping[str, Any], catalog: layout.Catalog | None = None
+) -> HistoryWriter:
+    """Create a writer with the limits in a snapshot job's `parameters`."""
     settings = parameters.get("history") or {}
-    writer = HistoryWriter(
-        database,
-        settings.get("retention_ms", DEFAULT_RETENTION_MS),
-        min(settings.get("bytes_max", DEFAULT_BYTES_MAX), _measure_disk_cap(database)),
-    )
+    if settings.get("keeps_all"):
+        return HistoryWriter(database, INTEGER_MAX, INTEGER_MAX, catalog)
+    retention_ms = settings.get("retention_ms", DEFAULT_RETENTION_MS)
+    bytes_max = min(settings.get("bytes_max", DEFAULT_BYTES_MAX), _measure_disk_cap(database))
+    return HistoryWriter(database, retention_ms, bytes_max, catalog)
+
+
+def finish_archive(writer: HistoryWriter, machine: Machine) -> None:
+    """Append the machine's sealed blocks that the writer's archive lacks, and finish it."""
     before, blocks = machine.event_log.copy_blocks_in_memory(writer.catalog.last_revision)
     for block in blocks:
         writer.append_block(before, block)
@@ -60,23 +71,39 @@ def _measure_disk_cap(database: Database) -> int:
 
 
 class HistoryArchive:
-    """The event log's `EventArchive` on one immutable generation of the `history` database."""
+    """The event log's `EventArchive` on one immutable generation of the `history` database.
 
-    def __init__(self, database: Database) -> None:
+    Args:
+        database: The database, or None if it is too damaged to open. Every read then raises `ArchiveDamaged`.
+
+    Attributes:
+        damage: What is wrong with the database, as far as known. A failed read sets it.
+
+    Raises:
+        StoreDamaged: The catalog cannot be read.
+    """
+
+    def __init__(self, database: Database | None) -> None:
         self._database = database
-        catalog = layout.read_catalog(database)
+        self.damage: str | None = None
+        catalog = layout.Catalog() if database is None else layout.read_catalog(database)
+        self.gaps = catalog.gaps
+        self.salvaged_index = catalog.salvaged_index
         self._segments = segments = catalog.segments
         self.first_revision = catalog.first_revision
         self.last_revision = catalog.last_revision
         self.head = catalog.head
-        self.chain_first_revision = max(catalog.chain_first_revision, catalog.first_revision)
+        self.chain_first_revision = max(
+            catalog.first_exportable_revision, catalog.first_expected_revision
+        )
         self.oldest_wall_ms = segments[0].first_wall_ms if segments else None
         self.size_bytes = sum(each.size_bytes for each in segments)
-        self.disk_cap_bytes = _measure_disk_cap(database)
+        self.disk_cap_bytes = _NO_CAP if database is None else _measure_disk_cap(database)
         self.is_cut_short = catalog.evicted_wall_ms is not None
 
     def probe_blocks(self, query: EventQuery) -> Iterator[Probe]:
         """Yield the blocks that may match `query`, in its order, and an empty probe after each segment that was read."""
+        self._require_database()
         segments, key_hash = self._segments, layout.hash_packed_key(pack(query.key))
         numbers = range(
             bisect_left(segments, query.first, key=lambda each: each.last),
@@ -91,7 +118,7 @@ class HistoryArchive:
     def _probe_segment(
         self, segment: layout.Segment, key_hash: int, query: EventQuery
     ) -> Iterator[Probe]:
-        bucket = self._database.get(layout.build_bucket_key(segment, key_hash % layout.BUCKETS))
+        bucket = self._get(layout.build_bucket_key(segment, key_hash % layout.BUCKETS))
         entries, lowest = layout.decode_bucket(bucket), key_hash & layout.FINGERPRINT_MASK
         start = bisect_left(entries, lowest)
         end = bisect_right(entries, lowest | layout.BLOCK_NUMBER_MASK)
@@ -113,6 +140,7 @@ class HistoryArchive:
 
     def read_block_from(self, revision: int) -> tuple[bytes, SealedEventBlock] | None:
         """Return the block that contains `revision` or else the next one, after the hash that it follows; None at the end."""
+        self._require_database()
         position = bisect_left(self._segments, revision, key=lambda each: each.last)
         if position == len(self._segments):
             return None
@@ -130,10 +158,20 @@ class HistoryArchive:
 
     def _read(self, key: bytes) -> bytes:
         """Read a value that the catalog says is present."""
-        value = self._database.get(key)
+        value = self._get(key)
         if value is None:
-            damage = StoreDamaged(f"{self._database.path} lacks the entry {key.hex()}")
-            if self._database.on_damage is not None:
-                self._database.on_damage(damage)
-            raise damage
+            self.damage = f"{self._require_database().path} lacks the entry {key.hex()}"
+            raise ArchiveDamaged(self.damage)
         return value
+
+    def _get(self, key: bytes) -> bytes | None:
+        try:
+            return self._require_database().get(key)
+        except StoreDamaged as damage:
+            self.damage = str(damage)
+            raise ArchiveDamaged(self.damage) from damage
+
+    def _require_database(self) -> Database:
+        if self._database is None:
+            raise ArchiveDamaged(self.damage)
+        return self._database

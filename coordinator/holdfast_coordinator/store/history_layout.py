@@ -9,7 +9,7 @@ first revision, so keys rise with time: RocksDB rarely has to merge files, and p
     last revision + 1       the catalog, which describes all segments
 
 A key's history therefore costs one read per segment, plus one per block with its events. Two keys may have the same hash; a
-search then decodes a block in vain.
+search then decodes a block in vain. The file `CATALOG_FILE` has a copy of the catalog, for a salvage.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from holdfast.table.event_log import GENESIS_HASH, SealedEventBlock
+from holdfast.table.event_log import GENESIS_HASH, EventGap, SealedEventBlock
+from holdfast_coordinator.store.database import StoreDamaged
 
 if TYPE_CHECKING:
     from holdfast_coordinator.store.database import Database
@@ -41,8 +42,11 @@ hash_packed_key: Final = zlib.crc32
 TIME_ENTRY: Final = struct.Struct(">QQqq")
 """The encoding of a `BlockSpan`."""
 
+CATALOG_FILE: Final = "CATALOG"
+REVISION_BYTES: Final = 8
+
 _BLOCK_HEADER: Final = struct.Struct(">QI32s32s")
-_AFTER_ALL_KEYS: Final = b"\xff" * 9
+AFTER_ALL_KEYS: Final = b"\xff" * 9
 
 
 class BlockSpan(NamedTuple):
@@ -67,6 +71,7 @@ class Segment(msgspec.Struct, array_like=True, gc=False):
     last_wall_ms: int = 0
     blocks: int = 0
     size_bytes: int = 0
+    """The total size of the segment's values, by which a salvage knows that none is missing or outdated."""
 
 
 class Catalog(msgspec.Struct):
@@ -79,6 +84,23 @@ class Catalog(msgspec.Struct):
     """The first revision after the newest missing link of the hash chain."""
     evicted_wall_ms: int | None = None
     """The wall time of the newest event that the size budget removed, until that time leaves the retention."""
+    gaps: list[EventGap] = []
+    """The events lost to damage. Earlier versions ignore this and the next fields, and export from `chain_first_revision`."""
+    export_first_revision: int | None = None
+    """The first revision after the newest missing link that no gap explains, if that is not `chain_first_revision`."""
+    salvaged_index: int = 0
+    """The log index of the last generation that was salvaged, which tells a node that damage found in it is gone."""
+
+    @property
+    def first_expected_revision(self) -> int:
+        """The revision of the oldest event that is archived or in a gap."""
+        return min([self.first_revision, *(gap.first_revision for gap in self.gaps[:1])])
+
+    @property
+    def first_exportable_revision(self) -> int:
+        """The revision from which no block is missing, other than those in gaps."""
+        first = self.export_first_revision
+        return self.chain_first_revision if first is None else first
 
     @property
     def first_revision(self) -> int:
@@ -90,14 +112,24 @@ _decode_catalog: Final = msgspec.msgpack.Decoder(Catalog).decode
 
 
 def read_catalog(database: Database) -> Catalog:
-    """Read the catalog, which has the highest key. A new database has an empty one."""
-    found = database.last_before(_AFTER_ALL_KEYS)
-    return Catalog() if found is None else _decode_catalog(found[1])
+    """Read the catalog, which has the highest key, or raise `StoreDamaged`. A new database has an empty one."""
+    found = database.last_before(AFTER_ALL_KEYS)
+    if found is not None and len(found[0]) != REVISION_BYTES:
+        raise StoreDamaged(f"{database.path} has no catalog")
+    return Catalog() if found is None else decode_catalog(found[1])
+
+
+def decode_catalog(value: bytes) -> Catalog:
+    """Decode a catalog, or raise `StoreDamaged`."""
+    try:
+        return _decode_catalog(value)
+    except msgspec.DecodeError as error:
+        raise StoreDamaged(f"the catalog of the history is malformed: {error}") from error
 
 
 def encode_revision(revision: int) -> bytes:
     """Return the prefix of the keys of the segment that begins at `revision`."""
-    return revision.to_bytes(8, "big")
+    return revision.to_bytes(REVISION_BYTES, "big")
 
 
 def build_catalog_key(catalog: Catalog) -> bytes:

@@ -30,14 +30,23 @@ _INDEX_ENTRY_BYTES: Final = 4
 
 
 class HistoryWriter:
-    """Appends sealed blocks to an archive and prunes it. Call `finish` last."""
+    """Appends sealed blocks to an archive and prunes it. Call `finish` last.
 
-    def __init__(self, database: Database, retention_ms: int, bytes_max: int) -> None:
+    A salvage passes an empty `catalog`, and fills it with `keep_segment` and `append_block`.
+    """
+
+    def __init__(
+        self,
+        database: Database,
+        retention_ms: int,
+        bytes_max: int,
+        catalog: layout.Catalog | None = None,
+    ) -> None:
         self._database = database
         self._retention_ms = retention_ms
         self._bytes_max = bytes_max
-        self.catalog = layout.read_catalog(database)
-        self._old_catalog_key = layout.build_catalog_key(self.catalog)
+        self.catalog = catalog or layout.read_catalog(database)
+        self._old_catalog_keys = [] if catalog else [layout.build_catalog_key(self.catalog)]
         # Additions to the newest segment that are not written yet.
         self._batch: list[tuple[bytes, bytes | None]] = []
         self._buckets: list[list[int]] = [[] for _ in range(BUCKETS)]
@@ -46,8 +55,7 @@ class HistoryWriter:
     def append_block(self, before: bytes, block: SealedEventBlock) -> None:
         """Append and index a block that follows the hash `before`."""
         catalog, heads = self.catalog, decode_event_heads(block)
-        if before != catalog.head:
-            catalog.chain_first_revision = block.first
+        self._note_missing_link(before, block.first)
         catalog.head, catalog.last_revision = block.hash, block.last
         segment = self._select_segment(block, heads[0])
 
@@ -70,6 +78,21 @@ class HistoryWriter:
         segment.last = block.last
         segment.blocks += 1
         segment.size_bytes += len(value) + layout.TIME_ENTRY.size + _INDEX_ENTRY_BYTES * len(hashes)
+
+    def keep_segment(self, segment: Segment, before: bytes, head: bytes) -> None:
+        """Append a segment that is already in the database, follows the hash `before` and ends with the hash `head`."""
+        self._write_indexes()
+        self._database.flush()  # a file with keys on both sides of the segment would have it rewritten
+        self._note_missing_link(before, segment.first)
+        self.catalog.segments.append(segment)
+        self.catalog.head, self.catalog.last_revision = head, segment.last
+
+    def _note_missing_link(self, before: bytes, first: int) -> None:
+        catalog = self.catalog
+        if before != catalog.head:
+            is_gap = any(gap.last_revision + 1 == first for gap in catalog.gaps)
+            catalog.export_first_revision = catalog.first_exportable_revision if is_gap else None
+            catalog.chain_first_revision = first
 
     def _select_segment(self, block: SealedEventBlock, head: EventHead) -> Segment:
         """Return the newest segment if it has room, or else begin one with `block`."""
@@ -113,20 +136,26 @@ class HistoryWriter:
         """Prune the archive as of the given cluster and wall time, and write the indexes and the catalog."""
         self._write_indexes()
         catalog = self.catalog
-        count = len(catalog.segments)
+        before = list(catalog.segments)
         self._drop_expired_segments(cluster_ms - self._retention_ms, wall_ms - self._retention_ms)
         self._drop_segments_beyond_budget()
         evicted_ms = catalog.evicted_wall_ms
         if evicted_ms is not None and evicted_ms < wall_ms - self._retention_ms:
             catalog.evicted_wall_ms = None
-        self._database.write([(self._old_catalog_key, None)])
-        if len(catalog.segments) < count:
+        pruned = before[: len(before) - len(catalog.segments)]
+        if pruned:  # a gap goes with the segment after it
+            catalog.gaps = [gap for gap in catalog.gaps if gap.last_revision > pruned[-1].last]
+        self._database.write([(key, None) for key in self._old_catalog_keys])
+        if pruned:
             start, end = layout.encode_revision(0), layout.encode_revision(catalog.first_revision)
             # In one file with the newest keys, the deletion would overlap all files and have them rewritten.
             self._database.flush()
             self._database.delete_range(start, end)
             self._database.reclaim_range(start, end)
-        self._database.write([(layout.build_catalog_key(catalog), msgspec.msgpack.encode(catalog))])
+        packed, copy = msgspec.msgpack.encode(catalog), self._database.path / layout.CATALOG_FILE
+        self._database.write([(layout.build_catalog_key(catalog), packed)])
+        copy.unlink(missing_ok=True)  # it may be a hard link
+        copy.write_bytes(packed)
 
     def _drop_expired_segments(self, cluster_cutoff_ms: int, wall_cutoff_ms: int) -> None:
         """Drop the segments up to the newest one that has expired by both clocks.

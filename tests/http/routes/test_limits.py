@@ -232,7 +232,7 @@ async def test_node_estimates_disk_needed_for_history_from_the_age_of_the_oldest
     await node.barrier()
     oldest_ms = node.wall_ms - days * 86_400_000
     node.machine.event_log.archive = SimpleNamespace(
-        size_bytes=900, oldest_wall_ms=oldest_ms, disk_cap_bytes=1_000
+        size_bytes=900, oldest_wall_ms=oldest_ms, disk_cap_bytes=1_000, damage=None, gaps=[]
     )
     history = (await caller.get("/v1/cluster/node")).body["history"]
     assert (history["bytes"], history["bytes_max"], history["needed_bytes"]) == (900, 1_000, needed)

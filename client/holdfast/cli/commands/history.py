@@ -16,16 +16,27 @@ from holdfast.cli.connection import connect, endpoints_option
 from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.formatting import format_history_event, format_late_write, format_time
 from holdfast.cli.options import json_option
-from holdfast.cli.output import fail, print_json, print_line, print_notice, print_verified
+from holdfast.cli.output import (
+    fail,
+    print_fields,
+    print_json,
+    print_line,
+    print_notice,
+    print_verified,
+)
 from holdfast.cli.output_file import create_whole_file, name_partial_file
+from holdfast.cluster_calls import HISTORY_PAGE_SIZE
 from holdfast.reading.small_files import open_text_file
 from holdfast.reading.text_encoding import NotText
-from holdfast.verifying import Tampered, verify
+from holdfast.verifying import Incomplete, Tampered, verify
 
 if TYPE_CHECKING:
-    from holdfast import AsyncClient
+    from holdfast import AsyncClient, HistoryGap
     from holdfast.verifying import Verified
 
+
+EXIT_GAPS: Final = 3
+"""The exit code of `history verify` for a file that has gaps, and no other fault."""
 
 TICK_SECONDS: Final = 0.001
 """The resolution of event times."""
@@ -64,7 +75,8 @@ def show_key_history(
     Events are in log order, with timestamps from the leader's clock. Stale writes that a ledger rejected and reported
     are listed last. --json prints one event per line and omits those writes.
 
-    Standard error tells how far back the history reaches, and names the holds that extend beyond --since or --until.
+    Standard error tells how far back the history reaches, and names its gaps and the holds that extend beyond --since
+    or --until.
     """
     run_coroutine_or_exit(_print_history(endpoints, key, since, until, as_json))
 
@@ -74,9 +86,18 @@ async def _print_history(
 ) -> None:
     count = 0
     async with connect(endpoints) as client:
-        async for record in client.history(key, since=since, until=until):
-            count += 1
-            print_json(record.raw) if as_json else print_line(format_history_event(record))
+        after: int | None = 0
+        gaps: dict[HistoryGap, None] = {}
+        while after is not None:
+            page = await client.history_page(
+                key, since=since, until=until, after=after, limit=HISTORY_PAGE_SIZE
+            )
+            for record in page.records:
+                print_json(record.raw) if as_json else print_line(format_history_event(record))
+            count, after = count + len(page.records), page.next
+            gaps |= dict.fromkeys(page.gaps)
+        for gap in gaps:
+            print_notice(f"{gap}; events of this key may be missing, which another node may have")
         if count > 0 and as_json:
             return
         page = await client.history_page(key, since=since, until=until, limit=1)
@@ -125,7 +146,8 @@ async def _print_overlapping_holds(
 def export(file: Path, after: int, endpoints: str, as_json: bool) -> None:
     """Export all retained events to FILE as JSON Lines, with hashes for verification.
 
-    FILE is created only after the export is complete and verified. Only its owner can read it.
+    FILE is created only after the export is complete and verified. If the node has lost events to damage, FILE marks
+    the gap, and standard error names it. Only its owner can read FILE.
 
     \b
     Exit codes:
@@ -162,14 +184,20 @@ def verify_export(file: Path, as_json: bool) -> None:
     Exit codes:
       0  the file is intact
       1  verification failed (standard error names the line and the first untrusted revision)
+      3  the records are intact, but the file marks a gap; confirm it with `holdfast doctor`
     """
-    _print_verification(file, _verify_or_exit(file, as_json), as_json)
+    found = _verify_or_exit(file, as_json)
+    _print_verification(file, found, as_json)
+    if found.gaps:
+        raise SystemExit(EXIT_GAPS)
 
 
 def _verify_or_exit(file: Path, as_json: bool = False) -> Verified:
     try:
         with open_text_file(file) as lines:
             return verify(lines)
+    except Incomplete as incomplete:
+        return incomplete.found
     except NotText as error:
         fail(f"{file} {error}", exit_codes.FAILED)
     except Tampered as tampered:
@@ -180,7 +208,17 @@ def _verify_or_exit(file: Path, as_json: bool = False) -> Verified:
 
 
 def _print_verification(file: Path, found: Verified, as_json: bool) -> None:
-    print_verified(file, dataclasses.asdict(found), as_json=as_json)
+    fields = dataclasses.asdict(found)
+    del fields["gaps"]
+    if not found.gaps:
+        print_verified(file, fields, as_json=as_json)
+    elif as_json:
+        print_json({"file": str(file), "ok": False, **fields, "gaps": found.gaps})
+    else:
+        print_line(f"{file} has a gap; its records are intact")
+        print_fields(fields)
+    if found.gaps:
+        print_notice(f"{Incomplete(found)}; another node may have them")
     if found.uncovered and not as_json:
         print_notice(
             f"the last {found.uncovered} records cannot be verified: no hash covers them yet"

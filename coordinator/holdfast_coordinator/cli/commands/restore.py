@@ -76,6 +76,7 @@ def restore(
     """Initialize empty data directories from the backup FILE.
 
     FILE may also be the data directory of a stopped node, which is only read; see `holdfast backup create --help`.
+    If only the history is damaged, its readable events are restored, and a warning names the gap.
 
     The restored cluster is a new incarnation: its tokens exceed all that could have been granted since the backup, and
     nodes of the old cluster cannot join it. It may have a different number of nodes.
@@ -127,6 +128,7 @@ def restore(
                 keep_holds=holds == "keep",
                 data_dir=data_dir,
                 on_progress=ByteProgress("reading the backup"),
+                is_temporary=summary is not None,
             )
         )
     if as_json:
@@ -137,14 +139,14 @@ def restore(
         return
     directories = done.pop("directories")
     changed_limits = done.pop("changed_limits")
+    warnings = [*(() if summary is None else summary.warnings), *done.pop("warnings")]
     click.echo(f"{file or 'nothing'} is restored as {done.pop('cluster')}")
     print_fields(done)
     for name, where in directories.items():
         click.echo(f"  {name}: {where}")
     for name, change in changed_limits.items():
         print_notice(f"the limits of {path} replace those of the backup: {name} {change}")
-    if summary is not None:
-        config_loading.print_warnings(summary.warnings)
+    config_loading.print_warnings(tuple(dict.fromkeys(warnings)))
     print_notice(PERIOD_NOTICE)
     print_notice(IMPORT_NOTICE)
     print_notice(

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from holdfast.protocol import bodies, history_views, operations, queries
 from holdfast.protocol.export import export_event_log
 from holdfast.protocol.history_details import ExplanationSearch
 from holdfast.protocol.history_search import HistorySearch
-from holdfast.table.event_log import NoLongerKept
-from holdfast.wire import HEADER_EXPORT_FORMAT
+from holdfast.protocol.problems import Problem
+from holdfast.table.event_log import ArchiveDamaged, NoLongerKept
+from holdfast.wire import HEADER_EXPORT_FORMAT, Code
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import authorize
 from holdfast_coordinator.http.auth.visibility import filter_readable_keys, redact_explanation
@@ -27,6 +30,8 @@ from holdfast_coordinator.http.routes.handler_context import (
 from holdfast_coordinator.http.server.chunked_response import ChunkedResponse, SlowReaderError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from holdfast.protocol.history_search import IncrementalSearch
     from holdfast.table import EventLog, Machine
 
@@ -105,24 +110,28 @@ class HistoryHandlers:
             lambda each: each.key == read.key and read.includes_time(each.wall_ms)
         )
         page = history_views.build_history_page(read.key, records, following, event_log)
-        page = replace(page, late_writes=late)
+        gaps = [gap for gap in event_log.gaps if gap.affects(search.query)]
+        page = replace(page, late_writes=late, gaps=gaps or UNSET)
         return build_response(request, context.add_lag_if_local_read(page, consistency))
 
     async def export_event_log(self, request: web.Request) -> web.StreamResponse:
         """Stream a consistent copy of the event log as JSON Lines.
 
-        Each block gets its own time slice, because a fast reader causes no pauses. If pruning overtakes a slow reader, the
-        response breaks off without its end line.
+        Each block gets its own time slice, because a fast reader causes no pauses. If pruning overtakes a slow reader, or a
+        block is damaged, the response breaks off without its end line.
         """
         after = queries.parse_after_revision(parse_query(request, queries.EXPORT_PARAMETERS)) or 0
         node = self._context.node
-        pieces = export_event_log(
-            (await self._context.wait_for_linearizable_read()).event_log,
-            node.status().cluster,
-            after,
-            across_restores=request.headers.get(HEADER_EXPORT_FORMAT, "1") != "1",
-            get_archive=lambda: node.machine.event_log.archive,
-        )
+        readable_format = request.headers.get(HEADER_EXPORT_FORMAT, "1")
+        with _refusing_on_damage():
+            pieces = export_event_log(
+                (await self._context.wait_for_linearizable_read()).event_log,
+                node.status().cluster,
+                after,
+                across_restores=readable_format != "1",
+                across_gaps=readable_format not in ("1", "2"),
+                get_archive=lambda: node.machine.event_log.archive,
+            )
         stream = ChunkedResponse(request, _EXPORT_HEADERS, self._slow_reader_seconds)
         await stream.send_headers()
         try:
@@ -131,7 +140,7 @@ class HistoryHandlers:
             ) is not None:
                 await stream.send(piece)
             await stream.send_last_chunk(b"")
-        except (SlowReaderError, NoLongerKept):
+        except (SlowReaderError, NoLongerKept, ArchiveDamaged):
             stream.abort()
         return stream.response
 
@@ -142,9 +151,20 @@ async def run_history_search(context: HandlerContext, search: IncrementalSearch)
     def step(machine: Machine) -> EventLog | None:
         return machine.event_log if search.scan_blocks(machine.event_log) else None
 
-    while (event_log := await context.run_in_time_slice(step)) is None:
-        pass
+    with _refusing_on_damage():
+        while (event_log := await context.run_in_time_slice(step)) is None:
+            pass
     return event_log
+
+
+@contextmanager
+def _refusing_on_damage() -> Iterator[None]:
+    """Turn damage into the refusal on which every client tries another node. The details, with paths, are in the log."""
+    try:
+        yield
+    except ArchiveDamaged as damage:
+        detail = "this node's history is damaged and is being salvaged; ask another node, or retry shortly"
+        raise Problem(Code.NO_LEADER, detail) from damage
 
 
 def _parse_explain_query(values: dict[str, str]) -> bodies.ExplainBody:

@@ -282,6 +282,8 @@ class _NodeMetricsCollector(Collector):
             ("history_bytes", "Size of the history on disk.", history.bytes),
             ("history_max_bytes", "Disk budget of the history.", history.bytes_max),
             ("history_needed_bytes", "Size that the retention time needs.", history.needed_bytes),
+            ("history_damaged", "1 while damage to the history awaits salvage.", history.damaged),
+            ("history_gaps", "Ranges of events that were lost to damage.", len(history.gaps)),
             ("checkpoints", "Keys that carry a checkpoint.", counts.checkpoints),
             ("redis_keys", "Keys of the Redis port.", counts.redis_keys),
             ("trail_revision", "Revision of the newest event.", event_log.last_revision),

@@ -8,6 +8,9 @@ The payload of such a snapshot begins with the manifest, so the payload's SHA-25
     magic, length of the payload, length of the manifest                            20 bytes, little-endian
     manifest     msgpack: [[relative path, size, SHA-256], ...]
     the rest of the payload
+
+The files in `EXPENDABLE_FOLDER` are not replicated state, so their damage stops neither a start, a snapshot nor a rescue. A copy of
+the directory then has a `DAMAGE_FILE`, which tells the host to salvage that folder before the copy is sealed.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ import shutil
 import struct
 import threading
 from bisect import bisect_right
-from contextlib import ExitStack, closing
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
@@ -31,7 +34,7 @@ from holdfast_coordinator.raft.errors import AttachedFileError, SnapshotFileErro
 from holdfast_coordinator.raft.storage import disk
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
 MAGIC: Final = b"\xc1HFFILE1"
 """The start of a payload that has attachments; no msgpack value starts with 0xc1."""
@@ -46,6 +49,10 @@ This also applies to the subprocess, because the node's syncs may wait for other
 
 SMALL_FILE_BYTES: Final = 1 << 20
 """The size up to which a file is hashed at every start. The host must checksum what it reads from larger ones."""
+
+EXPENDABLE_FOLDER: Final = "history"
+DAMAGE_FILE: Final = "history-damage"
+"""The file that marks the expendable folder as damaged. In a copy, it has a line "path: reason" for each damaged file."""
 
 ERRNOS_WITHOUT_DAMAGE: Final = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.ENOSPC, errno.EDQUOT}
@@ -63,8 +70,18 @@ class AttachedFile(NamedTuple):
     size: Annotated[int, msgspec.Meta(ge=0)]
     digest: bytes
 
+    @property
+    def is_expendable(self) -> bool:
+        """Whether the snapshot can be used without this file."""
+        return is_expendable(self.path)
+
 
 Manifest = tuple[AttachedFile, ...]
+
+
+def is_expendable(path: str) -> bool:
+    """Return whether a snapshot can be used without the attached file at the relative `path`."""
+    return path.partition("/")[0] == EXPENDABLE_FOLDER
 
 
 def total_size(manifest: Manifest) -> int:
@@ -118,34 +135,93 @@ def split_manifest(payload: bytes) -> tuple[Manifest, bytes]:
 # --- directories ----------------------------------------------------------------------------------------------------------
 
 
-def verify_directory(directory: Path, manifest: Manifest, *, thoroughly: bool) -> None:
-    """Check that a directory has the attached files. Large files are hashed only `thoroughly`.
+def verify_directory(directory: Path, manifest: Manifest) -> None:
+    """Check that a directory has the attached files that are not expendable. Of large files, only the size is checked.
 
     Raises:
         AttachedFileError: A file is missing, unreadable or different.
+        OSError: A file cannot be read for another reason than damage.
     """
-    for each in manifest:
+    files = [each for each in manifest if not each.is_expendable]
+    _raise_for_damage(directory, find_damage(directory, files, thoroughly=False))
+
+
+def find_damage(
+    directory: Path, files: Iterable[AttachedFile], *, thoroughly: bool
+) -> dict[str, str]:
+    """Return what is wrong with each damaged file, by path, or raise `OSError`. Large files are hashed only `thoroughly`."""
+    damage = {}
+    for each in files:
         path = directory / each.path
         try:
             size = path.stat().st_size
             if size != each.size:
-                raise AttachedFileError(f"its store file {path} has {size} bytes, not {each.size}")
-            if (thoroughly or size <= SMALL_FILE_BYTES) and _hash_file(path) != each.digest:
-                raise AttachedFileError(f"its store file {path} is corrupt: wrong SHA-256")
+                damage[each.path] = f"has {size} bytes, not {each.size}"
+            elif (thoroughly or size <= SMALL_FILE_BYTES) and _hash_file(path) != each.digest:
+                damage[each.path] = "is corrupt: wrong SHA-256"
         except OSError as error:
-            raise AttachedFileError(
-                f"its store file {path} cannot be read: {error.strerror}"
-            ) from error
+            damage[each.path] = _describe_unreadable_file(error)
+    return damage
+
+
+def _describe_unreadable_file(error: OSError) -> str:
+    """Describe a failed read as damage, or raise it again if it has another cause."""
+    if error.errno in ERRNOS_WITHOUT_DAMAGE:
+        raise error
+    return f"cannot be read: {error.strerror}"
+
+
+def _raise_for_damage(directory: Path, damage: Mapping[str, str]) -> None:
+    """Raise `AttachedFileError` for the first damaged file that is not expendable, or else for the first one."""
+    if damage:
+        path = min(damage, key=is_expendable)
+        remark = "; only the history is damaged, and `holdfast restore` can do without it"
+        raise AttachedFileError(
+            f"its store file {directory / path} {damage[path]}{remark * is_expendable(path)}"
+        )
 
 
 def clone_directory(source: Path, manifest: Manifest, target: Path) -> None:
-    """Create `target` with the attached files of `source`. Large files are hard links, which must not be modified."""
+    """Create `target` with the attached files of `source`. Large files are hard links, which must not be modified.
+
+    If an expendable file is damaged, or `source` is marked so, all of them are hashed and `target` gets a `DAMAGE_FILE`.
+    """
+    expendable = [each for each in manifest if each.is_expendable]
+    is_suspect = (source / DAMAGE_FILE).exists() or find_damage(
+        source, expendable, thoroughly=False
+    )
+    damage = find_damage(source, expendable, thoroughly=True) if is_suspect else {}
     target.mkdir(disk.DIRECTORY_MODE)
     for each in manifest:
         old, new = source / each.path, target / each.path
         new.parent.mkdir(disk.DIRECTORY_MODE, exist_ok=True)
-        if each.size <= SMALL_FILE_BYTES or not _try_to_link(old, new):
-            shutil.copy(old, new)
+        try:
+            link_or_copy(old, new)
+        except OSError as error:
+            if each.path not in damage or error.errno in ERRNOS_WITHOUT_DAMAGE:
+                raise
+    if is_suspect:
+        mark_damage(target, damage)
+
+
+def mark_damage(directory: Path, damage: Mapping[str, str]) -> None:
+    """Write the `DAMAGE_FILE` of a directory, with what is wrong with each file that is known to be damaged."""
+    lines = (f"{path}: {reason}\n" for path, reason in damage.items())
+    (directory / DAMAGE_FILE).write_bytes("".join(lines).encode())
+
+
+def read_marked_damage(directory: Path) -> dict[str, str] | None:
+    """Return what `mark_damage` has written, or None if the directory is not marked."""
+    if not (directory / DAMAGE_FILE).exists():
+        return None
+    lines = (directory / DAMAGE_FILE).read_bytes().decode("utf-8", "replace").splitlines()
+    return {path: reason for path, _, reason in (line.partition(": ") for line in lines)}
+
+
+def link_or_copy(old: Path, new: Path) -> None:
+    """Create `new` as a hard link to a large file, and as a copy of a small one or where links are impossible."""
+    if old.stat().st_size <= SMALL_FILE_BYTES or not _try_to_link(old, new):
+        shutil.copy(old, new)
 
 
 def _try_to_link(old: Path, new: Path) -> bool:
@@ -281,28 +357,69 @@ def extract_attachments(
     manifest: Manifest,
     directory: Path | None,
     on_progress: Callable[[int, int], None] | None = None,
+    *,
+    rescue: bool = False,
 ) -> None:
-    """Verify the attachments at the end of the backup file `source`, and write them to a new `directory` if one is given.
+    """Verify the attachments in `source`, and copy them, unsynced, to a new `directory` if one is given.
 
-    `on_progress` receives the bytes done and the total.
+    Args:
+        source: A directory of attachments, or a backup file, which ends with them. It is only read.
+        manifest: The attached files.
+        directory: The directory to create, or None.
+        on_progress: A callback for the bytes done and the total.
+        rescue: Whether to accept damaged expendable files, and list them in the `DAMAGE_FILE` of `directory`.
 
     Raises:
-        SnapshotFileError: An attached file is corrupt.
+        AttachedFileError: An attached file is damaged.
         OSError: A disk operation failed.
     """
-    total, done = total_size(manifest), 0
-    with closing(AttachmentWriter(directory, manifest)) as writer:
-        for piece in _read_tail(source, total):
-            writer.write(piece)
-            done += len(piece)
-            if on_progress is not None:
-                on_progress(done, total)
-        writer.verify_and_close()
+    total, done, is_backup = total_size(manifest), 0, source.is_file()
+    damage: dict[str, str] = {}
+    if directory is not None:
+        directory.mkdir(disk.DIRECTORY_MODE)
+    for each in manifest:
+        path, start = (source, done - total) if is_backup else (source / each.path, None)
+        digest, copied = hashlib.sha256(), 0
+        with _create_copy(directory, each) as file:
+            for piece in _read_pieces(path, start, each, damage):
+                digest.update(piece)
+                if file is not None:
+                    file.write(copied, piece)
+                copied += len(piece)
+                if on_progress is not None:
+                    on_progress(done + copied, total)
+        done += each.size
+        if digest.digest() != each.digest:
+            damage.setdefault(each.path, "is truncated or corrupt")
+    refused = {path: why for path, why in damage.items() if not (rescue and is_expendable(path))}
+    _raise_for_damage(Path() if is_backup else source, refused)
+    if damage and directory is not None:
+        mark_damage(directory, damage)
 
 
-def _read_tail(path: Path, length: int) -> Iterator[bytes]:
-    with path.open("rb") as file:
-        file.seek(-length, os.SEEK_END)
-        while length and (piece := file.read(min(PIECE_BYTES, length))):
-            length -= len(piece)
-            yield piece
+def _create_copy(
+    directory: Path | None, attached: AttachedFile
+) -> AbstractContextManager[disk.File | None]:
+    if directory is None:
+        return nullcontext()
+    path = directory / attached.path
+    path.parent.mkdir(disk.DIRECTORY_MODE, exist_ok=True)
+    return closing(disk.OsDirectory(path.parent).create(path.name))
+
+
+def _read_pieces(
+    path: Path, start: int | None, attached: AttachedFile, damage: dict[str, str]
+) -> Iterator[bytes]:
+    """Yield an attached file, which is all of `path` or begins `start` bytes from its end. Add a failed read to `damage`."""
+    try:
+        with path.open("rb") as file:
+            if start is None and (size := path.stat().st_size) != attached.size:
+                damage[attached.path] = f"has {size} bytes, not {attached.size}"
+            if start is not None:
+                file.seek(start, os.SEEK_END)
+            length = attached.size
+            while length and (piece := file.read(min(PIECE_BYTES, length))):
+                length -= len(piece)
+                yield piece
+    except OSError as error:
+        damage[attached.path] = _describe_unreadable_file(error)
