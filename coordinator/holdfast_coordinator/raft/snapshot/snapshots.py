@@ -197,11 +197,11 @@ def verify_snapshot_file(file: ReadableFile, *, is_backup: bool = False) -> Snap
 
 
 def read_verified_snapshot(
-    path: Path, on_progress: Callable[[int, int], None] | None = None
+    path: Path, on_progress: Callable[[int, int], None] | None = None, *, rescue: bool = False
 ) -> tuple[SnapshotHeader, bytes]:
     """Verify the snapshot or backup at `path` with its attachments, and return its header and payload.
 
-    `on_progress` receives the verified and the total bytes of a backup's attachments.
+    `on_progress` receives the verified and the total bytes of the attachments. With `rescue`, expendable ones may be damaged.
 
     Raises:
         SnapshotFileError: The file is not a valid snapshot.
@@ -210,12 +210,15 @@ def read_verified_snapshot(
     file = ReadOnlyFile(path)
     is_backup = not has_attachments_beside(path)
     header = verify_snapshot_file(file, is_backup=is_backup)
-    if is_backup:
-        attachments.extract_attachments(path, _read_manifest(file), None, on_progress)
-    else:
-        directory = path.with_name(attachments_name(path.name))
-        attachments.verify_directory(directory, _read_manifest(file), thoroughly=True)
+    source = path if is_backup else path.with_name(attachments_name(path.name))
+    attachments.extract_attachments(source, _read_manifest(file), None, on_progress, rescue=rescue)
     return header, _read_payload(file, header.info)
+
+
+def read_manifest_beside(directory: Path) -> Manifest:
+    """Return the manifest of a directory of attachments from its snapshot file, which the caller has verified."""
+    name = PREFIX + directory.name.removeprefix(ATTACHMENTS_PREFIX)
+    return _read_manifest(ReadOnlyFile(directory.with_name(name)))
 
 
 def has_attachments_beside(path: Path) -> bool:
@@ -444,7 +447,7 @@ class SnapshotStore:
             )
         if checks_attachments:
             directory = self.attachments_path(file_name(index))
-            attachments.verify_directory(directory, manifest, thoroughly=False)
+            attachments.verify_directory(directory, manifest)
         return header, payload
 
     def open_reader(self, info: SnapshotInfo) -> SnapshotReader:
