@@ -82,6 +82,7 @@ class LockTableReplayer:
     def __init__(self, serialized: dict[str, Any], payload: bytes | None) -> None:
         limits = parse_limits(serialized["limits"])
         self.machine = Machine(limits) if payload is None else Machine.restore(payload, limits)
+        self.history_warnings: list[str] = []
         self._parameters = serialized
         self._generation: StoreGeneration | None = None
 
@@ -102,6 +103,7 @@ class LockTableReplayer:
             generation = self._generation or StoreGeneration(directory, writable=True)
             generation.write(self.machine, index, self._parameters)
             generation.close()
+            self.history_warnings = generation.list_history_warnings()
 
     def apply(self, index: int, term: int, payload: bytes) -> None:
         """Apply one log entry to the lock table, raising `ValueError` if it is unreadable."""
