@@ -79,6 +79,10 @@ class MemoryPath:
         """Return the path without its last component."""
         return MemoryPath(self.disk, self.root, self.parts[:-1])
 
+    def with_name(self, name: str) -> MemoryPath:
+        """Return the path with another last component."""
+        return self.parent / name
+
     def resolve_directory(self) -> Path:
         """Return the internal path under which the disk stores this directory's entries, or raise `FileNotFoundError`."""
         key = self.root
@@ -96,6 +100,10 @@ class MemoryPath:
         except FileNotFoundError:
             return False
         return True
+
+    def is_file(self) -> bool:
+        """Return whether this is an existing file."""
+        return self.exists() and not self.is_dir()
 
     def exists(self) -> bool:
         """Return whether a file or directory exists at this path."""
@@ -135,9 +143,15 @@ class MemoryPath:
         del mode, buffering
         return _OpenFile(self.read_bytes())
 
-    def unlink(self) -> None:
+    def rename(self, target: MemoryPath) -> None:
+        """Rename this file or directory within its parent, without syncing the parent."""
+        assert target.parent == self.parent
+        TreeDirectory(self.parent).rename(self.name, target.name)
+
+    def unlink(self, *, missing_ok: bool = False) -> None:
         """Remove this file, or this directory with its contents, without syncing the parent."""
-        TreeDirectory(self.parent).remove(self.name)
+        if not missing_ok or self.exists():
+            TreeDirectory(self.parent).remove(self.name)
 
 
 class _OpenFile(io.BytesIO):

@@ -103,6 +103,22 @@ class Rdict:
             self._apply(_read_table(file))
         self._unflushed: dict[bytes, bytes | None] = {}
 
+    @staticmethod
+    def repair(path: PathText, options: Any) -> None:
+        """Make a database of a directory's table files. An unreadable one is emptied, so that its number stays in use."""
+        del options
+        for file in path.path.glob("*.sst"):
+            try:
+                _read_table(file)
+            except RocksError:
+                body = msgspec.msgpack.encode([])
+                file.unlink()
+                file.write_bytes(body + _checksum(body))
+        (path.path / "CURRENT").write_bytes(b"")
+
+    def cancel_all_background(self, wait: bool) -> None:
+        """Do nothing, because this fake database has no background work."""
+
     def _apply(self, table: _Table) -> None:
         for key, value in table:
             if value is None:

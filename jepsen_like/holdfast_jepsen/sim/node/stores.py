@@ -17,7 +17,7 @@ from holdfast.table import Machine
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.snapshot import attachments, compactor, snapshots
 from holdfast_coordinator.raft.storage import disk
-from holdfast_coordinator.store import database, history
+from holdfast_coordinator.store import database, history, history_salvage
 from holdfast_coordinator.store.generation import StoreGeneration
 from holdfast_jepsen.doubles import memory_paths, memory_rocksdb
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk
@@ -68,6 +68,7 @@ def simulated_stores() -> Iterator[None]:
         mock.patch.object(compactor, "OsDirectory", TreeDirectory),
         mock.patch.object(database, "rocksdict", memory_rocksdb.LIBRARY),
         mock.patch.object(history, "shutil", files),
+        mock.patch.object(history_salvage, "shutil", files),
     ):
         yield
 
