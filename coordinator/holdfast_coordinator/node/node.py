@@ -63,6 +63,7 @@ from holdfast_coordinator.raft.ports import (
     PartlyAppliedMarker,
     SnapshotPayloadReader,
 )
+from holdfast_coordinator.raft.snapshot.attachments import is_expendable
 from holdfast_coordinator.store.database import StoreDamaged
 
 log = structlog.get_logger("holdfast.node")
@@ -506,15 +507,17 @@ class Node:
         return report is not None and report.can_repair
 
     def on_attachment_damaged(self, path: str, reason: str) -> None:
-        """Start a repair, because the scrub has found the store's file `path` damaged."""
-        del path
-        self.engine.report_damage(str(AttachmentsDamaged.because(reason)))
+        """Start a repair, or a salvage of the history, because the scrub has found the store's file `path` damaged."""
+        if is_expendable(path):
+            self._store.report_history_damage(reason)
+        else:
+            self.engine.report_damage(str(AttachmentsDamaged.because(reason)))
 
     @property
     def wants_snapshot(self) -> bool:
-        """Whether the lock table holds so many changed records that they should move to the store."""
+        """Whether the lock table holds so many changed records that they should move to the store, or the history is damaged."""
         records = self._table.machine_in_any_state.state.records
-        return records.change_count >= CHANGES_BEFORE_SNAPSHOT
+        return records.change_count >= CHANGES_BEFORE_SNAPSHOT or self._store.is_salvage_due
 
     def load_snapshot(
         self, index: int, term: int, payload: bytes, attachments: Path | None = None
@@ -678,6 +681,9 @@ class Node:
         self._time_out_requests()
         self._orphans.withdraw_unclaimed_waiters(now_ns)
         self._forwarding.resend_if_stalled(now_ns)
+        self._store.mark_history_damage()
+        if self._store.needs_entry_for_salvage(engine.applied_index) and not pending.outstanding:
+            self._forwarding.submit_internal_operation(Barrier())
         if engine.is_leader:
             self._orphans.withdraw_waiters_of_lost_peers(self._members.names_ever_seen, now_ns)
             engine.request_round()
