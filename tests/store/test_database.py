@@ -107,6 +107,17 @@ def test_tables_of_format_5_are_read_beside_those_of_format_6(tmp_path, monkeypa
     ]
 
 
+def test_writer_reports_an_unreadable_sector_as_damage(path, monkeypatch):
+    def fail(_key):
+        raise Exception(f"IO error: While pread offset 0 len 9: {path}: {os.strerror(errno.EIO)}")  # noqa: TRY002 - as the library does
+
+    writer = Database(path, "records", writable=True)
+    monkeypatch.setattr(writer, "may_contain", fail)
+    with pytest.raises(StoreDamaged):
+        writer.get(b"key00001")
+    writer.close()
+
+
 @pytest.mark.parametrize("number", [errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC])
 def test_read_that_lacks_a_resource_is_not_reported_as_damage(path, monkeypatch, number):
     def fail(_key):

@@ -44,6 +44,9 @@ From format 6 on, a block's checksum depends on its file and offset, which revea
 
 COMPACTION_POLL_SECONDS: Final = 0.005
 
+_WORDS_OF_FAILED_READS: Final = ("Corruption", "While pread")
+"""The words by which the library's errors tell a writer's failed read from a failed write."""
+
 _SET_ASIDE_FOLDER: Final = "lost"
 """The folder into which the library's repair moves the files that it does not use."""
 
@@ -202,7 +205,7 @@ class Database:
         """Return the exception to raise for one of the library's, and report damage."""
         if isinstance(error, StoreDamaged):
             return error
-        if self._is_writable and "Corruption" not in str(error):
+        if self._is_writable and not any(words in str(error) for words in _WORDS_OF_FAILED_READS):
             return OSError(f"{self.path} cannot be written: {error}")
         if _has_cause_without_damage(error):
             return OSError(f"{self.path} cannot be read: {error}")

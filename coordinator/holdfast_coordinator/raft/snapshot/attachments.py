@@ -198,9 +198,10 @@ def clone_directory(source: Path, manifest: Manifest, target: Path) -> None:
         try:
             link_or_copy(old, new)
         except OSError as error:
-            if each.path not in damage or error.errno in ERRNOS_WITHOUT_DAMAGE:
+            if not each.is_expendable:
                 raise
-    if is_suspect:
+            damage[each.path] = _describe_unreadable_file(error)
+    if is_suspect or damage:
         mark_damage(target, damage)
 
 
