@@ -13,6 +13,7 @@ import math
 import multiprocessing
 import os
 import platform
+import re
 import signal
 import subprocess
 import sys
@@ -74,6 +75,15 @@ def tree_cpu_seconds(roots: Iterable[int]) -> float:
 def resident_mib(pid: int) -> float:
     """What this process has in memory."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * PAGE_BYTES / MIB
+
+
+def parse_peak_mib(status: str) -> float:
+    """Return the peak resident memory in the text of /proc/PID/status."""
+    return int(re.findall(r"VmHWM:\s*(\d+) kB", status)[0]) / 1024
+
+
+def read_peak_mib(pid: int) -> float:
+    return parse_peak_mib(Path(f"/proc/{pid}/status").read_text())
 
 
 def _stat(pid: int) -> list[str] | None:

@@ -15,7 +15,6 @@ import contextlib
 import hashlib
 import json
 import random
-import re
 import sys
 import tempfile
 import uuid
@@ -24,7 +23,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Final, NamedTuple
 
-from measuring import cpu_seconds
+from measuring import cpu_seconds, parse_peak_mib, read_peak_mib
 
 from holdfast import wire
 from holdfast.cli.record_file import FORMAT, ExportReader, ExportWriter, Header
@@ -89,15 +88,6 @@ def hash_content(file: Path) -> int:
                 kept = (each.key, each.digest, each.result, each.doubt and each.doubt.arguments)
                 total += int.from_bytes(hashlib.sha256(repr(kept).encode()).digest())
     return total
-
-
-def parse_peak_mib(status: str) -> float:
-    """Return the peak resident memory in the text of /proc/PID/status."""
-    return int(re.findall(r"VmHWM:\s*(\d+) kB", status)[0]) / 1024
-
-
-def read_peak_mib(pid: int) -> float:
-    return parse_peak_mib(Path(f"/proc/{pid}/status").read_text())
 
 
 async def run_command(*arguments: str) -> Usage:
