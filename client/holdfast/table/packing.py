@@ -5,6 +5,7 @@ Everything that the table stores round-trips. Lone surrogates pass through uncha
 
 from __future__ import annotations
 
+import io
 from typing import Any, Final
 
 import msgpack
@@ -41,13 +42,12 @@ def unpack(data: bytes) -> Any:
 
 def open_unpacker(data: bytes) -> msgpack.Unpacker:
     """Return an incremental msgpack decoder for `data`. Invalid input raises the msgpack library's own exceptions."""
-    unpacker = msgpack.Unpacker(
+    return msgpack.Unpacker(
+        io.BytesIO(data),  # `feed` would copy all of it
         max_buffer_size=max(len(data), 1),
         unicode_errors="surrogatepass",
         ext_hook=_reject_extension_type,
     )
-    unpacker.feed(data)
-    return unpacker
 
 
 def _reject_extension_type(code: int, _data: bytes) -> object:

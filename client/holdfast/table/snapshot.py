@@ -12,7 +12,9 @@ Invariants:
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Generator, Iterator
+from functools import lru_cache
 from typing import Any, Final, Literal, cast
 
 import msgpack
@@ -101,11 +103,8 @@ def encode_state(state: State, stored: StoredPart = "all") -> bytes:
                 for session in state.sessions.values()
                 if session.requests
             ],
-            [
-                [key, *_encode_last_hold_record(previous)]
-                for key, previous in history.previous.items()
-            ],
-            [_encode_hold_end_record(history, token) for token in history.ending_order],
+            [(key, *_encode_last_hold_record(each)) for key, each in history.previous.items()],
+            _encode_hold_end_records(history),
             [[name, history.ended_sessions[name]] for name in history.ended_order],
             [_encode_closed_key(closure) for closure in state.closures.values()],
             [_encode_keyed_checkpoint(state, key) for key in state.checkpoints],
@@ -160,14 +159,14 @@ class _SectionReader:
     def read_section(self) -> Any:
         return self._stream.unpack()
 
-    def items(self) -> Iterator[Any]:
-        for _ in range(self._stream.read_array_header()):
-            yield self._stream.unpack()
-            self._read += 1
-
-    @property
-    def should_pause(self) -> bool:
-        return self._read % STEP_ITEMS == 0
+    def read_batches(self) -> Iterator[tuple[bool, list[Any]]]:
+        """Yield the items of the next section in batches, each after whether it begins a step."""
+        unpack, left = self._stream.unpack, self._stream.read_array_header()
+        while left:
+            in_step = self._read % STEP_ITEMS
+            count = min(left, STEP_ITEMS - in_step)
+            self._read, left = self._read + count, left - count
+            yield in_step == 0, [unpack() for _ in range(count)]
 
     def check_fully_read(self) -> None:
         if self._stream.tell() != self._length:
@@ -201,11 +200,12 @@ def _decode_sections_in_steps(
     if sections.count != 3 + has_store + len(readers):
         raise ValueError(f"unexpected number of snapshot sections: {sections.count}")
     for read in readers:
-        for item in sections.items():
-            if sections.should_pause:
+        for begins_step, items in sections.read_batches():
+            if begins_step:
                 state.shard_if_large()
                 yield
-            read(state, *item)
+            for item in items:
+                read(state, *item)
     sections.check_fully_read()
     return state
 
@@ -281,14 +281,21 @@ def _restore_request_cache(state: State, session: str, settled: int, by_id: list
     state.sessions[session].requests = _decode_request_cache(state, settled, by_id)
 
 
-def _restore_last_hold_record(state: State, key: str, *fields: Any) -> None:
-    state.history.restore_last_hold_record(key, outcomes.Previous(*fields))
+def _restore_last_hold_record(state: State, key: str, token: int, ended: Any, *more: Any) -> None:
+    previous = outcomes.Previous(token, cast("outcomes.Ended", sys.intern(ended)), *more)
+    state.history.restore_last_hold_record(key, previous)
+
+
+@lru_cache(maxsize=1_024)
+def _share_hold_end(session: str, ended: outcomes.Ended) -> tuple[str, outcomes.Ended]:
+    """Return one pair for all holds of a session that ended alike, which saves 200 bytes for each."""
+    return session, cast("outcomes.Ended", sys.intern(ended))
 
 
 def _restore_hold_end_record(
     state: State, token: int, session: str, ended: outcomes.Ended, *more: Any
 ) -> None:
-    state.history.endings[token] = (session, ended)
+    state.history.endings[token] = _share_hold_end(session, ended)
     state.history.ending_order.append(token)
     if ended == "completed" and more:
         state.history.completed[token] = tuple(more)
@@ -298,7 +305,7 @@ def _restore_hold_end_record(
 
 
 def _restore_ended_session(state: State, session: str, ended: outcomes.Ended) -> None:
-    state.history.ended_sessions[session] = ended
+    state.history.ended_sessions[session] = cast("outcomes.Ended", sys.intern(ended))
     state.history.ended_order.append(session)
 
 
@@ -424,9 +431,12 @@ def _restore_period(state: State, prefix: str, *fields: Any) -> None:
     state.periods = {**state.periods, prefix: records.VerificationPeriod(*fields)}
 
 
-def _encode_hold_end_record(history: HoldAndSessionEndHistory, token: int) -> list[Any]:
-    more = history.forced.get(token) or history.completed.get(token, ())
-    return [token, *history.endings[token], *more]
+def _encode_hold_end_records(history: HoldAndSessionEndHistory) -> list[tuple[Any, ...]]:
+    endings, forced, completed = history.endings, history.forced.get, history.completed.get
+    return [
+        (token, *endings[token], *(forced(token) or completed(token, ())))
+        for token in history.ending_order
+    ]
 
 
 def _encode_session(session: records.Session) -> list[Any]:
