@@ -217,6 +217,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has not verified its store for a day."
           runbook: docs/operations/runbook.md#holdfastscruboverdue
+      - alert: HoldfastThrottling
+        expr: max_over_time(holdfast_throttle{state=~"refusing|paused"}[1m]) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is {{ $labels.state }}, because snapshots are too far behind."
+          runbook: docs/operations/runbook.md#holdfastthrottling
       - alert: HoldfastJournalGrows
         expr: holdfast_journal_bytes > 1e9
         for: 15m

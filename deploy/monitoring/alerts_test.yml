@@ -245,6 +245,23 @@ tests:
       - {eval_time: 20m, alertname: HoldfastKeysInDoubt, exp_alerts: []}
       - {eval_time: 55m, alertname: HoldfastKeysInDoubt, exp_alerts: []}
 
+  - name: repeated refusals for a snapshot backlog raise the alert, and a delay or one short refusal does not
+    interval: 30s
+    input_series:
+      - {series: 'holdfast_throttle{instance="n1", state="refusing"}', values: 1 0 1 0 1 0 1 0 0x10}
+      - {series: 'holdfast_throttle{instance="n2", state="delaying"}', values: 1x17}
+      - {series: 'holdfast_throttle{instance="n3", state="paused"}', values: 0 0 0 0 1 0x12}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: HoldfastThrottling, exp_alerts: []}
+      - eval_time: 3m
+        alertname: HoldfastThrottling
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: n1, state: refusing}
+            exp_annotations:
+              summary: n1 is refusing, because snapshots are too far behind.
+              runbook: docs/operations/runbook.md#holdfastthrottling
+      - {eval_time: 6m, alertname: HoldfastThrottling, exp_alerts: []}
+
   - name: a forgotten doubt raises the alert after 15 minutes, until it is settled
     interval: 1m
     input_series:

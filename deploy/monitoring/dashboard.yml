@@ -199,6 +199,18 @@ rows:
         text: 'A scrub verifies every file of the store.'
         queries:
           - {legend: '{{instance}}', expr: 'holdfast_scrub_age_seconds{$C}'}
+      - title: Snapshot backlog
+        unit: bytes
+        text: 'Memory that snapshots have yet to free. By default, new work is delayed from 96 MiB and refused at 144 MiB.'
+        queries:
+          - {legend: '{{instance}}', expr: 'holdfast_snapshot_backlog_bytes{$C}'}
+      - title: Throttling
+        unit: none
+        text: 'The state, the delay in seconds, and the operations a second that a snapshot backlog holds back.'
+        queries:
+          - {legend: '{{instance}}: {{state}}', expr: 'holdfast_throttle{$C} > 0'}
+          - {legend: '{{instance}}: delay', expr: 'holdfast_throttle_delay_seconds{$C}'}
+          - {legend: '{{instance}}: {{action}}', expr: 'rate(holdfast_throttled_total{$C}$I)'}
       - title: Time of a snapshot
         unit: s
         text: 'Another process does the work.'

@@ -36,6 +36,7 @@ from holdfast.cli.finding import Finding, Severity
 from holdfast.cli.incarnation import check_incarnation
 from holdfast.cli.slow_disks import explain_slow_disks
 from holdfast.cli.versions import check_versions, find_builds
+from holdfast.cli.snapshot_backlog import check_snapshots
 from holdfast.errors import HoldfastError, Refused
 from holdfast.results.reports import NodeReport
 from holdfast.wire import Code
@@ -396,6 +397,7 @@ _CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
     check_versions,
     _check_disks,
     check_disk_space,
+    check_snapshots,
     check_config_concerns,
 )
 _LOCK_TABLE_CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (

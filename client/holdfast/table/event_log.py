@@ -204,6 +204,7 @@ class EventLog:
         "size",
         "unarchived",
         "unarchived_before",
+        "unarchived_size",
     )
 
     def __init__(self, blocks_max: int, bytes_max: int) -> None:
@@ -219,6 +220,7 @@ class EventLog:
         self.keeps_unarchived = False
         self.unarchived: list[SealedEventBlock] = []  # dropped from `blocks`, not yet in `archive`
         self.unarchived_before = GENESIS_HASH  # the hash that the oldest of them follows
+        self.unarchived_size = 0
 
     @property
     def last_revision(self) -> int:
@@ -269,6 +271,7 @@ class EventLog:
             if not self.unarchived:
                 self.unarchived_before = self.before
             self.unarchived.append(block)
+            self.unarchived_size += len(block.packed)
         self.size -= len(block.packed)
         self.before = block.hash
 
@@ -295,6 +298,7 @@ class EventLog:
         count = bisect_right(self.unarchived, archive.last_revision, key=lambda block: block.first)
         if count:
             self.unarchived_before = self.unarchived[count - 1].hash
+            self.unarchived_size -= sum(len(each.packed) for each in self.unarchived[:count])
             del self.unarchived[:count]
 
     def copy_blocks_in_memory(self, after: int = 0) -> tuple[bytes, list[SealedEventBlock]]:

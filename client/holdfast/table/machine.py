@@ -428,6 +428,11 @@ class Machine:
         """Read done records and unclean ends from a store, or raise `ValueError` if it belongs to another state."""
         self.state.records.attach_store(store)
 
+    @property
+    def unstored_bytes(self) -> int:
+        """An estimate of the memory that a new store would free: changed records, and events that await the archive."""
+        return self.state.records.change_bytes + self.state.event_log.unarchived_size
+
     def state_hash(self) -> bytes:
         """Return a hash of the state, which is equal on all replicas that have applied the same log."""
         return hashlib.blake2b(

@@ -24,6 +24,9 @@ READ_AHEAD_RECORDS: Final = 256
 ABSENT_KEYS_MAX: Final = 4_096
 """The number of keys remembered as absent from the store, so that one lock cycle asks it once."""
 
+CHANGE_OVERHEAD_BYTES: Final = 350
+"""The memory of a change besides its key and its record."""
+
 
 class StoreNotAttached(RuntimeError):
     """The lock table was loaded from a snapshot whose records are in a store, and that store is not attached."""
@@ -63,6 +66,7 @@ class StoredRecords:
         result_bytes: The total size of the results.
         checksum: The sum of the records' checksums, with which replicas are compared without reading their stores.
         writes: The number of changes since the cluster was created.
+        change_bytes: An upper estimate of the memory that the changes since the store occupy.
     """
 
     def __init__(self) -> None:
@@ -72,6 +76,7 @@ class StoredRecords:
         self.result_bytes = 0
         self.checksum = 0
         self.writes = 0
+        self.change_bytes = 0
         self.store: RecordStore | None = None
         self._changes: dict[str, tuple[int, bytes | None]] = {}
         self._orders = (_DropOrder(), _DropOrder())
@@ -126,6 +131,7 @@ class StoredRecords:
         self.writes += 1
         self._count(kind, summary, 1)
         self._changes[key] = (self.writes, data)
+        self.change_bytes += CHANGE_OVERHEAD_BYTES + len(key) + len(data)
         order = self._orders[kind]
         heappush(order.changed, (summary.position, key, self.writes))
         if len(order.changed) > 2 * len(self._changes) + STALE_ITEMS_SLACK:
@@ -136,6 +142,7 @@ class StoredRecords:
         self._count(kind, summary, -1)
         if self.expects_store:
             self._changes[summary.key] = (self.writes, None)
+            self.change_bytes += CHANGE_OVERHEAD_BYTES + len(summary.key)
         else:
             del self._changes[summary.key]
 
@@ -232,6 +239,10 @@ class StoredRecords:
         self.store, self.expects_store = store, True
         included = store.writes
         self._changes = {key: each for key, each in self._changes.items() if each[0] > included}
+        self.change_bytes = sum(
+            CHANGE_OVERHEAD_BYTES + len(key) + len(data or b"")
+            for key, (_, data) in self._changes.items()
+        )
         self._absent.clear()
         for order in self._orders:
             order.changed = [item for item in order.changed if item[2] > included]
@@ -246,6 +257,7 @@ class StoredRecords:
     def restore_change(self, key: str, data: bytes | None) -> None:
         """Reinsert a change from a snapshot, which restores the totals separately."""
         self._changes[key] = (self.writes, data)
+        self.change_bytes += CHANGE_OVERHEAD_BYTES + len(key) + len(data or b"")
         if data is not None:
             item = (record_store.summarize_record(key, data).position, key, self.writes)
             heappush(self._orders[record_store.read_record_kind(data)].changed, item)

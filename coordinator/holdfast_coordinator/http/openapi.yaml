@@ -2675,6 +2675,22 @@ components:
             slow_sync_ms: {$ref: "#/components/schemas/Count", description: "The usual duration of a sync if the disk is persistently slow, or 0."}
             elections_without_leader: {$ref: "#/components/schemas/Count", description: Terms that the node has entered since it last knew a leader.}
             slow_disk_transfers: {$ref: "#/components/schemas/Count", description: Leadership transfers that the node has started because its disk was slow.}
+        backlog:
+          description: The memory that snapshots have yet to free.
+          type: object
+          required: [size_bytes, due_bytes, failure]
+          properties:
+            size_bytes: {$ref: "#/components/schemas/Count"}
+            due_bytes: {$ref: "#/components/schemas/Count", description: The size at which a snapshot is due at the latest.}
+            failure: {type: [string, "null"], description: "Why the last snapshot failed, or that the current one has stalled."}
+        throttle:
+          description: How the node treats new work because of a backlog.
+          type: object
+          required: [state, delay_ms, cause]
+          properties:
+            state: {type: string, enum: [none, delaying, refusing, paused]}
+            delay_ms: {$ref: "#/components/schemas/Count"}
+            cause: {type: [string, "null"], description: The node whose backlog is the reason.}
         storage:
           type: object
           required: [journal_bytes, log_entries, snapshot_index, free_bytes, used_bytes, store_bytes]

@@ -97,6 +97,11 @@ class LockTableReplayer:
         """Whether the table has reached the format level that has a store."""
         return self.machine.level >= STORED_RECORDS_LEVEL
 
+    @property
+    def unstored_bytes(self) -> int:
+        """The memory of the replayed records and events."""
+        return self.machine.unstored_bytes
+
     def write_attachments(self, directory: Path, index: int) -> None:
         """Write the replayed records and events to the store, and close it."""
         with _reporting_damage():

@@ -55,6 +55,11 @@ class MembershipView:
         """The version number (epoch) of the address configuration that this node uses."""
         return 0 if self.book is None else self.book.epoch
 
+    @property
+    def voters(self) -> list[str]:
+        """The names of the members that vote."""
+        return [name for name, _, _, votes in self._nodes if votes]
+
     def refresh(self, engine: EnginePort) -> None:
         """Update the member list from the Raft engine; cheap if nothing has changed."""
         members = engine.members

@@ -5,8 +5,8 @@ The path is: caller -> `submit` -> forwarding -> leader's batcher -> log -> ever
 A caller's response always comes from this node's own apply, never from a peer's message. Only `apply` changes the
 table, and everything runs on one event loop.
 
-The parts are `admission` (load limits), `submissions` (pending requests), `forwarding` (to the leader), `batcher` and
-`batch_delay` (log entries), `applied_table` (applying them), `orphans` (cleanup after disconnected callers), `lag`,
+The parts are `admission` and `throttle` (load limits), `submissions` (pending requests), `forwarding` (to the leader), `batcher`
+and `batch_delay` (log entries), `applied_table` (applying them), `orphans` (cleanup after disconnected callers), `lag`,
 `leader_loss`, `members`, `peer_levels` and `node_store` (records on disk). None depends on HTTP or pysyncobj.
 """
 
@@ -44,6 +44,12 @@ from holdfast_coordinator.node.submissions import (
     NO_LEADER,
     FutureSubmission,
     SubmissionTracker,
+)
+from holdfast_coordinator.node.throttle import (
+    BacklogReport,
+    Throttle,
+    is_new_work,
+    paused_node_refusal,
 )
 from holdfast_coordinator.node.types import (
     AdminRefused,
@@ -142,6 +148,9 @@ class Node:
         self._members = MembershipView(name, members, addresses, self._levels)
         self._submissions = SubmissionTracker()
         self._admission = AdmissionController()
+        self._throttle = Throttle(name, clock_ns, self._admit_delayed)
+        self._is_paused = False
+        self._reported_backlogs: dict[str, BacklogReport] = {}
         self._housekeeping: asyncio.TimerHandle | None = None
         self.rejected_messages = 0
         self._leader_changes = 0
@@ -184,12 +193,14 @@ class Node:
         if self._housekeeping is not None:
             self._housekeeping.cancel()
         self._forwarding.stop()
+        self._throttle.stop()
         await self.engine.stop()
         if self._leader_loss_timer is not None:
             self._leader_loss_timer.cancel()
         self._store.close()
         submissions = self._submissions
         for submission in (
+            *self._throttle.delayed,
             *submissions.admitted,
             *submissions.outstanding.values(),
             *submissions.waiting.values(),
@@ -219,7 +230,10 @@ class Node:
         if refused is not None:
             return refused
         submission = FutureSubmission(operation, self._clock_ns())
-        self._submissions.admitted.append(submission)
+        if self._throttle.is_active and self._is_new_work(operation):
+            self._throttle.delay(submission)
+        else:
+            self._submissions.admitted.append(submission)
         if isinstance(operation, RenewSession):
             self._forwarding.schedule_delayed_forward()
         else:
@@ -253,6 +267,9 @@ class Node:
                 submission.respond(refused)
                 continue
             submission.admitted_ns = now_ns
+            if self._throttle.is_active and self._is_new_work(submission.operation):
+                self._throttle.delay(submission)
+                continue
             pending.admitted.append(submission)
             if has_only_renewals and type(submission.operation) is not RenewSession:
                 has_only_renewals = False
@@ -345,8 +362,8 @@ class Node:
 
     @property
     def is_ready(self) -> bool:
-        """Whether this node knows a leader, is not damaged, and lags by at most `LAG_MS_MAX`."""
-        lag_ms = None if self.is_damaged else self.lag_ms
+        """Whether this node knows a leader, is neither damaged nor paused, and lags by at most `LAG_MS_MAX`."""
+        lag_ms = None if self.is_damaged or self._is_paused else self.lag_ms
         return self.leader is not None and lag_ms is not None and lag_ms <= LAG_MS_MAX
 
     @property
@@ -373,6 +390,7 @@ class Node:
             leader_changes=self._leader_changes,
             rejected={**engine.rejection_counts, "application": self.rejected_messages},
             storage=engine.storage_status,
+            is_paused=self._is_paused,
         )
 
     def diagnostic_report(self) -> NodeReport:
@@ -388,6 +406,9 @@ class Node:
             peers=tuple(self._members.peer_reports(engine.connected_peers)),
             vitals=self.vitals(),
             timing=engine.timing,
+            backlog=engine.backlog,
+            throttle=self._throttle.status,
+            throttled=dict(self._throttle.counts),
         )
 
     # -- the engine's host -----------------------------------------------------------------------------
@@ -519,6 +540,11 @@ class Node:
         records = self._table.machine_in_any_state.state.records
         return records.change_count >= CHANGES_BEFORE_SNAPSHOT or self._store.is_salvage_due
 
+    @property
+    def unstored_bytes(self) -> int:
+        """An estimate of the memory of the records and events that are not yet in the store."""
+        return self._table.machine_in_any_state.unstored_bytes
+
     def load_snapshot(
         self, index: int, term: int, payload: bytes, attachments: Path | None = None
     ) -> Generator[None, None, None]:
@@ -566,7 +592,10 @@ class Node:
             log.warning("peer_message_rejected", peer=peer)
 
     def _on_version_report(self, peer: str, payload: bytes) -> None:
+        is_repeated = self._levels.get_report(peer) is not None
         report = self._levels.record_report(peer, payload)
+        if is_repeated and report.backlog is not None:
+            return  # only the backlog is news, and the housekeeping reads it
         own = self._levels.supported
         if report.level > own.highest:
             raise EngineFailure(f"the log of {peer} {own.explain_unsupported(report.level)}")
@@ -580,9 +609,15 @@ class Node:
     def on_peer_connected(self, peer: str) -> None:
         """Send a version report to a newly connected peer, and resend outstanding operations if it is the leader."""
         self._levels.forget_peer_version(peer)
-        self.engine.send_to_peer(peer, self._levels.encode_report(self._table.level, self._limits))
+        self._send_version_report(peer)
         if peer == self.leader:
             self._forwarding.resend_outstanding()
+
+    def _send_version_report(self, peer: str) -> None:
+        backlog = self._throttle.report
+        payload = self._levels.encode_report(self._table.level, self._limits, backlog)
+        if self.engine.send_to_peer(peer, payload):
+            self._reported_backlogs[peer] = backlog
 
     def on_leader_change(self, leader: str | None, term: int) -> None:
         """Handle a change of leader or term by resending the outstanding operations."""
@@ -625,14 +660,50 @@ class Node:
             return NO_LEADER
         if required_level(operation) > self._table.level:
             return self._refuse_until_upgraded(operation)
-        pending, admission = self._submissions, self._admission
-        waiting = len(pending.waiting)
-        if admission.try_admit(
-            operation, in_flight=pending.in_flight, waiting=waiting, tenant=tenant
-        ):
+        pending, admission, throttle = self._submissions, self._admission, self._throttle
+        in_flight, waiting = pending.in_flight, len(pending.waiting)
+        if self._is_paused:
+            return paused_node_refusal(self.name)
+        if throttle.is_active and self._is_new_work(operation):
+            if throttle.refusal is not None:
+                throttle.counts["refused"] += 1
+                return throttle.refusal
+            in_flight += len(throttle.delayed)
+        if admission.try_admit(operation, in_flight=in_flight, waiting=waiting, tenant=tenant):
             return None
         wait_ms = operation.wait_ms if isinstance(operation, Acquire) else 0
         return overload_refusal(admission.retry_after_ms(self._clock_ns(), tenant, wait_ms))
+
+    def _is_new_work(self, operation: Operation) -> bool:
+        return is_new_work(operation, self._table.machine_in_any_state)
+
+    def _admit_delayed(self, submissions: list[Submission]) -> None:
+        now_ns = self._clock_ns()
+        for submission in submissions:
+            submission.admitted_ns = now_ns
+        self._submissions.admitted.extend(submissions)
+        self._forwarding.forward_soon()
+
+    def _update_throttle(self) -> None:
+        """Decide how to treat new work, and tell the engine who has paused and the peers of a changed backlog."""
+        engine, throttle = self.engine, self._throttle
+        backlog, peers = engine.backlog, self._levels.list_backlogs(engine.connected_peers)
+        throttle.update(
+            backlog.percent,
+            peers,
+            is_failing=backlog.failure is not None,
+            is_ready=self.is_ready,
+            voters=self._members.voters,
+            leader=self.leader,
+        )
+        reports = {**peers, self.name: throttle.report}
+        paused = frozenset(name for name, each in reports.items() if each.condition == "paused")
+        engine.set_paused_nodes(paused)
+        self._is_paused = self.name in paused and not engine.is_leader
+        for peer in peers:
+            report = self._levels.get_report(peer)
+            if report and report.backlog and self._reported_backlogs.get(peer) != throttle.report:
+                self._send_version_report(peer)
 
     def _refuse_until_upgraded(self, operation: Operation) -> Refused:
         """Refuse an operation that needs a newer log format, as retryable if the upgrade may be imminent."""
@@ -678,6 +749,7 @@ class Node:
         self._admission.record_sample(
             now_ns, applied=pending.applied_count, oldest_ns=pending.oldest_admitted_ns
         )
+        self._update_throttle()
         self._time_out_requests()
         self._orphans.withdraw_unclaimed_waiters(now_ns)
         self._forwarding.resend_if_stalled(now_ns)
@@ -691,11 +763,12 @@ class Node:
             self._orphans.reset_disconnect_times()
 
     def _time_out_requests(self) -> None:
-        """Time out overdue requests, or all requests if this node is cut off, damaged or removed, and so applies no entries."""
+        """Time out overdue requests, or all if this node applies no entries: it is cut off, damaged, paused or removed."""
         self._members.refresh(self.engine)
         now_ns, pending = self._clock_ns(), self._submissions
         self._is_cut_off = self._leader_loss.is_overdue(now_ns)
-        if self._is_cut_off or self.is_damaged or not self._members.includes_this_node:
+        is_out = self._is_cut_off or self.is_damaged or self._is_paused
+        if is_out or not self._members.includes_this_node:
             orphans = pending.give_up_all(is_damaged=self.is_damaged)
         else:  # requests get as much more time as the timeouts have backed off
             orphans = pending.time_out_overdue(now_ns - self.engine.timing.backoff_ms * 1_000_000)

@@ -7,7 +7,7 @@ An upgrade proceeds like this:
     time 2   the leader is connected with all of them, and has all reports: its next entry is of level 2
 
 * A node sends its version report on connecting. The report is valid only for that connection, because the node may
-  return as another version.
+  return as another version. The report is repeated when the backlog in it changes (throttle.py).
 * The level rises only when every member has reported support for it on its current connection to the leader. A
   disconnected node holds the level back.
 * The level never falls. A node that sees a level above those it supports stops with an error.
@@ -19,17 +19,19 @@ A version that predates this report logs it once as unknown and continues, so a 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 import msgpack
 
 from holdfast.table.levels import LEVEL_MAX, FormatLevelRange
 from holdfast_coordinator.node.initial_limits import encode_limits
+from holdfast_coordinator.node.throttle import CONDITIONS, NO_BACKLOG, BacklogReport
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
     from holdfast.table import Limits
+    from holdfast_coordinator.node.throttle import Condition
 
 MESSAGE_VERSION: Final = 2
 """The message tag of a version report; forwarded operations use 1."""
@@ -50,6 +52,8 @@ class VersionReport:
     """The encoded limits with which the peer replays the log, or None if its version does not report them."""
     can_repair: bool = False
     """Whether the peer sends its snapshot to a damaged node that asks for it."""
+    backlog: BacklogReport | None = None
+    """The peer's backlog, or None if its version does not report it. Such a peer gets no repeated reports."""
 
 
 class InvalidVersionReport(ValueError):
@@ -72,12 +76,14 @@ class FormatLevelTracker:
         """Replace the set of members whose support is needed to raise the format level."""
         self._others = tuple(sorted(set(members) - {self._node}))
 
-    def encode_report(self, level: int, initial_limits: Limits | None = None) -> bytes:
-        """Encode this node's version report, given the format level of its applied log and its initial limits."""
+    def encode_report(
+        self, level: int, initial_limits: Limits | None = None, backlog: BacklogReport = NO_BACKLOG
+    ) -> bytes:
+        """Encode this node's version report, given the format level of its applied log, its initial limits and its backlog."""
         limits = None if initial_limits is None else encode_limits(initial_limits)
         own = self.supported
         packed: bytes = msgpack.packb(
-            [MESSAGE_VERSION, own.lowest, own.highest, level, self._version, limits, True]
+            [MESSAGE_VERSION, own.lowest, own.highest, level, self._version, limits, True, backlog]
         )
         return packed
 
@@ -93,6 +99,11 @@ class FormatLevelTracker:
     def get_report(self, peer: str) -> VersionReport | None:
         """Return the peer's latest version report, or None."""
         return self._reports.get(peer)
+
+    def list_backlogs(self, connected: Collection[str]) -> dict[str, BacklogReport]:
+        """Return the backlog of each connected peer that has reported; an older version counts as having none."""
+        reports = sorted(self._reports.items())
+        return {peer: each.backlog or NO_BACKLOG for peer, each in reports if peer in connected}
 
     def highest_common_level(self, connected: Collection[str]) -> int:
         """Return the highest format level that all members support, or 0 if any is disconnected or has not reported."""
@@ -128,4 +139,13 @@ def decode_version_report(payload: bytes) -> VersionReport:
             "a peer's version report has an invalid message tag or version string"
         )
     limits = later[0] if later and type(later[0]) is bytes else None
-    return VersionReport(lowest, highest, level, version, limits, later[1:2] == [True])
+    return VersionReport(
+        lowest, highest, level, version, limits, later[1:2] == [True], _decode_backlog(later[2:3])
+    )
+
+
+def _decode_backlog(fields: list[object]) -> BacklogReport | None:
+    match fields:
+        case [[int(percent), condition, *_]] if percent >= 0 and condition in CONDITIONS:
+            return BacklogReport(percent, cast("Condition", condition))
+    return None

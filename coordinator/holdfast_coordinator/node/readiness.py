@@ -29,6 +29,8 @@ def why_not_ready(node: NodePort) -> str | None:
     if (damage := status.storage.damage) is not None:
         is_waiting = status.storage.is_waiting_for_copy
         return f"{damage}; {WAITING_FOR_COPY if is_waiting else 'fetching a copy from the leader'}"
+    if status.is_paused:
+        return "paused until its snapshots have caught up; see `holdfast doctor`"
     if status.leader is None:
         unreachable = [each.name for each in status.nodes if each.state == "unreachable"]
         suffix = f"; not connected: {', '.join(sorted(unreachable))}" if unreachable else ""

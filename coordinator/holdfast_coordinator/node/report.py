@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Literal
 
 from holdfast.table.event_log import EventGap
 from holdfast_coordinator.config import HistorySettings
-from holdfast_coordinator.raft.ports import TimingStatus
+from holdfast_coordinator.node.throttle import ThrottleStatus
+from holdfast_coordinator.raft.ports import BacklogStatus, TimingStatus
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
@@ -128,3 +129,7 @@ class NodeReport:
     peers: tuple[PeerReport, ...] = ()
     vitals: ProcessHealth = ProcessHealth()
     timing: TimingStatus = field(default_factory=TimingStatus)
+    backlog: BacklogStatus = field(default_factory=BacklogStatus)
+    throttle: ThrottleStatus = field(default_factory=ThrottleStatus)
+    throttled: Mapping[str, int] = field(default_factory=dict)
+    """The number of operations that were `delayed` and `refused` because of a backlog."""

@@ -138,6 +138,8 @@ class ClusterStatus:
     leader_changes: int = 0
     rejected: Mapping[str, int] = field(default_factory=dict)
     storage: StorageStatus = field(default_factory=StorageStatus)
+    is_paused: bool = False
+    """Whether this node serves no clients until its snapshots have caught up (throttle.py)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,7 +27,7 @@ from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.engine_stats import EngineStats
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.ports import StorageStatus, TimingStatus
+from holdfast_coordinator.raft.ports import BacklogStatus, StorageStatus, TimingStatus
 from holdfast_coordinator.raft.resources import EngineResources
 from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.snapshot.backup_reader import BackupReader
@@ -203,6 +203,14 @@ class Engine:
         )
 
     @property
+    def backlog(self) -> BacklogStatus:
+        """The memory that snapshots have yet to free; zero if this node takes none."""
+        compactor = self._resources.compactor
+        if compactor is None or self._scheduler.running_kernel is None:
+            return BacklogStatus()
+        return compactor.backlog
+
+    @property
     def timing(self) -> TimingStatus:
         """The timeouts in force, and whether the disk is slow."""
         kernel, (shortest, longest) = self._resources.kernel, self.config.election_ms
@@ -231,6 +239,11 @@ class Engine:
         await self._resources.stop_compactor()
         self._scheduler.stop()
         await self._resources.close()
+
+    def set_paused_nodes(self, names: frozenset[str]) -> None:
+        """Name the nodes that accept no entries until their snapshots have caught up; this node may be one."""
+        if (kernel := self._scheduler.running_kernel) is not None:
+            kernel.set_paused_nodes(names)
 
     def request_round(self) -> None:
         """Schedule a round, because the host may have entries to propose."""

@@ -18,6 +18,28 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
+class BacklogStatus:
+    """The memory that a node's snapshots have yet to free (snapshot/steps.py).
+
+    The diagnostic report includes it unchanged, so its fields are part of the HTTP API.
+
+    Attributes:
+        size_bytes: An estimate of that memory.
+        due_bytes: The size at which a snapshot is due at the latest, or 0 if the node takes none.
+        failure: Why the last snapshot failed, or that the current one has stalled; otherwise None.
+    """
+
+    size_bytes: int = 0
+    due_bytes: int = 0
+    failure: str | None = None
+
+    @property
+    def percent(self) -> int:
+        """The size in percent of `due_bytes`."""
+        return 100 * self.size_bytes // self.due_bytes if self.due_bytes else 0
+
+
+@dataclass(frozen=True, slots=True)
 class StorageStatus:
     """A node's journal and snapshot statistics, for the metrics.
 
@@ -151,6 +173,10 @@ class AttachmentHost(Protocol):
     def wants_snapshot(self) -> bool:
         """Whether so much belongs in attachments that a snapshot is due, however short the journal is."""
 
+    @property
+    def unstored_bytes(self) -> int:
+        """An estimate of the memory that the attachments of a snapshot of all applied entries would free."""
+
 
 @runtime_checkable
 class RepairableHost(Protocol):
@@ -241,6 +267,10 @@ class EnginePort(Protocol):
         """Journal and snapshot statistics."""
 
     @property
+    def backlog(self) -> BacklogStatus:
+        """The memory that snapshots have yet to free."""
+
+    @property
     def timing(self) -> TimingStatus:
         """The timeouts in force, and whether the disk is slow."""
 
@@ -272,6 +302,9 @@ class EnginePort(Protocol):
 
     def report_damage(self, reason: str) -> None:
         """Suspend the host until a peer's snapshot has replaced its damaged one."""
+
+    def set_paused_nodes(self, names: frozenset[str]) -> None:
+        """Name the nodes that accept no entries until their snapshots have caught up; this node may be one."""
 
     def request_round(self) -> None:
         """Request a call of `Host.next_entry_payload` soon, if this node is the leader."""

@@ -202,6 +202,28 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot take a snapshot; its journal grows."
           runbook: docs/operations/runbook.md#holdfastsnapshotsfail
+      - alert: HoldfastStoreDamaged
+        expr: >-
+          holdfast_store_damaged == 1
+          or increase(holdfast_store_repairs_total[1h]) > 0
+          or increase(holdfast_scrub_damaged_files_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found damage in its store."
+          runbook: docs/operations/runbook.md#holdfaststoredamaged
+      - alert: HoldfastScrubOverdue
+        expr: holdfast_scrub_age_seconds > 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has not verified its store for a day."
+          runbook: docs/operations/runbook.md#holdfastscruboverdue
+      - alert: HoldfastThrottling
+        expr: max_over_time(holdfast_throttle{state=~"refusing|paused"}[1m]) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} is {{ $labels.state }}, because snapshots are too far behind."
+          runbook: docs/operations/runbook.md#holdfastthrottling
       - alert: HoldfastJournalGrows
         expr: holdfast_journal_bytes > 1e9
         for: 15m

@@ -11,6 +11,7 @@ from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.ports import (
     UNFINISHED,
+    BacklogStatus,
     Host,
     SnapshotPayloadReader,
     StorageStatus,
@@ -29,6 +30,8 @@ class ScriptedEngine:
         self.moved: dict[str, tuple[str, int]] = {}
         self.applied_index = 0
         self.timing = TimingStatus()
+        self.backlog = BacklogStatus()
+        self.paused_nodes: frozenset[str] = frozenset()
         self.leader_commit_index: int | None = None
         self.members: tuple[Member, ...] = ()
 
@@ -71,6 +74,10 @@ class ScriptedEngine:
     def storage_status(self) -> StorageStatus:
         """Return the journal and snapshot statistics, which are always zero in this fake."""
         return StorageStatus()
+
+    def set_paused_nodes(self, names: frozenset[str]) -> None:
+        """Record the paused nodes, which has no effect on the shared log."""
+        self.paused_nodes = names
 
     @property
     def members_index(self) -> int:

@@ -18,7 +18,8 @@ from holdfast_coordinator.node.report import (
     LimitUsage,
     PeerReport,
 )
-from holdfast_coordinator.raft.ports import TimingStatus
+from holdfast_coordinator.node.throttle import ThrottleStatus
+from holdfast_coordinator.raft.ports import BacklogStatus, TimingStatus
 
 if TYPE_CHECKING:
     from holdfast.table.machine import Machine
@@ -121,6 +122,8 @@ class NodeReportView(msgspec.Struct, frozen=True):
     peers: list[PeerReport]
     syncs: DiskSyncTimes
     timing: TimingStatus
+    backlog: BacklogStatus
+    throttle: ThrottleStatus
     storage: StorageView
     certificates: list[CertificateReport]
     settings: dict[str, str]
@@ -164,6 +167,8 @@ def build_node_report_view(
         peers=list(report.peers),
         syncs=vitals.syncs,
         timing=report.timing,
+        backlog=report.backlog,
+        throttle=report.throttle,
         storage=StorageView(
             storage.journal_bytes,
             storage.log_entries,

@@ -308,6 +308,7 @@ class _NodeMetricsCollector(Collector):
         for name, text, value in gauges:
             yield GaugeMetricFamily(f"holdfast_{name}", text, value=value)
         yield from _collect_health_metrics(report.vitals)
+        yield from _collect_backlog_metrics(report)
         yield from _collect_closed_key_metrics(counts.delayed, counts.done, self._metrics.doubts)
         yield _build_verification_metric(self._node.machine)
         counters = (
@@ -370,6 +371,21 @@ def _has_leader(status: ClusterStatus, report: NodeReport) -> bool:
     """
     reachable = {status.node, *(peer.name for peer in report.peers if peer.connected)}
     return status.leader in reachable
+
+
+def _collect_backlog_metrics(report: NodeReport) -> Iterator[Metric]:
+    backlog, throttle = report.backlog, report.throttle
+    gauges = (
+        ("snapshot_backlog_bytes", "Memory that snapshots have yet to free.", backlog.size_bytes),
+        ("throttle_delay_seconds", "Delay of new work.", throttle.delay_ms / 1000),
+    )
+    for name, text, value in gauges:
+        yield GaugeMetricFamily(f"holdfast_{name}", text, value=value)
+    states = [(each, int(each == throttle.state)) for each in ("delaying", "refusing", "paused")]
+    text = "1 for the way in which a snapshot backlog throttles this node."
+    yield _build_labelled(GaugeMetricFamily, "throttle", text, "state", states)
+    text, counts = "Operations that a snapshot backlog held back.", report.throttled.items()
+    yield _build_labelled(CounterMetricFamily, "throttled", text, "action", counts)
 
 
 def _build_verification_metric(machine: Machine) -> Metric:

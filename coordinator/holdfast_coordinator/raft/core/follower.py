@@ -66,10 +66,11 @@ class Follower:
         self._append_stamp = append.stamp
         self._leader_commit = append.term, peer, append.commit_index
         message: dict[str, Any] = {"type": "append_entries", "term": append.term}
-        if replica.damage is not None and replica.damage.skipped_bytes > SKIPPED_BYTES_MAX:
+        is_full = replica.damage is not None and replica.damage.skipped_bytes > SKIPPED_BYTES_MAX
+        if is_full or replica.config.node in replica.paused:
             # A rejection would make the leader send its whole backlog again.
             replica.port.deliver(peer, message | {"commit_index": commit_index})
-            replica.count_dropped_message("append to a damaged node with a full log")
+            replica.count_dropped_message("append to a node with a full log")
             return
         plan = message_filter.compare_append_with_log(append, replica.journal, commit_index)
         match plan:

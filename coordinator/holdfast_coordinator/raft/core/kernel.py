@@ -62,6 +62,9 @@ if TYPE_CHECKING:
 
 __all__ = ["Kernel", "KernelConfig", "KernelStats"]
 
+PAUSED_HANDOVER_SECONDS = 5.0
+"""The interval between a paused leader's attempts to hand over, each of which holds back all proposals."""
+
 
 class Kernel:
     """One Raft node, driven entirely by its caller's messages, ticks and clock.
@@ -94,6 +97,7 @@ class Kernel:
         self._transfer = LeadershipTransfer(replica, self._timeouts)
         self._slow_leader = SlowLeaderTransfer(replica, self._syncs, self._transfer)
         self._was_tick_deferred = False
+        self._paused_handover_at = 0.0
         self._pause = ProposalPause()
         self._membership = Membership(replica, self._admission, self._transfer, book)
         self._election = Election(
@@ -232,8 +236,8 @@ class Kernel:
         return {name: matches[self._replica.peers[name]] for name in sorted(others)}
 
     def has_follower_behind_index(self, index: int) -> bool:
-        """Return whether a connected follower still needs log entries before `index` from this leader."""
-        connected = self._replica.connected
+        """Return whether a connected follower that is not paused still needs log entries before `index` from this leader."""
+        connected = self._replica.connected - self._replica.paused
         return any(
             name in connected and match < index - 1 for name, match in self.match_index.items()
         )
@@ -500,6 +504,13 @@ class Kernel:
     def postpone_election(self) -> None:
         """Postpone the election after an event loop stall, because a heartbeat may still be unread."""
         self._election.postpone_election()
+
+    def set_paused_nodes(self, names: frozenset[str]) -> None:
+        """Name the nodes that accept no entries. If this leader is one, it starts to hand over its leadership."""
+        self._replica.paused, now = names, self._clock()
+        if self.config.node in names and self.is_leader and now >= self._paused_handover_at:
+            self._paused_handover_at = now + PAUSED_HANDOVER_SECONDS
+            self.transfer_leadership()
 
     def report_damage(self, reason: str) -> None:
         """Suspend the host until a peer's snapshot has replaced this node's, or raise `SnapshotError` if it cannot be."""

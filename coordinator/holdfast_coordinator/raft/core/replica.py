@@ -135,6 +135,8 @@ class Replica:
         """Timestamp of the latest append, snapshot offer or snapshot chunk that this node created."""
         self.bytes_since_snapshot = 0
         """The total size of the entries applied since the newest snapshot."""
+        self.paused: frozenset[str] = frozenset()
+        """The nodes that accept no entries until their snapshots have caught up; this node may be one."""
         self.damage: Damage | None = None
         self.damaged_peers: set[str] = set()
         """The followers that have asked this leader for a repair."""

@@ -2,7 +2,8 @@
 
 * A subprocess (compactor.py) builds the snapshot, so the event loop never waits. The node only starts it, renames one
   file and trims the journal.
-* One snapshot is taken at a time. A failure is counted, logged and retried with backoff, while the journal grows.
+* One snapshot is taken at a time. It is a bounded step whose priority follows the backlog (steps.py), and the next follows at once
+  if it is due. A failure is counted, logged and retried with backoff, while the host throttles new work.
   Damage starts a repair (repair.py), during which no snapshot is taken.
 * The node kills the subprocess before their container runs out of memory (memory_limits.py).
 * The journal is not trimmed while the subprocess reads it, and the job covers only committed, durable entries. A
@@ -30,11 +31,13 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, SnapshotError
-from holdfast_coordinator.raft.ports import AttachmentHost
-from holdfast_coordinator.raft.snapshot.compactor import JOB_VERSION, SnapshotJob
+from holdfast_coordinator.raft.ports import AttachmentHost, BacklogStatus
+from holdfast_coordinator.raft.snapshot import steps
+from holdfast_coordinator.raft.snapshot.compactor import JOB_VERSION, STEP_PARAMETER, SnapshotJob
 from holdfast_coordinator.raft.snapshot.install_snapshot import announce_attachments
 from holdfast_coordinator.raft.snapshot.memory_limits import MemoryLimit, find_memory_limits
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotFileError, SnapshotInfo
+from holdfast_coordinator.raft.snapshot.steps import ENTRY_OVERHEAD_BYTES, Step
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -42,6 +45,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
     from holdfast_coordinator.raft.storage.datadir import DataDirectory
+    from holdfast_coordinator.raft.storage.segments import Entry
 
 log = logging.getLogger("holdfast_coordinator.raft.compaction")
 
@@ -51,6 +55,10 @@ RETRY_SECONDS = 30.0
 """The delay before retrying a failed snapshot, long because a full disk or low memory tends to persist."""
 RETRY_SECONDS_MAX = 300.0
 """The limit of that delay, which doubles with each consecutive failure."""
+URGENT_RETRY_SECONDS = 10.0
+"""The delay instead while the backlog is urgent, so that throttled work resumes soon after the cause is removed."""
+STALLED_SECONDS = 120.0
+"""The duration from which a step at the node's own priority counts as failing. It takes a few seconds of CPU."""
 GROWTH_BYTES_PER_SECOND_MAX = 4 << 30
 """The assumed top speed of allocation. Memory is measured again before the headroom can be used up at this speed."""
 MEMORY_POLL_SECONDS_MIN = 0.005
@@ -100,6 +108,8 @@ class CompactionStats:
     last_seconds: float = 0.0
     """The last snapshot's duration, including trimming the journal."""
     last_bytes: int = 0
+    last_peak_mib: int = 0
+    """The peak memory of the last successful subprocess, or 0 if it is unknown."""
 
     def counts_by_outcome(self) -> dict[str, int]:
         """Return the number of snapshot attempts for each outcome."""
@@ -165,36 +175,53 @@ class Compactor:
         self._journal = journal
         self._clock = clock
         self._fail = fail
-        self._retry_at = float("-inf")
+        self._attachment_host = kernel.host if isinstance(kernel.host, AttachmentHost) else None
+        self._due_bytes = max(steps.DUE_BYTES_MIN, config.after_bytes)
+        self._failure: str | None = None
+        self._retry_at = self._urgent_retry_at = self._urgent_until = float("-inf")
         self._retry_seconds = RETRY_SECONDS
+        self._step: Step | None = None
+        self._is_restarting = False
+        self._awaited_index = 0
+        """The highest index that a caller of `take_snapshot_now` has waited for."""
         self._task: asyncio.Task[SnapshotInfo | None] | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._stopped = threading.Event()
 
+    @property
+    def backlog(self) -> BacklogStatus:
+        """The memory that snapshots have yet to free, and why they fail if they do."""
+        kernel, failure = self._kernel, self._failure
+        entries = kernel.applied_index - self._last_snapshot_index()
+        size = kernel.bytes_since_snapshot + ENTRY_OVERHEAD_BYTES * max(0, entries)
+        if self._attachment_host is not None:
+            size += self._attachment_host.unstored_bytes
+        if failure is None and (step := self._step) is not None:
+            seconds = self._clock() - step.started_at
+            if seconds >= STALLED_SECONDS and step.niceness == steps.URGENT_NICENESS:
+                failure = f"the snapshot subprocess has been running for {seconds:.0f} s; check the disk and the CPU load"
+        return BacklogStatus(size, self._due_bytes, failure)
+
     def start_if_due(self) -> None:
-        """Start taking a snapshot if one is due; called about once a second."""
-        if self._task is not None or self._clock() < self._retry_at or self._kernel.damage:
-            return
-        entries = self._durable_applied_index() - self._last_snapshot_index()
-        host, size = self._kernel.host, self._kernel.bytes_since_snapshot
-        is_wanted = entries > 0 and isinstance(host, AttachmentHost) and host.wants_snapshot
-        wanted_by_peer = self._kernel.wanted_snapshot_index - self._last_snapshot_index()
-        if (
-            is_wanted
-            or 0 < wanted_by_peer <= entries
-            or is_snapshot_due(self._config, entries=entries, size=size)
-        ):
+        """Start taking a snapshot if one is due, or restart a starved one; called about once a second."""
+        if self._task is not None:
+            self._restart_if_starved()
+        elif self._can_start() and self._is_retry_due() and self._is_due():
             self._start_snapshot()
 
     async def take_snapshot_now(self) -> SnapshotInfo | None:
-        """Take a snapshot now, returning None if nothing new was applied or the attempt failed.
+        """Take steps until a snapshot covers all that is applied and durable now; return None if none was needed or one failed.
 
-        If a snapshot is already in progress, wait for that one. Failures are logged.
+        A snapshot that is in progress counts as the first step. Failures are logged.
         """
-        has_entries = self._durable_applied_index() > self._last_snapshot_index()
-        if self._task is None and has_entries and not self._kernel.damage:
-            self._start_snapshot()
-        return None if self._task is None else await asyncio.shield(self._task)
+        wanted, info = self._durable_applied_index(), None
+        self._awaited_index = max(self._awaited_index, wanted)
+        while self._last_snapshot_index() < wanted:  # each step advances, or ends the loop
+            if self._task is None and self._can_start():
+                self._start_snapshot()
+            if self._task is None or (info := await asyncio.shield(self._task)) is None:
+                return None
+        return info
 
     async def stop(self) -> None:
         """Kill the snapshot subprocess, leaving its temporary file for the next startup to remove."""
@@ -214,6 +241,43 @@ class Compactor:
         durable: int = self._journal.durable_index
         return min(self._kernel.applied_index, durable)
 
+    def _list_entries(self, after: int, through: int) -> list[Entry]:
+        first = self._journal[0][1]
+        return list(self._journal[after + 1 - first : through + 1 - first])
+
+    def _can_start(self) -> bool:
+        has_entries = self._durable_applied_index() > self._last_snapshot_index()
+        return has_entries and not self._kernel.damage and not self._stopped.is_set()
+
+    def _is_retry_due(self) -> bool:
+        now = self._clock()
+        return now >= self._retry_at or (now >= self._urgent_retry_at and self._is_urgent())
+
+    def _is_due(self) -> bool:
+        kernel, host, last = self._kernel, self._attachment_host, self._last_snapshot_index()
+        entries = self._durable_applied_index() - last
+        return (
+            is_snapshot_due(self._config, entries=entries, size=kernel.bytes_since_snapshot)
+            or self.backlog.percent >= 100
+            or (host is not None and host.wants_snapshot)
+            or 0 < kernel.wanted_snapshot_index - last <= entries
+            or self._failure is not None
+        )
+
+    def _is_urgent(self) -> bool:
+        return self.backlog.size_bytes >= steps.URGENT_FACTOR * self._due_bytes
+
+    def _restart_if_starved(self) -> None:
+        step, process = self._step, self._process
+        if step is None or process is None or self._is_restarting:
+            return
+        awaited = max(self._awaited_index, self._kernel.wanted_snapshot_index)
+        is_needed = awaited > self._last_snapshot_index() or self._is_urgent()
+        now, cpu_seconds = self._clock(), steps.read_cpu_seconds(process.pid)
+        if process.returncode is None and step.is_starved(now, cpu_seconds, is_needed=is_needed):
+            self._is_restarting, self._urgent_until = True, now + steps.PATIENCE_SECONDS
+            process.kill()
+
     def _start_snapshot(self) -> None:
         self._task = asyncio.get_running_loop().create_task(
             self._take_snapshot(), name="raft compaction"
@@ -221,13 +285,24 @@ class Compactor:
         self._task.add_done_callback(self._on_task_done)
 
     def _on_task_done(self, task: asyncio.Task[SnapshotInfo | None]) -> None:
-        self._task = None
-        if not task.cancelled() and (error := task.exception()) is not None:
+        self._task, self._step, self._is_restarting = None, None, False
+        if task.cancelled():
+            return
+        if (error := task.exception()) is not None:
             self._fail(error if isinstance(error, Exception) else SnapshotError(repr(error)))
+        elif task.result() is not None and self.backlog.percent >= 100:
+            self.start_if_due()
 
     async def _take_snapshot(self) -> SnapshotInfo | None:
-        started_at, bytes_before = self._clock(), self._kernel.bytes_since_snapshot
-        job = self._build_job()
+        started_at = self._clock()
+        is_urgent = self._is_restarting or started_at < self._urgent_until or self._is_urgent()
+        step = Step(started_at, steps.URGENT_NICENESS if is_urgent else steps.IDLE_NICENESS)
+        self._step, self._is_restarting = step, False
+        if not self._can_start():
+            # A leader's snapshot, damage or the stop has come since the task was created.
+            self.stats.superseded += 1
+            return None
+        job = self._build_job(step)
         try:
             async with asyncio.timeout(SNAPSHOT_TIMEOUT_SECONDS):
                 # The thread only waits. Starting the subprocess from it does not copy this process's memory.
@@ -235,6 +310,9 @@ class Compactor:
         except (SnapshotError, TimeoutError) as error:
             if self._process is not None:
                 self._process.kill()
+            if self._is_restarting:
+                self._store.remove_temporary(job.output)
+                return await self._take_snapshot()  # once, because an urgent step is not restarted
             self._clean_up_failed_snapshot(job, error)
             return None
         if self._stopped.is_set():
@@ -250,10 +328,11 @@ class Compactor:
             self._clean_up_failed_snapshot(job, error)
             return None
         announce_attachments(self._kernel.host, self._store)
+        covered = sum(len(entry[0]) for entry in self._list_entries(job.base, info.index))
         trim_journal(self._kernel, self._journal, info.index, self._config)
         self._store.remove_older_snapshots()
-        self._kernel.bytes_since_snapshot -= min(bytes_before, self._kernel.bytes_since_snapshot)
-        self._retry_at, self._retry_seconds = float("-inf"), RETRY_SECONDS
+        self._kernel.bytes_since_snapshot -= min(covered, self._kernel.bytes_since_snapshot)
+        self._failure, self._retry_at, self._retry_seconds = None, float("-inf"), RETRY_SECONDS
         self.stats.taken += 1
         self.stats.last_bytes = info.length
         self.stats.last_seconds = self._clock() - started_at
@@ -263,6 +342,8 @@ class Compactor:
             "index": info.index,
             "bytes": info.length,
             "seconds": round(self.stats.last_seconds, 3),
+            "niceness": step.niceness,
+            "subprocess_peak_mib": self.stats.last_peak_mib,
         }
         log.info("snapshot_taken", extra=log_fields)
         return info
@@ -278,25 +359,30 @@ class Compactor:
             self._kernel.report_damage(str(error))
             return
         self.stats.failed += 1
+        self._failure = str(error) or "timed out"
         self._retry_at = self._clock() + self._retry_seconds
+        self._urgent_retry_at = self._clock() + URGENT_RETRY_SECONDS
         log.error(
             "taking a snapshot failed and will be retried in %d s; the journal grows meanwhile: %s",
-            self._retry_seconds,
-            str(error) or "timed out",
+            URGENT_RETRY_SECONDS if self._is_urgent() else self._retry_seconds,
+            self._failure,
         )
         self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)
 
-    def _build_job(self) -> SnapshotJob:
-        index = self._durable_applied_index()
+    def _build_job(self, step: Step) -> SnapshotJob:
+        base, bytes_max = self._last_snapshot_index(), int(steps.STEP_FACTOR * self._due_bytes)
+        entries = self._list_entries(base, self._durable_applied_index())
+        _, index, term = entries[steps.count_step_entries(entries, bytes_max) - 1]
+        bounds = {"bytes_max": bytes_max, "niceness": step.niceness}
         return SnapshotJob(
             data_dir=str(self._directory.path),
             directory_id=self._directory.id,
             cluster=self._directory.cluster,
-            base=self._last_snapshot_index(),
+            base=base,
             index=index,
-            term=message_filter.term_at(self._journal, index),
+            term=term,
             output=self._store.new_temporary_name(index),
-            parameters=self._config.parameters,
+            parameters={**self._config.parameters, STEP_PARAMETER: bounds},
             version=JOB_VERSION,
         )
 
@@ -326,7 +412,8 @@ class Compactor:
                 output = _read_output_within_limits(process, limits)
         except OSError as error:
             raise SnapshotError(f"the snapshot subprocess exited early: {error}") from error
-        return _parse_subprocess_result(output, process.returncode)
+        info, self.stats.last_peak_mib = _parse_subprocess_result(output, process.returncode)
+        return info
 
 
 def _read_output_within_limits(
@@ -355,14 +442,15 @@ def _read_output_within_limits(
     return output
 
 
-def _parse_subprocess_result(output: bytes, code: int) -> SnapshotInfo:
-    """Parse the snapshot subprocess's result from its last output line, ignoring earlier warnings."""
+def _parse_subprocess_result(output: bytes, code: int) -> tuple[SnapshotInfo, int]:
+    """Parse the snapshot subprocess's result and peak memory from its last output line, ignoring earlier warnings."""
     try:
         result = json.loads(output.splitlines()[-1])
         if "error" in result:
             raise (AttachmentsDamaged if result.get("damaged") else SnapshotError)(result["error"])
         digest = bytes.fromhex(result["digest"])
-        return SnapshotInfo(result["index"], result["term"], result["length"], digest)
+        info = SnapshotInfo(result["index"], result["term"], result["length"], digest)
+        return info, result.get("peak_mib", 0)
     except (ValueError, KeyError, TypeError, IndexError) as error:
         if code == -signal.SIGKILL:
             raise SnapshotError(

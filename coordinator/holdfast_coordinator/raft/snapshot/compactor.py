@@ -3,14 +3,15 @@
 * It reads only committed entries and writes one temporary file, and a temporary directory for attachments. It changes no
   other file and holds no lock or socket, so its failure cannot damage the node's files (D1 and D23 in docs/internals/engine.md).
 * It exits when its standard input closes, and therefore with its parent.
-* It has the lowest CPU priority, and is the OOM killer's first choice. The node keeps it within the memory limit of their
+* It takes one bounded step, at the priority that the job names (steps.py), so its snapshot may end before the job's last entry.
+* It is the OOM killer's first choice. The node keeps it within the memory limit of their
   container (memory_limits.py); without such a limit, it bounds its own address space.
 
 The protocol:
 
     parent   starts it, writes one line of JSON (`SnapshotJob`), keeps the pipe open
     child    reads, replays, writes, syncs, reads back, checks
-    child    writes one line of JSON: {"index", "term", "length", "digest"}, or {"error", "damaged"}
+    child    writes one line of JSON: {"index", "term", "length", "digest", "peak_mib"}, or {"error", "damaged"}
 
 The caller supplies the state machine as a `Replayer`.
 """
@@ -20,7 +21,9 @@ from __future__ import annotations
 import contextlib
 import gc
 import json
+import math
 import os
+import re
 import sys
 import threading
 from dataclasses import asdict, dataclass
@@ -50,6 +53,7 @@ from holdfast_coordinator.raft.snapshot.snapshots import (
     file_name,
     write_snapshot,
 )
+from holdfast_coordinator.raft.snapshot.steps import ENTRY_OVERHEAD_BYTES, IDLE_NICENESS
 from holdfast_coordinator.raft.storage.disk import DIRECTORY_MODE, OsDirectory
 from holdfast_coordinator.raft.storage.journal_reader import (
     EntriesUnavailable,
@@ -60,10 +64,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast_coordinator.raft.storage.disk import Directory
+    from holdfast_coordinator.raft.storage.segments import Entry
 
 ADDRESS_SPACE_BYTES_MAX = 8 << 30
 """The address space limit where no control group limits memory: several times what the largest state needs."""
-NICENESS = 19
+STEP_PARAMETER = "step"
+"""The job's parameter with the step's `bytes_max` and `niceness`. An older node sends none, and an older program ignores it."""
 OOM_SCORE_MAX = "1000"
 JOB_BYTES_MAX = 1 << 16
 EXIT_OK, EXIT_FAILED, EXIT_PARENT_GONE = 0, 1, 3
@@ -100,6 +106,10 @@ class AttachingReplayer(Protocol):
     def needs_attachments(self) -> bool:
         """Whether the snapshot of the current state has attachments."""
 
+    @property
+    def unstored_bytes(self) -> int:
+        """The memory that `write_attachments` would free."""
+
     def write_attachments(self, directory: Path, index: int) -> None:
         """Bring the attachments up to date and close them; called after the replay and before `snapshot`."""
 
@@ -114,7 +124,7 @@ class SnapshotJob:
     base: int
     """The log index of the snapshot to start from, or 0 to replay from the first entry."""
     index: int
-    """The index of the last entry to replay, which must be committed and durable."""
+    """The index of the last entry that may be replayed, which must be committed and durable."""
     term: int
     """The term of the last entry to replay."""
     output: str
@@ -147,7 +157,7 @@ def build_snapshot(
     """Build the job's snapshot in a temporary file, raising `SnapshotError` on failure."""
     try:
         store = SnapshotStore(files, cluster=job.cluster, life=0)
-        manifest, members, state = _load_base(store, job, new_replayer)
+        # The entries come first, so that the state reuses the memory in which whole segments were read.
         entries = read_committed_entries(
             files,
             bytes.fromhex(job.directory_id),
@@ -156,31 +166,48 @@ def build_snapshot(
             through=job.index,
             through_term=job.term,
         )
-        for command, index, term in entries:
-            if command[:1] == ENTRY_APPLICATION:
-                state.apply(index, term, command[1:])
-            elif command[:1] == ENTRY_MEMBERS:
-                members = decode_members_entry(index, command)
-            elif command != ENTRY_NO_OP and command[:1] != ENTRY_ADMIT:
-                raise EntriesUnavailable(f"log entry {index} is of an unknown type")
+        manifest, members, state = _load_base(store, job, new_replayer)
+        index, term, members = _replay_step(job, state, entries, members)
         # A simulated disk may lack subdirectories; there, the payload holds everything.
         can_attach = isinstance(files, OsDirectory) and isinstance(state, AttachingReplayer)
         if can_attach and (attaching := cast("AttachingReplayer", state)).needs_attachments:
             directory = store.attachments_path(job.output)
             directory.mkdir(DIRECTORY_MODE, exist_ok=True)
-            attaching.write_attachments(directory, job.index)
+            attaching.write_attachments(directory, index)
             manifest = attachments.seal_directory(directory, manifest)
         payload = build_snapshot_payload(members, state.snapshot())
         return write_snapshot(
             files,
             job.output,
             cluster=job.cluster,
-            index=job.index,
-            term=job.term,
+            index=index,
+            term=term,
             payload=attachments.prepend_manifest(manifest, payload),
         )
     except (EntriesUnavailable, MessageError, SnapshotFileError, OSError, ValueError) as error:
         raise SnapshotError(f"no snapshot of entry {job.index} could be taken: {error}") from error
+
+
+def _replay_step(
+    job: SnapshotJob, state: Replayer, entries: list[Entry], members: Configuration | None
+) -> tuple[int, int, Configuration | None]:
+    """Apply and free entries until the step is full, and return the last one's index and term, and the membership there."""
+    room = job.parameters.get(STEP_PARAMETER, {}).get("bytes_max", math.inf)
+    attaching = state if isinstance(state, AttachingReplayer) else None
+    index, term = job.index, job.term
+    entries.reverse()
+    while entries:
+        command, index, term = entries.pop()
+        if command[:1] == ENTRY_APPLICATION:
+            state.apply(index, term, command[1:])
+        elif command[:1] == ENTRY_MEMBERS:
+            members = decode_members_entry(index, command)
+        elif command != ENTRY_NO_OP and command[:1] != ENTRY_ADMIT:
+            raise EntriesUnavailable(f"log entry {index} is of an unknown type")
+        room -= len(command) + ENTRY_OVERHEAD_BYTES
+        if attaching is not None and attaching.unstored_bytes >= room:
+            entries.clear()
+    return index, term, members
 
 
 def _load_base(
@@ -207,25 +234,31 @@ def _load_base(
 
 
 def main(new_replayer: Callable[[dict[str, Any], bytes | None], Replayer]) -> int:
-    """Run one snapshot job from standard input and return the process's exit code."""
+    """Run one snapshot job from standard input and exit; after a failure, return the exit code."""
     _limit_own_resources()
     job = SnapshotJob.from_json(_read_job_line())
+    os.nice(job.parameters.get(STEP_PARAMETER, {}).get("niceness", IDLE_NICENESS))
     threading.Thread(target=_exit_with_parent, daemon=True).start()
+    states: list[Replayer] = []
+
+    def build_and_keep_state(parameters: dict[str, Any], payload: bytes | None) -> Replayer:
+        states.append(new_replayer(parameters, payload))
+        return states[0]
+
     try:
-        info = build_snapshot(OsDirectory(Path(job.data_dir)), job, new_replayer)
+        info = build_snapshot(OsDirectory(Path(job.data_dir)), job, build_and_keep_state)
     except (SnapshotError, MemoryError) as error:
         damaged = {"damaged": True} if isinstance(error, AttachmentsDamaged) else {}
         _print_result({"error": str(error) or "out of memory", **damaged})
         return EXIT_FAILED
-    _print_result({**asdict(info), "digest": info.digest.hex()})
-    return EXIT_OK
+    _print_result({**asdict(info), "digest": info.digest.hex(), "peak_mib": _read_peak_mib()})
+    os._exit(EXIT_OK)  # freeing the state object by object would add a tenth to the CPU time
 
 
 def _limit_own_resources() -> None:
     # The process is short-lived and creates few reference cycles.
     gc.disable()
     os.umask(0o077)  # for the attachments
-    os.nice(NICENESS)
     if not find_memory_limits():
         with contextlib.suppress(ImportError, OSError, ValueError):  # not on every system
             import resource
@@ -233,6 +266,15 @@ def _limit_own_resources() -> None:
             resource.setrlimit(resource.RLIMIT_AS, (ADDRESS_SPACE_BYTES_MAX,) * 2)
     with contextlib.suppress(OSError):  # Linux only
         Path("/proc/self/oom_score_adj").write_text(OOM_SCORE_MAX)
+
+
+def _read_peak_mib() -> int:
+    """Return the peak resident memory, or 0 where it is unknown. `ru_maxrss` would include the node's."""
+    try:
+        found = re.search(rb"VmHWM:\s*(\d+) kB", Path("/proc/self/status").read_bytes())
+    except OSError:
+        return 0
+    return int(found[1]) >> 10 if found else 0
 
 
 def _read_job_line() -> str:

@@ -52,6 +52,10 @@ def read_committed_entries(
                 raise EntriesUnavailable(
                     f"{files.path / name}: record group {group.sequence} follows a gap in the log"
                 )
+            if _has_entry(replay, through, through_term):
+                break
+        if _has_entry(replay, through, through_term):
+            break  # equal entries have equal predecessors, so no later group changes the result
     first = replay.next - len(replay.entries)
     wanted = replay.entries[max(0, after + 1 - first) : through + 1 - first]
     if [index for _, index, _ in wanted] != list(range(after + 1, through + 1)):
@@ -63,6 +67,11 @@ def read_committed_entries(
             f"{files.path}: log entry {through} does not have the expected term {through_term}"
         )
     return wanted
+
+
+def _has_entry(replay: LogReplay, index: int, term: int) -> bool:
+    position = index - replay.next
+    return -len(replay.entries) <= position < 0 and replay.entries[position][2] == term
 
 
 def _find_needed_segments(files: Directory, directory_id: bytes, after: int) -> list[str]:

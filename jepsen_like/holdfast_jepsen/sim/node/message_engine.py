@@ -17,7 +17,7 @@ from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
-from holdfast_coordinator.raft.ports import StorageStatus, TimingStatus
+from holdfast_coordinator.raft.ports import BacklogStatus, StorageStatus, TimingStatus
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.compactor import build_snapshot
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
@@ -153,6 +153,16 @@ class MessageEngine:
     def storage_status(self) -> StorageStatus:
         """Return an empty storage status, because this engine collects no storage statistics."""
         return StorageStatus()
+
+    @property
+    def backlog(self) -> BacklogStatus:
+        """Return the memory that snapshots have yet to free."""
+        return BacklogStatus() if self._compactor is None else self._compactor.backlog
+
+    def set_paused_nodes(self, names: frozenset[str]) -> None:
+        """Tell the kernel which nodes accept no entries."""
+        if self.kernel is not None and self.failure is None:
+            self.kernel.set_paused_nodes(names)
 
     @property
     def compactor(self) -> Compactor | None:

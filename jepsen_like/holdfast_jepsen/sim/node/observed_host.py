@@ -169,6 +169,11 @@ class ObservedStoreHost(ObservedHost):
         """Return whether the node has so many changed records that a snapshot is due."""
         return self._node.wants_snapshot
 
+    @property
+    def unstored_bytes(self) -> int:
+        """Return the memory of the node's records and events that are not yet in its store."""
+        return self._node.unstored_bytes
+
     def use_attachments(self, directory: Path) -> None:
         """Switch the node to the snapshot's record database in `directory`, and schedule a consistency check of the records.
 

@@ -1,0 +1,76 @@
+"""The size and the CPU priority of one snapshot.
+
+The *backlog* is the memory that the next snapshots will free: the log entries applied since the newest one, and what the host has
+made of them. A snapshot is one *step*: it covers a bounded part of the backlog, so its memory and time are bounded too.
+
+A step begins at the lowest priority, and so uses only idle cores. An unprivileged process cannot raise a priority again, so a
+step that gets no CPU while it is needed is restarted at the node's own priority. It has done little by then.
+"""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_left
+from dataclasses import dataclass
+from itertools import accumulate
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from holdfast_coordinator.raft.storage.segments import Entry
+
+DUE_BYTES_MIN: Final = 64 << 20
+"""The backlog at which a snapshot is due, unless `snapshots.after_mib` is higher. The other bounds are multiples of it."""
+
+ENTRY_OVERHEAD_BYTES: Final = 150
+"""The memory of a log entry besides its command."""
+
+STEP_FACTOR: Final = 1.5
+"""The backlog that one step covers at most. A step that starts on time covers all of it."""
+
+URGENT_FACTOR: Final = 1.1
+"""The backlog from which a step needs the node's own priority."""
+
+IDLE_NICENESS: Final = 19
+URGENT_NICENESS: Final = 0
+
+STARVED_CPU_FRACTION: Final = 0.3
+"""The share of a core below which a step counts as starved. Beside busy processes, the lowest priority gets about 0.015."""
+
+STARVED_SECONDS_MIN: Final = 3.0
+"""The time for which a step runs before its share of a core is judged."""
+
+PATIENCE_SECONDS: Final = 60.0
+"""How long a starved step may run although nothing waits for it, and how long later steps stay urgent after a restart."""
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """What the node knows of its running step."""
+
+    started_at: float
+    niceness: int
+
+    def is_starved(self, now: float, cpu_seconds: float, *, is_needed: bool) -> bool:
+        """Return whether the step should be restarted at a higher priority, given the CPU time that it has had."""
+        seconds = now - self.started_at
+        is_late = seconds >= (STARVED_SECONDS_MIN if is_needed else PATIENCE_SECONDS)
+        can_rise = self.niceness > URGENT_NICENESS
+        return can_rise and is_late and cpu_seconds < STARVED_CPU_FRACTION * seconds
+
+
+def count_step_entries(entries: Sequence[Entry], bytes_max: int) -> int:
+    """Return how many of `entries` it takes to fill `bytes_max` of memory: at least one, and at most all."""
+    totals = list(accumulate(len(entry[0]) + ENTRY_OVERHEAD_BYTES for entry in entries))
+    return min(len(entries), bisect_left(totals, bytes_max) + 1)
+
+
+def read_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of a process, or 0 where it is unknown, so that the process counts as starved."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    except OSError:
+        return 0.0
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
