@@ -47,6 +47,10 @@ class SnapshotError(EngineFailure):
     """
 
 
+class NoRoomError(SnapshotError):
+    """The leader's snapshot does not fit on the disk. If a write has failed for that reason, it is the `__cause__`."""
+
+
 class SnapshotFileError(ValueError):
     """A snapshot file, or a file attached to it, is incomplete, corrupt or in an unsupported format."""
 

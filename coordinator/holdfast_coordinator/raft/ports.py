@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.raft.membership.configuration import Member
 
+COPYING: Final = "copying the leader's snapshot"
+"""The start of `StorageStatus.transfer` during a transfer. The rest of the text changes only with its progress."""
+
 
 @dataclass(frozen=True, slots=True)
 class BacklogStatus:
@@ -56,6 +59,7 @@ class StorageStatus:
         refused_directories: The members whose data directory is refused, each with the handshake verdict.
         damage: What is damaged, while the node needs a peer's snapshot; otherwise None.
         is_waiting_for_copy: Whether the node is damaged, and no peer is sending it a snapshot.
+        transfer: The progress of a snapshot transfer to the node, or why it cannot start; otherwise None.
         repairs: Repairs finished since the start.
         scrub_age_seconds: Time since the last complete scrub, or since the start.
         scrub_passes: Complete scrubs since the start.
@@ -74,6 +78,7 @@ class StorageStatus:
     refused_directories: Mapping[str, str] = field(default_factory=dict)
     damage: str | None = None
     is_waiting_for_copy: bool = False
+    transfer: str | None = None
     repairs: int = 0
     scrub_age_seconds: float = 0.0
     scrub_passes: int = 0

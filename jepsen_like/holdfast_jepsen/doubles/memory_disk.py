@@ -292,6 +292,10 @@ class MemoryDirectory:
         """Return the sorted file names in the directory."""
         return sorted(self._inodes_by_name)
 
+    def free_bytes(self) -> int:
+        """Return more space than any test needs; a full disk is simulated by failing an operation."""
+        return 1 << 40
+
     def create(self, name: str) -> MemoryFile:
         """Create an empty file, replacing any file with that name."""
         self._disk.count_operation("create", name)

@@ -73,6 +73,10 @@ class VolatileDirectory:
             n for n in known if not n.endswith(UNSYNCED_NAME_SUFFIX) and self._real_name(n) in real
         )
 
+    def free_bytes(self) -> int:
+        """Return the space that is available on the real disk."""
+        return self._real.free_bytes()
+
     def create(self, name: str) -> VolatileFile:
         """Create an empty file, which has a temporary name on the real disk until the directory is synced."""
         self._made += 1

@@ -32,6 +32,10 @@ TRUNCATE_INTERVAL_SECONDS = 0.01
 ZEROS_CHUNK_BYTES = (
     1 << 20
 )  # write size for filling a file with zeros where fallocate is unavailable
+SPARE_BYTES = (
+    6 << 20
+)  # room for the journal's next step of 4 MiB, and for the small files of a start
+ERRNOS_OF_FULL_DISK = (errno.ENOSPC, errno.EDQUOT)
 
 
 class DirectoryLocked(Exception):
@@ -76,6 +80,9 @@ class Directory(Protocol):
 
     def list_files(self) -> list[str]:
         """Return the sorted names of the directory's files."""
+
+    def free_bytes(self) -> int:
+        """Return the space that the directory's disk reports as available."""
 
     def create(self, name: str) -> File:
         """Create an empty file, truncating any existing file of that name."""
@@ -159,6 +166,11 @@ class OsDirectory:
         """Return the sorted names of the directory's files."""
         return sorted(entry.name for entry in self.path.iterdir())
 
+    def free_bytes(self) -> int:
+        """Return the available space, or `sys.maxsize` on a file system that reports no size."""
+        usage = shutil.disk_usage(self.path)
+        return usage.free if usage.total else sys.maxsize
+
     def create(self, name: str) -> OsFile:
         """Create or truncate a file that only its owner can access."""
         flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -207,7 +219,12 @@ class OsDirectory:
             raise
         self._lock = descriptor
         os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, holder.encode("ascii"), 0)
+        try:
+            os.pwrite(descriptor, holder.encode("ascii"), 0)
+        except OSError as error:
+            # The text only improves a message, and the holder needs the lock to free space.
+            if error.errno not in ERRNOS_OF_FULL_DISK:
+                raise
 
     def close(self) -> None:
         """Release the directory lock, if held."""

@@ -8,6 +8,7 @@ torn tail.
 from __future__ import annotations
 
 import json
+import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -96,6 +97,9 @@ class _InMemoryDirectoryCopy:
 
     def list_files(self) -> list[str]:
         return sorted(self.files)
+
+    def free_bytes(self) -> int:
+        return sys.maxsize
 
     def create(self, name: str) -> File:
         self.files[name] = _InMemoryFileCopy(name, b"")
