@@ -138,6 +138,25 @@ def test_transfer_completes_while_leader_takes_newer_snapshots() -> None:
     assert len(life.journal) < 10, "nobody needs the rest"
 
 
+def test_journal_outgrows_a_small_interval_only_while_a_transfer_makes_progress() -> None:
+    nodes, leader, away = behind(entries=200)
+    life, config = (
+        nodes.lives[leader],
+        compaction.CompactionConfig((), after_entries=1, keep_entries=0),
+    )
+    nodes.cluster.heal_all()
+    nodes.cluster.run_until(lambda: life.kernel.has_joiner_behind_index(100), within=5)
+    nodes.cluster.isolate(away)
+    first, index = life.journal[0][1], life.store.newest.index
+    assert len(life.journal) < 10
+    nodes.propose(leader, *[b"more"] * 10)
+    compaction.trim_journal(life.kernel, life.journal, index, config)
+    assert life.journal[0][1] == first < index
+    nodes.clock.now += snapshot_transfer.STALL_SECONDS_MAX
+    compaction.trim_journal(life.kernel, life.journal, index, config)
+    assert life.journal[0][1] == index
+
+
 def lossy(
     chance: float, seed: int, change: Callable[[Message], Message]
 ) -> Callable[[Message], Message]:
@@ -165,12 +184,15 @@ DAMAGE: dict[str, Callable[[SnapshotChunk], Message]] = {
 @pytest.mark.parametrize("seed", range(3))
 def test_transfer_recovers_from_lost_or_corrupt_chunks(how: str, seed: int) -> None:
     """The whole is verified before anything is replaced (D11), and what is missing is sent again."""
-    nodes, _, away = behind(seed=seed)
+    nodes, leader, away = behind(seed=seed)
     nodes.carry = lossy(0.1, seed, DAMAGE[how])
     nodes.cluster.heal_all()
     before = nodes.lives[away].host.state[:]
     for _ in range(400):
         nodes.cluster.run_for(0.1)
+        life = nodes.lives[leader]
+        if life.store.newest.index < life.kernel.wanted_snapshot_index <= life.kernel.applied_index:
+            life.take_snapshot()  # as the compactor does after a refusal
         if nodes.lives[away].host.restored:
             break
         assert nodes.lives[away].host.state == before, "nothing is replaced by a part"
@@ -225,10 +247,10 @@ def test_transfer_resumes_at_offset_after_reconnect() -> None:
     assert len(offsets) - len(set(offsets)) <= snapshot_transfer.WINDOW_CHUNKS
 
 
-def test_newer_snapshot_replaces_in_flight_transfer_after_compaction(
+def test_transfer_is_finished_after_compaction_and_followed_by_the_newer_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The leader's log has grown too large, and was cut behind the one on its way: the peer would need the newer one as well."""
+    """The leader's log has grown too large, and was cut behind the one on its way: the peer needs the newer one as well."""
     monkeypatch.setattr(compaction, "JOURNAL_GROWTH_FACTOR_MAX", 0)
     nodes, leader, away = behind(entries=200)
     nodes.cluster.heal_all()
@@ -248,7 +270,7 @@ def test_newer_snapshot_replaces_in_flight_transfer_after_compaction(
     nodes.cluster.resume_link(leader, away)
     nodes.settle(*nodes.names)
     assert_equal(nodes)
-    assert first.index not in nodes.lives[away].host.restored
+    assert nodes.lives[away].host.restored == [first.index, nodes.lives[leader].store.newest.index]
 
 
 # One follower, spoken to by hand.

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import itertools
+import logging
 from pathlib import Path
 
 import pytest
 from snapshot_lives import PATH, MemoryDisk
 
 from holdfast_coordinator.raft.core.messages import SnapshotOffer, SnapshotResponse
-from holdfast_coordinator.raft.errors import SnapshotError
+from holdfast_coordinator.raft.errors import AttachmentsDamaged
 from holdfast_coordinator.raft.snapshot import snapshot_transfer
+from holdfast_coordinator.raft.snapshot.attachments import AttachedFile
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import (
+    STALL_SECONDS_MAX,
     WINDOW_CHUNKS,
     SnapshotReceiver,
     SnapshotSender,
@@ -25,6 +28,7 @@ from holdfast_coordinator.raft.snapshot.snapshots import (
     file_name,
     write_snapshot,
 )
+from holdfast_coordinator.raft.snapshot.transfer_log import PROGRESS_SECONDS
 from holdfast_coordinator.raft.storage.disk import OsDirectory
 
 CHUNK = 10
@@ -36,6 +40,10 @@ EVERY = 0.5
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot_transfer, "SNAPSHOT_CHUNK_BYTES", CHUNK)
+
+
+def logged(caplog, event):
+    return [record for record in caplog.records if record.message == event]
 
 
 class Leader:
@@ -55,17 +63,15 @@ class Leader:
         self.store.commit_temporary(name, info)
         return info
 
-    def offer(self, first_index: int = 5, after: float = 0.0) -> SnapshotOffer | None:
+    def offer(self, index_min: int = 0, after: float = 0.0) -> SnapshotOffer | None:
         self.now += after
         return self.sender.next_offer(
-            "n2", term=4, first_index=first_index, now=self.now, new_stamp=lambda: next(self.stamps)
+            "n2", term=4, index_min=index_min, now=self.now, new_stamp=lambda: next(self.stamps)
         )
 
-    def sends(
-        self, received: int, *, stamp: int = 99, index: int = 12, refused: bool = False
-    ) -> list[int]:
+    def sends(self, received: int, *, stamp: int = 99, index: int = 12) -> list[int]:
         """Where the pieces begin that follow this answer."""
-        answer = SnapshotResponse(4, stamp, index, received, refused)
+        answer = SnapshotResponse(4, stamp, index, received, False)
         chunks = self.sender.next_chunks("n2", answer, term=4, new_stamp=lambda: next(self.stamps))
         for chunk in chunks:
             assert (chunk.term, chunk.index) == (4, 12)
@@ -84,21 +90,45 @@ class TestTheLeader:
         assert again is not None
         assert again.stamp == 2
 
-    def test_leader_switches_to_a_newer_snapshot_when_compaction_outruns_the_transfer(self) -> None:
-        """At once: behind the older one the peer would lack entries again. Until then the first one goes on."""
+    def test_leader_switches_to_a_newer_snapshot_only_if_the_peer_needs_a_later_one(self) -> None:
         leader = Leader()
         leader.offer()
         leader.receive_chunk(20)
-        first = leader.offer(first_index=12, after=EVERY)
-        newer = leader.offer(first_index=13)
-        assert first is not None
-        assert newer is not None
+        first = leader.offer(index_min=12, after=EVERY)
+        newer = leader.offer(index_min=13)
         assert (first.index, newer.index) == (12, 20)
+
+    def test_leader_keeps_a_replaced_snapshot_only_while_the_peer_makes_progress(self, caplog):
+        leader = Leader()
+        leader.offer()
+        leader.sender.cancel_stalled_transfers(leader.now + 10 * STALL_SECONDS_MAX)
+        leader.receive_chunk(20)
+        for received, index in ((10, 12), (20, 12), (30, 12), (30, 12), (30, 20)):
+            leader.now += STALL_SECONDS_MAX * 0.6
+            leader.sender.cancel_stalled_transfers(leader.now)
+            assert leader.offer().index == index
+            leader.sends(received)
+        (line,) = logged(caplog, "snapshot_transfer_interrupted")
+        assert (line.peer, line.index, line.done_bytes) == ("n2", 12, 30)
+        assert "no progress" in line.reason
+
+    def test_leader_logs_the_start_the_progress_and_the_end_of_a_transfer(self, caplog):
+        caplog.set_level(logging.INFO)
+        leader = Leader()
+        for received in range(0, 80, 10):
+            leader.offer(after=PROGRESS_SECONDS / 3 + 0.1)
+            leader.sends(received)
+        leader.sender.finish_if_caught_up("n2", 12)
+        started, *progress, finished = caplog.records
+        assert (started.message, started.bytes) == ("snapshot_transfer_started", len(PAYLOAD))
+        assert "snapshots.after_entries" in started.reason
+        assert [each.done_bytes for each in progress] == [30, 60]
+        assert (finished.message, finished.copied_bytes) == ("snapshot_transfer_finished", 75)
 
     def test_leader_without_snapshot_sends_no_offer(self) -> None:
         empty = SnapshotStore(MemoryDisk().open_directory(PATH), cluster="c", life=1)
         sender = SnapshotSender(empty, EVERY)
-        assert sender.next_offer("n2", term=4, first_index=5, now=1.0, new_stamp=lambda: 1) is None
+        assert sender.next_offer("n2", term=4, index_min=0, now=1.0, new_stamp=lambda: 1) is None
         assert sender.transfers == {}
 
     def test_leader_sends_chunks_in_sliding_window(self) -> None:
@@ -128,16 +158,52 @@ class TestTheLeader:
         assert leader.sends(10, stamp=1) == [40]
         assert leader.sends(20, stamp=offer.stamp) == [20, 30, 40, 50]
 
-    def test_leader_restarts_transfer_after_peer_rejects_snapshot(self) -> None:
-        """Unless the file here has decayed: then this node could not start again, and says so."""
+    def test_refused_snapshot_is_logged_and_only_a_later_one_is_offered(self, caplog) -> None:
         leader = Leader()
         leader.offer()
-        leader.sends(40, stamp=1)
-        assert leader.sends(0, refused=True) == [0, 10, 20, 30]
+        leader.sender.on_refusal("n2", 11, leader.now)
+        assert leader.sends(40, stamp=1), "a refusal of another snapshot is out of date"
+        leader.sender.on_refusal("n2", 12, leader.now)
+        (line,) = logged(caplog, "snapshot_transfer_refused")
+        assert (line.levelname, line.peer, line.index) == ("ERROR", "n2", 12)
+        assert leader.sends(0) == []
+        assert leader.offer(after=1_000) is None
+        assert leader.sender.wanted_index == 13
+        leader.receive_chunk(13)
+        assert leader.offer().index == 13
+
+    def test_pause_doubles_with_each_refusal_up_to_a_limit_and_ends_with_a_success(self) -> None:
+        leader = Leader()
+        leader.offer()
+        for index, pause in enumerate([1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300], 12):
+            leader.sender.on_refusal("n2", index, leader.now)
+            leader.receive_chunk(index + 1)
+            assert leader.offer(after=pause - 0.5) is None
+            assert leader.offer(after=0.5).index == index + 1
+        leader.sender.finish_if_caught_up("n2", 23)
+        leader.offer()
+        leader.sender.on_refusal("n2", 23, leader.now)
+        leader.receive_chunk(24)
+        assert leader.offer(after=1).index == 24
+
+    def test_refused_snapshot_with_attachments_is_verified_before_the_next_offer(self) -> None:
+        leader = Leader()
+        leader.offer()
+        leader.store.manifest = (AttachedFile("records/1.sst", 1, b""),)
+        leader.sender.on_refusal("n2", 12, leader.now)
+        leader.receive_chunk(13)
+        assert leader.store.is_suspect
+        assert leader.offer(after=1_000) is None
+        leader.store.verified_suspicions = leader.store.suspicions  # as a complete scrub does
+        assert leader.offer().index == 13
+
+    def test_refusal_of_a_snapshot_file_that_has_decayed_reports_damage(self) -> None:
+        leader = Leader()
+        leader.offer()
         whole = leader.files._disk.file_contents(PATH, file_name(12))
         leader.files._disk.corrupt_file(PATH, file_name(12), whole[:-1] + b"x")
-        with pytest.raises(SnapshotError, match="A peer refused this corrupt snapshot"):
-            leader.sends(0, refused=True)
+        with pytest.raises(AttachmentsDamaged, match=r"snapshot-0+12.*SHA-256"):
+            leader.sender.on_refusal("n2", 12, leader.now)
 
     def test_transfer_completes_when_peer_acks_past_snapshot(self) -> None:
         """An entry of the log before that says nothing. One that was not sent whole does not count as sent."""
@@ -233,7 +299,7 @@ def test_superseded_or_incomplete_transfer_leaks_no_open_file(tmp_path: Path) ->
         )
         store.commit_temporary(name, info)
         assert store.load(index)[1] == PAYLOAD
-        assert sender.next_offer("n2", term=4, first_index=index, now=index, new_stamp=lambda: 1)
+        assert sender.next_offer("n2", term=4, index_min=index, now=index, new_stamp=lambda: 1)
     sender.cancel_all_transfers()
     receiver.accept_offer(compute_snapshot_info(30, 3, PAYLOAD))
     receiver.receive_chunk(30, 0, PAYLOAD[::-1])

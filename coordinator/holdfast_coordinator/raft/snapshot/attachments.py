@@ -26,7 +26,7 @@ from bisect import bisect_right
 from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -293,27 +293,57 @@ class AttachmentReader:
         threading.Thread(target=self._stack.close, daemon=True).start()
 
 
-class AttachmentWriter:
-    """A writer that splits a stream into the attached files and verifies each. Without a directory, it only verifies."""
+class FileSource(Protocol):
+    """The files that a receiver has already; received_parts.py describes the methods."""
 
-    def __init__(self, directory: Path | None, manifest: Manifest) -> None:
+    def prepare(self, manifest: Manifest) -> None:
+        """Begin a transfer."""
+
+    def reuse(self, file: AttachedFile, target: Path) -> int:
+        """Create `target` with the known start of `file` and return its size, or return 0."""
+
+    def keep(self, file: AttachedFile, path: Path) -> None:
+        """Remember a newly created file."""
+
+    def on_received(self, file: AttachedFile, *, is_intact: bool) -> None:
+        """Take the verdict on a file that was received whole."""
+
+    def on_reused(self, file: AttachedFile) -> None:
+        """Take over the verification of a complete file that was reused."""
+
+
+class AttachmentWriter:
+    """A writer that splits a stream into the attached files and verifies each. Without a directory, it only verifies.
+
+    What `source` has is skipped, so `position` in the stream may advance by more than was written. The source verifies those files.
+    """
+
+    def __init__(
+        self, directory: Path | None, manifest: Manifest, source: FileSource | None = None
+    ) -> None:
+        self.position = 0
         self._directory = directory
+        self._source = source
         self._remaining = list(reversed(manifest))
         self._file: disk.File | None = None
-        self._written = 0
+        self._written = self._reused = 0
         self._digest = hashlib.sha256()
         self._corrupt_path: str | None = None
+        if source is not None:
+            source.prepare(manifest)
         if directory is not None:
             directory.mkdir(disk.DIRECTORY_MODE)
+        self._begin_file()
         self._finish_complete_files()
 
     def write(self, data: bytes) -> None:
-        """Append the next bytes of the stream, which must not exceed the manifest's total size."""
-        while data:
-            room = self._remaining[-1].size - self._written
-            piece, data = data[:room], data[room:]
+        """Append the bytes of the stream at `position`, which must not exceed the manifest's total size."""
+        start = self.position
+        while (offset := self.position - start) < len(data):
+            piece = data[offset : offset + self._remaining[-1].size - self._written]
             self._digest.update(piece)
             before, self._written = self._written, self._written + len(piece)
+            self.position += len(piece)
             if (file := self._open_current_file()) is not None:
                 file.write(before, piece)
                 if before // SYNC_BYTES < self._written // SYNC_BYTES:
@@ -335,22 +365,39 @@ class AttachmentWriter:
         if file is not None:
             file.close()
 
+    def _begin_file(self) -> None:
+        self._reused, self._digest = 0, hashlib.sha256()
+        if self._remaining and self._directory is not None:
+            path = self._directory / self._remaining[-1].path
+            path.parent.mkdir(disk.DIRECTORY_MODE, exist_ok=True)
+            if self._source is not None:
+                self._reused = self._source.reuse(self._remaining[-1], path)
+        self._written = self._reused
+        self.position += self._reused
+
     def _open_current_file(self) -> disk.File | None:
         if self._file is None and self._directory is not None:
             path = self._directory / self._remaining[-1].path
-            path.parent.mkdir(disk.DIRECTORY_MODE, exist_ok=True)
-            self._file = disk.OsDirectory(path.parent).create(path.name)
+            folder = disk.OsDirectory(path.parent)
+            self._file = folder.open(path.name) if self._reused else folder.create(path.name)
+            if self._source is not None and not self._reused:
+                self._source.keep(self._remaining[-1], path)
         return self._file
 
     def _finish_complete_files(self) -> None:
         while self._remaining and self._written == self._remaining[-1].size:
-            if (file := self._open_current_file()) is not None:
+            if not self._reused and (file := self._open_current_file()) is not None:
                 file.sync()
-                self.close()
+            self.close()
             finished = self._remaining.pop()
-            if self._digest.digest() != finished.digest:
+            is_intact = self._digest.digest() == finished.digest
+            if not (is_intact or self._reused):
                 self._corrupt_path = self._corrupt_path or finished.path
-            self._written, self._digest = 0, hashlib.sha256()
+            if self._source is not None and self._reused:
+                self._source.on_reused(finished)
+            elif self._source is not None:
+                self._source.on_received(finished, is_intact=is_intact)
+            self._begin_file()
 
 
 def extract_attachments(

@@ -1,6 +1,7 @@
 """The follower's side of Raft's InstallSnapshot: replaces the log and state with the leader's snapshot.
 
-The old state stays intact until the new one is complete. In order: the snapshot is received and verified, the state
+The old state stays intact until the new one is complete, unless the disk has no room for both (disk_room.py).
+In order: the snapshot is received and verified (download.py), the state
 machine (the host) loads it, it becomes durable, the log is reset to it, and it is acknowledged (D10 and D11 in
 docs/internals/engine.md). A damaged node also installs a snapshot that its log covers, and then keeps the log (repair.py).
 
@@ -22,9 +23,8 @@ from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure
 from holdfast_coordinator.raft.membership import configuration
 from holdfast_coordinator.raft.ports import AttachmentHost
 from holdfast_coordinator.raft.snapshot import attachments
-from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
+from holdfast_coordinator.raft.snapshot.download import SnapshotDownload
 from holdfast_coordinator.raft.snapshot.snapshots import (
-    SnapshotFileError,
     SnapshotInfo,
     SnapshotWriter,
     file_name,
@@ -118,7 +118,7 @@ class SnapshotInstaller:
         self._election = election
         self._membership = membership
         self._store = store
-        self._receiver = None if store is None else SnapshotReceiver(store)
+        self._download = None if store is None else SnapshotDownload(replica, repair, store)
         self.installation: PendingInstallation | None = None
         """The snapshot installation in progress, if any."""
 
@@ -129,32 +129,37 @@ class SnapshotInstaller:
         replica = self._replica
         heartbeat = {"type": "append_entries", "term": message.term}
         replica.port.deliver(peer, heartbeat | {"commit_index": replica.raft.commit_index})
-        term, receiver = replica.raft.term, self._receiver
-        if receiver is None:
+        term, download = replica.raft.term, self._download
+        if download is None:
             return replica.count_dropped_message("snapshot where none is kept")
         if isinstance(message, SnapshotOffer) and not self._needs(message.index, message.last_term):
-            receiver.discard()
+            download.abandon("the leader offers a snapshot that this node does not need")
             if not replica.log_matches_up_to(message.index, message.last_term):
                 return replica.count_dropped_message("snapshot too old for a repair")
             return replica.send(peer, Ack(term, message.index + 1, True, False, message.stamp))
         self._repair.record_progress()
-        received = (
-            self._on_offer(peer, message, receiver)
-            if isinstance(message, SnapshotOffer)
-            else receiver.receive_chunk(message.index, message.offset, message.data)
-        )
-        if received is None:
-            return replica.count_dropped_message("piece of a snapshot out of order")
-        try:
-            complete = receiver.finish_if_complete()
-        except SnapshotFileError:
-            replica.count_dropped_message("snapshot that is not what was offered")
-            return replica.send(peer, SnapshotResponse(term, message.stamp, message.index, 0, True))
-        if complete is not None:
+        if isinstance(message, SnapshotOffer) and self._is_loading(peer, message):
+            response = SnapshotResponse(term, message.stamp, message.index, message.length, False)
+            return replica.send(peer, response)
+        if (complete := download.on_message(peer, message)) is not None:
             self.begin_loading(complete, peer, message.stamp)
-        return replica.send(
-            peer, SnapshotResponse(term, message.stamp, message.index, received, False)
-        )
+        return None
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether `load_next_part` has work to do."""
+        download = self._download
+        return self.installation is not None or (download is not None and download.is_checking)
+
+    @property
+    def transfer_status(self) -> str | None:
+        """A description of the snapshot transfer to this node, or of what keeps it from starting; otherwise None."""
+        return None if self._download is None else self._download.status
+
+    def run_housekeeping(self) -> None:
+        """Do the periodic work of snapshot transfers to this node; call this once a second."""
+        if self._download is not None and self.installation is None:
+            self._download.run_housekeeping()
 
     def _needs(self, index: int, term: int) -> bool:
         """Return whether a snapshot is of use. A healthy node whose log covers it gains nothing from it (D10)."""
@@ -163,17 +168,22 @@ class SnapshotInstaller:
             return index >= replica.damage.index_min
         return not replica.log_matches_up_to(index, term)
 
-    def _on_offer(self, peer: str, offer: SnapshotOffer, receiver: SnapshotReceiver) -> int:
-        """Handle a snapshot offer and return how many of its bytes were already received."""
+    def _is_loading(self, peer: str, offer: SnapshotOffer) -> bool:
+        """Return whether the offered snapshot is being loaded, in which case this offer will get the acknowledgement."""
         info = SnapshotInfo(offer.index, offer.last_term, offer.length, offer.digest)
         installation = self.installation
         if installation is None or installation.snapshot.info != info:
-            return receiver.accept_offer(info)
+            return False
         installation.peer, installation.term, installation.stamp = peer, offer.term, offer.stamp
-        return info.length
+        return True
 
-    def begin_loading(self, snapshot: SnapshotWriter, peer: str, stamp: int) -> None:
-        """Start loading a received snapshot, one step per tick, abandoning any installation in progress."""
+    def begin_loading(
+        self, snapshot: SnapshotWriter, peer: str, stamp: int, term: int | None = None
+    ) -> None:
+        """Start loading a received snapshot, one step per tick, abandoning any installation in progress.
+
+        `term` is that of the leader's last message, by default the current one.
+        """
         self._abandon_installation()
         assert self._store is not None  # noqa: S101 - a receiver has a store
         members, steps = begin_restore(
@@ -182,15 +192,18 @@ class SnapshotInstaller:
             self._store.read_payload(snapshot),
             self._store.attachments_path(snapshot.name),
         )
-        self.installation = PendingInstallation(
-            snapshot, members, steps, peer, self._replica.raft.term, stamp
-        )
+        term = self._replica.raft.term if term is None else term
+        self.installation = PendingInstallation(snapshot, members, steps, peer, term, stamp)
 
     def load_next_part(self) -> None:
         """Load the next part of the received snapshot, and install and acknowledge it once fully loaded."""
-        installation, replica = self.installation, self._replica
+        installation, replica, download = self.installation, self._replica, self._download
+        if download is None:
+            return None
         if installation is None:
-            return
+            if download.is_checking and (complete := download.check_reused_files()) is not None:
+                self.begin_loading(complete, download.peer, download.stamp, download.term)
+            return None
         info = installation.snapshot.info
         if not self._needs(info.index, info.term):
             # Another leader had the entries, and sent them meanwhile (D10).
@@ -200,11 +213,13 @@ class SnapshotInstaller:
         except StopIteration:
             self.installation = None
         except AttachmentsDamaged:
-            # The files match their digests, so they were damaged before the sender hashed them.
+            # The files match their digests, so they were damaged before the sender hashed them, or here since.
+            download.distrust("the files of the last snapshot could not be loaded")
             self._abandon_installation()
             refusal = SnapshotResponse(installation.term, installation.stamp, info.index, 0, True)
             return replica.send(installation.peer, refusal)
         self._install(installation)
+        download.on_installed()
         term = replica.raft.term
         if installation.term == term:
             ack = Ack(term, info.index + 1, True, False, installation.stamp)
@@ -213,8 +228,8 @@ class SnapshotInstaller:
 
     def close(self) -> None:
         """Close the file of a partly received snapshot."""
-        if self._receiver is not None:
-            self._receiver.close()
+        if self._download is not None:
+            self._download.close()
 
     def _abandon_installation(self) -> None:
         installation, self.installation = self.installation, None

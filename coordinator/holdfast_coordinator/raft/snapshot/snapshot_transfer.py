@@ -10,6 +10,9 @@ The messages:
 * The peer writes a temporary file strictly in order and drops out-of-order chunks. Its response to the next offer says
   where to resume: fewer bytes than were sent before that offer means loss. The partial file survives a broken
   connection (D11 in docs/internals/engine.md).
+* The peer skips the attached files that it has, by reporting more bytes than were sent (received_parts.py). So a transfer that
+  follows another one copies only the difference, and a join ends even if the leader cannot keep its journal for the first copy.
+* The leader keeps the files of a replaced snapshot open only while the peer makes progress.
 * Nothing is replaced until the whole snapshot has arrived with the offered length and SHA-256.
 * After a refusal the leader verifies its own files, and offers that peer only a later snapshot.
 * At most `WINDOW_CHUNKS` chunks are in flight to a peer, and a peer receives one snapshot at a time.
@@ -29,8 +32,11 @@ from holdfast_coordinator.raft.core.messages import (
     SnapshotOffer,
     SnapshotResponse,
 )
-from holdfast_coordinator.raft.errors import AttachmentsDamaged, SnapshotError
+from holdfast_coordinator.raft.errors import AttachmentsDamaged, NoRoomError, SnapshotError
 from holdfast_coordinator.raft.snapshot import snapshots
+from holdfast_coordinator.raft.snapshot.received_parts import ReceivedParts
+from holdfast_coordinator.raft.snapshot.transfer_log import TransferLog
+from holdfast_coordinator.raft.storage import disk, journal
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -42,11 +48,17 @@ log = logging.getLogger("holdfast_coordinator.raft.transfer")
 REFUSAL_PAUSE_SECONDS_MAX = 300.0
 """The limit of the pause after a refused transfer, which starts at a second and doubles with each further refusal."""
 
+STALL_SECONDS_MAX = 60.0
+"""The time without progress after which the leader releases a snapshot that it has replaced, and offers the newest one."""
+
 WINDOW_CHUNKS = 4
 """The maximum number of unacknowledged snapshot chunks per peer.
 
 1 MiB in flight fills a fast link and is small compared with the send buffer.
 """
+
+NEEDS_STORE = "the follower has no usable store"
+NEEDS_TRIMMED_ENTRIES = "the follower needs entries that the leader's journal no longer has (see snapshots.after_entries)"
 
 
 @dataclass(slots=True)
@@ -57,6 +69,10 @@ class _PeerTransfer:
     """
 
     reader: snapshots.SnapshotReader
+    log: TransferLog
+    advanced_at: float
+    received_max: int = 0
+    copied_bytes: int = 0
     sent: int = 0
     offer_stamp: int = -1
     offer_sent: int = 0
@@ -74,7 +90,7 @@ class _Refusal:
 
 @dataclass(slots=True)
 class SnapshotSender:
-    """The leader's snapshot transfers to all peers; call `close` when leadership ends."""
+    """The leader's snapshot transfers to all peers; call `cancel_all_transfers` when leadership ends."""
 
     store: snapshots.SnapshotStore
     offer_every_s: float
@@ -82,6 +98,7 @@ class SnapshotSender:
     wanted_index: int = 0
     """The index of a snapshot that a peer waits for, if it is above the newest one's."""
     _refusals: dict[str, _Refusal] = field(default_factory=dict)
+    _advanced_at: dict[str, float] = field(default_factory=dict)
 
     def next_offer(
         self, peer: str, *, term: int, index_min: int, now: float, new_stamp: Callable[[], int]
@@ -93,9 +110,10 @@ class SnapshotSender:
         """
         transfer = self.transfers.get(peer)
         if transfer is not None and transfer.reader.info.index < index_min:
-            self.cancel(peer)
+            self.cancel(peer, "the peer needs a later snapshot")
             transfer = None
         if transfer is None:
+            reason = NEEDS_STORE if index_min else NEEDS_TRIMMED_ENTRIES
             newest = self.store.newest
             if (refusal := self._refusals.get(peer)) is not None:
                 if self.store.is_suspect or now < refusal.retry_at:
@@ -109,7 +127,8 @@ class SnapshotSender:
             except SnapshotError as error:
                 self._pause_offers(peer, newest.index, now, str(error))
                 return None
-            transfer = self.transfers[peer] = _PeerTransfer(reader)
+            transfer_log = TransferLog("out", peer, newest, now, reason)
+            transfer = self.transfers[peer] = _PeerTransfer(reader, transfer_log, now)
         if now < transfer.offered_at + self.offer_every_s:
             return None
         transfer.offered_at = now
@@ -127,9 +146,14 @@ class SnapshotSender:
         if transfer is None or transfer.reader.info.index != response.index:
             return []
         info = transfer.reader.info
+        # Offers are as frequent as heartbeats, so the last one's time serves as the clock.
+        transfer.log.record_progress(response.received, transfer.offered_at)
+        if response.received > transfer.received_max:
+            transfer.received_max, transfer.advanced_at = response.received, transfer.offered_at
+            self._advanced_at[peer] = transfer.offered_at
         if response.stamp == transfer.offer_stamp and response.received < transfer.offer_sent:
             transfer.sent = min(transfer.sent, response.received)
-        # The peer may be ahead, having kept data from an earlier connection.
+        # The peer may be ahead, having kept data from an earlier transfer.
         transfer.sent = max(transfer.sent, min(response.received, info.length))
         chunks = []
         end = min(info.length, response.received + WINDOW_CHUNKS * SNAPSHOT_CHUNK_BYTES)
@@ -143,6 +167,7 @@ class SnapshotSender:
                 return []
             chunks.append(SnapshotChunk(term, new_stamp(), info.index, transfer.sent, data))
             transfer.sent += len(data)
+            transfer.copied_bytes += len(data)
         return chunks
 
     def on_refusal(
@@ -156,7 +181,7 @@ class SnapshotSender:
         transfer = self.transfers.get(peer)
         if transfer is None or transfer.reader.info.index != index:
             return
-        self.cancel(peer)
+        self.transfers.pop(peer).reader.close()
         self._pause_offers(peer, index, now, reason)
 
     def _pause_offers(self, peer: str, index: int, now: float, reason: str) -> None:
@@ -181,39 +206,73 @@ class SnapshotSender:
         transfer = self.transfers.get(peer)
         if transfer is None or index < transfer.reader.info.index:
             return False
-        self.cancel(peer)
         self._refusals.pop(peer, None)
-        return transfer.sent == transfer.reader.info.length
+        if transfer.sent < transfer.reader.info.length:
+            self.cancel(peer, "the peer no longer needs it")
+            return False
+        self.transfers.pop(peer).reader.close()
+        self._advanced_at[peer] = transfer.offered_at
+        transfer.log.record_end(transfer.offered_at, transfer.copied_bytes)
+        return True
 
-    def cancel(self, peer: str) -> None:
+    def is_joining(self, peer: str, now: float) -> bool:
+        """Return whether a transfer to `peer` has lately advanced or ended, even if its connection is lost for the moment."""
+        return now < self._advanced_at.get(peer, float("-inf")) + STALL_SECONDS_MAX
+
+    def cancel_stalled_transfers(self, now: float) -> None:
+        """Cancel each transfer of a replaced snapshot that makes no progress, which frees the space of its removed files."""
+        for peer, transfer in list(self.transfers.items()):
+            is_replaced = transfer.reader.info != self.store.newest
+            if is_replaced and now >= transfer.advanced_at + STALL_SECONDS_MAX:
+                self.cancel(peer, "the peer makes no progress; its log may say why")
+
+    def cancel(self, peer: str, reason: str = "the connection was lost") -> None:
         """Cancel the snapshot transfer to `peer`, if any."""
         transfer = self.transfers.pop(peer, None)
         if transfer is not None:
             transfer.reader.close()
+            transfer.log.record_interruption(reason)
 
     def cancel_all_transfers(self) -> None:
         """Cancel all snapshot transfers."""
         for peer in list(self.transfers):
-            self.cancel(peer)
+            self.cancel(peer, "this node no longer leads")
         self.wanted_index = 0
+        self._advanced_at.clear()
 
 
 @dataclass(slots=True)
 class SnapshotReceiver:
-    """The follower's side of a snapshot transfer, which collects chunks in a temporary file."""
+    """The follower's side of a snapshot transfer, which collects chunks in a temporary file.
+
+    Its methods raise `NoRoomError` if the disk is too full, and `SnapshotError` if it fails.
+    """
 
     store: snapshots.SnapshotStore
+    parts: ReceivedParts = field(init=False)
+    copied_bytes: int = 0
+    """The bytes of the last offered snapshot that came from the leader."""
     _writer: snapshots.SnapshotWriter | None = None
+
+    def __post_init__(self) -> None:
+        self.parts = ReceivedParts(self.store)
+
+    @property
+    def remaining_bytes(self) -> int:
+        """The bytes of the snapshot in transfer that are neither received nor skipped yet."""
+        return 0 if self._writer is None else self._writer.info.length - self._writer.received
 
     def accept_offer(self, info: snapshots.SnapshotInfo) -> int:
         """Start or resume receiving a snapshot, and return the number of bytes already received.
 
-        A partly received different snapshot is discarded.
+        A partly received different snapshot is discarded, but its attachments are kept for reuse.
         """
         writer = self._writer
         if writer is None or writer.info != info:
             self.discard()
-            writer = self._writer = self._wrap_disk_errors(lambda: self.store.create_writer(info))
+            self.copied_bytes = 0
+            writer = self._wrap_disk_errors(lambda: self.store.create_writer(info, self.parts))
+            self._writer = writer
         return writer.received
 
     def receive_chunk(self, index: int, offset: int, data: bytes) -> int | None:
@@ -223,17 +282,37 @@ class SnapshotReceiver:
             return None
         if offset + len(data) > writer.info.length:
             return None
+        if self._wrap_disk_errors(self.store.free_bytes) < journal.RESERVE_BYTES + len(data):
+            raise NoRoomError("the disk has room only for the journal")
         self._wrap_disk_errors(lambda: writer.write(data))
+        self.copied_bytes += len(data)
         return writer.received
 
+    def has_skipped(self, index: int, offset: int) -> bool:
+        """Return whether a chunk was sent before the leader learned that this node has its file."""
+        writer = self._writer
+        if writer is None or writer.info.index != index:
+            return False
+        return offset < writer.received > self.copied_bytes
+
+    def check_reused_files(self) -> list[str]:
+        """Hash a piece of the reused files. After the last piece, return the wrong ones; the snapshot must then be discarded."""
+        self._wrap_disk_errors(self.parts.check_next_piece)
+        return [] if self.parts.is_checking else self.parts.wrong_paths
+
     def finish_if_complete(self) -> snapshots.SnapshotWriter | None:
-        """Verify, sync and return the received snapshot, or return None if it is incomplete.
+        """Verify, sync and return the received snapshot, or return None if it is incomplete or has unverified files.
 
         Raises:
             SnapshotFileError: The data does not match the offer, and was discarded.
         """
         writer = self._writer
-        if writer is None or not writer.is_complete:
+        if (
+            writer is None
+            or not writer.is_complete
+            or self.parts.is_checking
+            or self.parts.wrong_paths
+        ):
             return None
         try:
             self._wrap_disk_errors(writer.verify_and_close)
@@ -244,13 +323,20 @@ class SnapshotReceiver:
         return writer
 
     def discard(self) -> None:
-        """Delete the partly received snapshot."""
+        """Delete the partly received snapshot, but keep its attachments for reuse."""
+        self.parts.end_transfer()
         writer, self._writer = self._writer, None
         if writer is not None:
             self._wrap_disk_errors(writer.discard)
 
+    def discard_everything(self) -> None:
+        """Delete the partly received snapshot and all files that were kept for reuse."""
+        self.discard()
+        self._wrap_disk_errors(self.parts.clear)
+
     def close(self) -> None:
         """Close the partly received snapshot, leaving its file for the next startup to remove."""
+        self.parts.end_transfer()
         if self._writer is not None:
             self._writer.close()
             self._writer = None
@@ -260,7 +346,7 @@ class SnapshotReceiver:
         try:
             return step()
         except OSError as error:
-            raise SnapshotError(
-                f"the leader's snapshot cannot be written: {error}. Free disk space or repair the disk, then start the "
-                "node again"
-            ) from error
+            problem = f"the leader's snapshot cannot be written: {error}"
+            if error.errno in disk.ERRNOS_OF_FULL_DISK:
+                raise NoRoomError(problem) from error
+            raise SnapshotError(f"{problem}. Repair the disk, then start the node again") from error

@@ -50,6 +50,8 @@ PAYLOAD_BYTES_MAX = 4 << 30
 
 ATTACHMENTS_PREFIX = "store-"
 PREFIX = "snapshot-"
+PARTS_NAME = "received"
+"""The directory in which a follower keeps files from one transfer to the next (received_parts.py)."""
 _INDEX_DIGITS = 20
 _ATTACHMENTS_PATTERN = re.compile(
     rf"{ATTACHMENTS_PREFIX}\d{{{_INDEX_DIGITS}}}(\..*{TEMPORARY_SUFFIX})?"
@@ -106,6 +108,12 @@ def file_name(index: int) -> str:
 def attachments_name(name: str) -> str:
     """Return the name of the directory of attachments that belongs to the snapshot file `name`."""
     return ATTACHMENTS_PREFIX + name.removeprefix(PREFIX)
+
+
+def is_temporary(name: str) -> bool:
+    """Return whether `name` is that of an unfinished snapshot file, or of attachments that are unfinished or being removed."""
+    is_ours = name.startswith(PREFIX) or _ATTACHMENTS_PATTERN.fullmatch(name) is not None
+    return is_ours and name.endswith(TEMPORARY_SUFFIX)
 
 
 def parse_snapshot_index(name: str) -> int:
@@ -244,13 +252,23 @@ def _read_manifest(file: ReadableFile) -> Manifest:
 
 
 class SnapshotWriter:
-    """A writer that appends a snapshot's chunks to a temporary file, and its attachments to a temporary directory."""
+    """A writer that appends a snapshot's chunks to a temporary file, and its attachments to a temporary directory.
 
-    def __init__(self, files: Directory, name: str, header: SnapshotHeader) -> None:
+    With a `source`, `received` skips the attachments that the source has.
+    """
+
+    def __init__(
+        self,
+        files: Directory,
+        name: str,
+        header: SnapshotHeader,
+        source: attachments.FileSource | None = None,
+    ) -> None:
         self.info = header.info
         self.name = name
         self.received = 0
         self._header = header
+        self._source = source
         self._files = files
         self._digest = hashlib.sha256()
         self._unsynced_bytes = 0
@@ -259,7 +277,11 @@ class SnapshotWriter:
         self._attachments: attachments.AttachmentWriter | None = None
         self._is_corrupt = False
         self._file: File | None = files.create(name)
-        self._file.write(0, encode_header(header))
+        try:
+            self._file.write(0, encode_header(header))
+        except OSError:
+            self.discard()
+            raise
 
     def write(self, data: bytes) -> None:
         """Append a chunk to the snapshot, raising `ValueError` if it exceeds the announced length."""
@@ -273,8 +295,14 @@ class SnapshotWriter:
         if room and not self._is_corrupt:
             self._write_payload(data[:room])
         self.received += len(data)
-        if len(data) > room and (writer := self._open_attachments()) is not None:
-            writer.write(data[room:])
+        is_at_attachments = self.received == self._payload_length < self.info.length
+        if len(data) > room or (is_at_attachments and self._source is not None):
+            self._write_attachments(self.received - len(data[room:]), data[room:])
+
+    def _write_attachments(self, offset: int, data: bytes) -> None:
+        if (writer := self._open_attachments()) is not None:
+            writer.write(data[self._payload_length + writer.position - offset :])
+            self.received = self._payload_length + writer.position
 
     def _write_payload(self, data: bytes) -> None:
         assert self._file is not None  # noqa: S101 - never called after close
@@ -298,7 +326,7 @@ class SnapshotWriter:
             self._is_corrupt = self._payload_length + size != self.info.length
             if not self._is_corrupt:
                 directory = self._files.path / attachments_name(self.name)
-                self._attachments = attachments.AttachmentWriter(directory, manifest)
+                self._attachments = attachments.AttachmentWriter(directory, manifest, self._source)
         return self._attachments
 
     def write_all(self, payload: bytes) -> None:
@@ -342,9 +370,10 @@ class SnapshotWriter:
     def discard(self) -> None:
         """Close and remove the temporary files."""
         self.close()
-        if self.name in self._files.list_files():
+        names = self._files.list_files()
+        if self.name in names:
             self._files.remove(self.name)
-        if self._attachments is not None:
+        if attachments_name(self.name) in names:
             directory = self._files.path / attachments_name(self.name)
             attachments.remove_directory(directory, in_background=True)
 
@@ -410,6 +439,20 @@ class SnapshotStore:
         """Return the directory for the attachments of the snapshot file `name`, which may be temporary."""
         return self._files.path / attachments_name(name)
 
+    @property
+    def parts_path(self) -> Path:
+        """The directory of the files that are kept from one transfer to the next."""
+        return self._files.path / PARTS_NAME
+
+    def free_bytes(self) -> int:
+        """Return the free space on the disk."""
+        return self._files.free_bytes()
+
+    def list_attachment_directories(self) -> list[Path]:
+        """Return the directories of attachments that have their final names, oldest first."""
+        names = filter(_ATTACHMENTS_PATTERN.fullmatch, self._files.list_files())
+        return [self._files.path / name for name in names if not is_temporary(name)]
+
     def set_newest(self, info: SnapshotInfo) -> None:
         """Make an existing snapshot the current one."""
         with closing(self._files.open(file_name(info.index))) as file:
@@ -468,10 +511,12 @@ class SnapshotStore:
         self._temporary_count += 1
         return f"{file_name(index)}.{self._boot}-{self._temporary_count}{TEMPORARY_SUFFIX}"
 
-    def create_writer(self, info: SnapshotInfo) -> SnapshotWriter:
+    def create_writer(
+        self, info: SnapshotInfo, source: attachments.FileSource | None = None
+    ) -> SnapshotWriter:
         """Create a writer for a snapshot arriving from the leader."""
         header = SnapshotHeader(info, self._cluster, installed=True)
-        return SnapshotWriter(self._files, self.new_temporary_name(info.index), header)
+        return SnapshotWriter(self._files, self.new_temporary_name(info.index), header, source)
 
     def read_payload(self, complete: SnapshotWriter) -> bytes:
         """Read the payload of a finished snapshot that still has its temporary name."""
@@ -526,11 +571,31 @@ class SnapshotStore:
         needed = {attachments_name(file_name(index)) for index in self.snapshot_indices()}
         self._remove_matching(
             lambda name: (
-                (name.startswith(PREFIX) and name.endswith(TEMPORARY_SUFFIX))
+                is_temporary(name)
                 or (_ATTACHMENTS_PATTERN.fullmatch(name) is not None and name not in needed)
             ),
             in_background=False,
         )
+
+    def set_aside(self, name: str) -> Path | None:
+        """Give the directory `name`, if it exists, a temporary name that the next start removes, and return its new path."""
+        if name not in self._files.list_files():
+            return None
+        temporary = attachments_name(self.new_temporary_name(0))
+        self._files.rename(name, temporary)
+        self._files.sync()  # a crash during its removal leaves no incomplete directory under the old name
+        return self._files.path / temporary
+
+    def remove_all_attachments(self) -> None:
+        """Remove the attachments of every snapshot, after which only a peer's snapshot can restore the state."""
+        try:
+            aside = [self.set_aside(path.name) for path in self.list_attachment_directories()]
+        except OSError as error:
+            raise SnapshotError(
+                f"the store in {self._files.path} cannot be removed: {error}; check the disk"
+            ) from error
+        for path in filter(None, aside):
+            attachments.remove_directory(path, in_background=True)
 
     def remove_temporary(self, name: str) -> None:
         """Remove an unwanted temporary snapshot file and its attachments, if they exist."""

@@ -22,7 +22,9 @@ from typing import TYPE_CHECKING
 from crc32c import crc32c
 
 from holdfast_coordinator.raft.errors import REPLACEMENT_ADVICE, EngineFailure
+from holdfast_coordinator.raft.storage import leftovers
 from holdfast_coordinator.raft.storage.disk import (
+    ERRNOS_OF_FULL_DISK,
     TEMPORARY_SUFFIX,
     Directory,
     DirectoryLocked,
@@ -72,6 +74,8 @@ class DataDirectory:
     ) -> DataDirectory:
         """Open or create the data directory of `node`, lock it and increment its boot counter.
 
+        On a full disk, the node's leftovers are removed first.
+
         Raises:
             EngineFailure: The directory is inaccessible, locked, damaged or owned by another node.
         """
@@ -84,7 +88,7 @@ class DataDirectory:
         try:
             lock_directory(files)
             identity = _load_or_create_identity(files, cluster=cluster, node=node, new_id=new_id)
-            return cls(files, cluster, node, identity, _increment_boot_counter(files))
+            return cls(files, cluster, node, identity, _make_room_and_count_boot(files, cluster))
         except OSError as error:
             files.close()
             raise EngineFailure(
@@ -180,6 +184,18 @@ def write_identity(files: Directory, *, cluster: str, node: str, identity: str) 
     """Write `identity.json`, which marks a new data directory as complete and so must come last."""
     fields = {"format": FORMAT_VERSION, "cluster": cluster, "node": node, "id": identity}
     replace_file(files, IDENTITY_FILE, (json.dumps(fields, indent=2) + "\n").encode())
+
+
+def _make_room_and_count_boot(files: Directory, cluster: str) -> int:
+    leftovers.make_room(files, cluster)
+    try:
+        return _increment_boot_counter(files)
+    except OSError as error:
+        if error.errno not in ERRNOS_OF_FULL_DISK:
+            raise
+    # A quota, or a lack of inodes, does not show in the free space.
+    leftovers.make_room(files, cluster, has_write_failed=True)
+    return _increment_boot_counter(files)
 
 
 def _increment_boot_counter(files: Directory) -> int:

@@ -15,7 +15,7 @@ from unittest import mock
 
 from holdfast.table import Machine
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
-from holdfast_coordinator.raft.snapshot import attachments, compactor, snapshots
+from holdfast_coordinator.raft.snapshot import attachments, compactor, received_parts, snapshots
 from holdfast_coordinator.raft.storage import disk
 from holdfast_coordinator.store import database, history, history_salvage
 from holdfast_coordinator.store.generation import StoreGeneration
@@ -64,6 +64,11 @@ def simulated_stores() -> Iterator[None]:
             os=SimpleNamespace(link=memory_paths.link, pread=memory_paths.pread, SEEK_END=2),
             shutil=files,
             threading=SimpleNamespace(Thread=_create_inline_thread),
+        ),
+        mock.patch.multiple(
+            received_parts,
+            disk=SimpleNamespace(**{**vars(disk), **directories}),
+            os=SimpleNamespace(link=memory_paths.link),
         ),
         mock.patch.object(compactor, "OsDirectory", TreeDirectory),
         mock.patch.object(database, "rocksdict", memory_rocksdb.LIBRARY),

@@ -15,6 +15,7 @@ from holdfast_coordinator.node.node_store import NodeStore
 from holdfast_coordinator.raft.membership.rollback import RollbackGuard
 from holdfast_coordinator.raft.snapshot.attachments import AttachmentWriter
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
+from holdfast_coordinator.raft.snapshot.received_parts import ReceivedParts
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.store.database import Database
 from holdfast_coordinator.store.history import HistoryArchive
@@ -167,6 +168,7 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("a read of the store fails", NodeStore, "_report_damage"),
     Probe("a store is received from the leader", AttachmentWriter, "verify_and_close",
           before=lambda writer: writer._directory is not None and writer._directory.parts[0].endswith(".tmp")),
+    Probe("a transfer reuses a file", ReceivedParts, "on_reused"),
     Probe("the leader's snapshot overtakes a node's own", Compactor, "_on_task_done",
           before=lambda compactor, task: compactor._store.newest is not None and not task.cancelled()
           and task.exception() is None and task.result() is None and compactor.stats.superseded),
