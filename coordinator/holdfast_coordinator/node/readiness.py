@@ -27,14 +27,16 @@ def why_not_ready(node: NodePort) -> str | None:
     if (verdict := status.storage.refused_directories.get(status.node)) is not None:
         return explain_refusal(status.node, verdict)
     if (damage := status.storage.damage) is not None:
-        is_waiting = status.storage.is_waiting_for_copy
-        return f"{damage}; {WAITING_FOR_COPY if is_waiting else 'fetching a copy from the leader'}"
+        fetching = status.storage.transfer or "fetching a copy from the leader"
+        return f"{damage}; {WAITING_FOR_COPY if status.storage.is_waiting_for_copy else fetching}"
     if status.is_paused:
         return "paused until its snapshots have caught up; see `holdfast doctor`"
     if status.leader is None:
         unreachable = [each.name for each in status.nodes if each.state == "unreachable"]
         suffix = f"; not connected: {', '.join(sorted(unreachable))}" if unreachable else ""
         return f"no leader is known{suffix}"
+    if status.storage.transfer is not None:
+        return status.storage.transfer
     lag_ms = node.lag_ms
     if lag_ms is None:
         return f"catching up: {status.applied_index} entries applied, {status.commit_index} known to be committed"

@@ -196,6 +196,7 @@ class Engine:
             snapshots_installed=kernel.stats.snapshots_installed,
             damage=kernel.damage,
             is_waiting_for_copy=kernel.is_waiting_for_copy,
+            transfer=kernel.transfer_status,
             repairs=kernel.stats.repairs,
             scrub_age_seconds=now - scrub.finished_at,
             scrub_passes=scrub.passes,

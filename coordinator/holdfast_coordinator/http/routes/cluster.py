@@ -126,6 +126,9 @@ class ClusterHandlers:
         status = self._context.node.status()
         if (verdict := status.storage.refused_directories.get(status.node)) is not None:
             raise Problem(Code.NO_LEADER, f"not ready: {explain_refusal(status.node, verdict)}")
+        if status.storage.transfer is not None and status.leader is not None:
+            code = Code.NO_LEADER if self._context.node.is_damaged else Code.OVERLOADED
+            raise Problem(code, f"not ready: {status.storage.transfer}")
         if self._context.node.is_damaged:
             raise Problem(Code.NO_LEADER, f"not ready: {DAMAGED.detail}")
         if status.leader is None:

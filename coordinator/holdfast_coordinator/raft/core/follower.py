@@ -15,7 +15,7 @@ from holdfast_coordinator.raft.core.messages import ENTRY_ADMIT, ENTRY_MEMBERS, 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.election import Election
     from holdfast_coordinator.raft.core.messages import Message
-    from holdfast_coordinator.raft.core.replica import Replica
+    from holdfast_coordinator.raft.core.replica import Damage, Replica
     from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
     from holdfast_coordinator.raft.membership.reconfiguration import Membership
 
@@ -66,8 +66,7 @@ class Follower:
         self._append_stamp = append.stamp
         self._leader_commit = append.term, peer, append.commit_index
         message: dict[str, Any] = {"type": "append_entries", "term": append.term}
-        is_full = replica.damage is not None and replica.damage.skipped_bytes > SKIPPED_BYTES_MAX
-        if is_full or replica.config.node in replica.paused:
+        if _is_log_full(replica.damage) or replica.config.node in replica.paused:
             # A rejection would make the leader send its whole backlog again.
             replica.port.deliver(peer, message | {"commit_index": commit_index})
             replica.count_dropped_message("append to a node with a full log")
@@ -151,3 +150,7 @@ class Follower:
             and last.next_index > verified
             and replica.clock() - at < replica.config.heartbeat_s / 2
         )
+
+
+def _is_log_full(damage: Damage | None) -> bool:
+    return damage is not None and (damage.is_disk_full or damage.skipped_bytes > SKIPPED_BYTES_MAX)

@@ -242,6 +242,13 @@ class Kernel:
             name in connected and match < index - 1 for name, match in self.match_index.items()
         )
 
+    def has_joiner_behind_index(self, index: int) -> bool:
+        """Return whether a follower that is copying a snapshot, or just has, still needs log entries before `index`."""
+        is_joining = self._replication.is_joining
+        return any(
+            match < index - 1 and is_joining(name) for name, match in self.match_index.items()
+        )
+
     @property
     def latest_membership(self) -> Configuration:
         """The latest cluster membership in the log, committed or not."""
@@ -286,6 +293,11 @@ class Kernel:
     def is_waiting_for_copy(self) -> bool:
         """Whether this node is damaged, and no peer is sending it a snapshot."""
         return self._repair.is_waiting
+
+    @property
+    def transfer_status(self) -> str | None:
+        """A description of the snapshot transfer to this node, or of what keeps it from starting; otherwise None."""
+        return self._installer.transfer_status
 
     @property
     def wanted_snapshot_index(self) -> int:
@@ -445,7 +457,7 @@ class Kernel:
         self._transfer.advance()
         self._admission.enable_voting_if_caught_up()
         self._membership.promote_learner_if_ready()
-        self._is_tick_due = self._installer.installation is not None
+        self._is_tick_due = self._installer.is_busy
 
     def sync_and_send(self, deliver: Callable[[str, Sequence[messages.Message]], None]) -> None:
         """Send queued appends, sync the journal, then send the messages that depend on durable state.
@@ -480,7 +492,7 @@ class Kernel:
         if self._was_tick_deferred:
             return 0.0
         has_entries_to_apply = raft.commit_index > raft.last_applied and not self._replica.damage
-        if has_entries_to_apply or self._installer.installation is not None:
+        if has_entries_to_apply or self._installer.is_busy:
             return 0.0
         if raft.state == pysyncobj_adapter.LEADER:
             if not raft.voters and raft.commit_index < self.last_index:
@@ -495,11 +507,13 @@ class Kernel:
         return None
 
     def run_housekeeping(self) -> None:
-        """Let an idle journal seal its last write, and log a change of the timeouts; call this once a second."""
+        """Let an idle journal seal its last write, log a change of the timeouts, and tend transfers; call this once a second."""
         # Waiting for a slow peer is not being idle, and the seal would block this node for another sync.
         if self._slow_leader.probe_deadline is None and not self._syncs.is_just_after_slow_sync:
             self._write_and_measure(self._journal.onOneSecondTimer)
         self._timeouts.log_if_changed()
+        self._replication.cancel_stalled_transfers()
+        self._installer.run_housekeeping()
 
     def postpone_election(self) -> None:
         """Postpone the election after an event loop stall, because a heartbeat may still be unread."""

@@ -98,6 +98,10 @@ class Damage:
     """False if the snapshot's membership is unreadable, so that this node must not lead."""
     skipped_bytes: int = 0
     """The memory that the entries passed over occupy."""
+    is_voluntary: bool = False
+    """True if nothing is damaged: the node has removed its outdated store to make room (snapshot/disk_room.py)."""
+    is_disk_full: bool = False
+    """Whether further entries would fill the disk, or take the room that the leader's snapshot needs."""
 
 
 class Replica:

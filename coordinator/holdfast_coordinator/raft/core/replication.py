@@ -274,6 +274,17 @@ class Replication:
             replica.send(peer, chunk)
         return None
 
+    def is_joining(self, peer: str) -> bool:
+        """Return whether a peer makes progress with this leader's snapshot, or has just installed it."""
+        return self._snapshots is not None and self._snapshots.is_joining(
+            peer, self._replica.clock()
+        )
+
+    def cancel_stalled_transfers(self) -> None:
+        """Release the files of replaced snapshots whose transfers make no progress."""
+        if self._snapshots is not None:
+            self._snapshots.cancel_stalled_transfers(self._replica.clock())
+
     def cancel_snapshot_transfers(self) -> None:
         """Cancel all outgoing snapshot transfers, which are valid for only one leader and term."""
         if self._snapshots is not None:

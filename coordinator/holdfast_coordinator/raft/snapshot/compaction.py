@@ -69,6 +69,8 @@ JOURNAL_GROWTH_FACTOR_MAX = 4
 
 With the defaults that is 256 MiB, both on disk and in memory.
 """
+JOIN_AFTER_ENTRIES_MIN = 100_000
+"""The least `after_entries` in that bound while a peer joins, since even a short transfer may outlast a few small intervals."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,11 +144,13 @@ def trim_journal(kernel: Kernel, journal: Any, index: int, config: CompactionCon
     Nothing is deleted while a peer needs those entries, unless the journal has outgrown `JOURNAL_GROWTH_FACTOR_MAX`.
     """
     start = first_retained_index(journal, index, config)
+    has_joiner = kernel.has_joiner_behind_index(start)
+    entries = max(config.after_entries, JOIN_AFTER_ENTRIES_MIN if has_joiner else 0)
     is_large = (
-        len(journal) > JOURNAL_GROWTH_FACTOR_MAX * config.after_entries
+        len(journal) > JOURNAL_GROWTH_FACTOR_MAX * entries
         or journal.disk_bytes > JOURNAL_GROWTH_FACTOR_MAX * config.after_bytes
     )
-    if is_large or not kernel.has_follower_behind_index(start):
+    if is_large or not (has_joiner or kernel.has_follower_behind_index(start)):
         kernel.compact_log(start)
 
 

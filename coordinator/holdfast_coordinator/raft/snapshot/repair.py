@@ -62,7 +62,14 @@ class StoreRepair:
         silence = replica.clock() - self._progress_at
         return replica.damage is not None and silence >= WAITING_AFTER_SECONDS
 
-    def begin(self, reason: str, *, after_index: int = 0, knows_members: bool = True) -> None:
+    def begin(
+        self,
+        reason: str,
+        *,
+        after_index: int = 0,
+        knows_members: bool = True,
+        is_voluntary: bool = False,
+    ) -> None:
         """Start a repair, unless one is in progress. The snapshot will be later than `after_index` and all applied entries.
 
         Raises:
@@ -76,7 +83,9 @@ class StoreRepair:
         applied = replica.raft.last_applied
         replica.damage = Damage(reason, max(applied, after_index) + 1, applied, knows_members)
         self._began_at = self._progress_at = self._remind_at = replica.clock()
-        log.error("store_damaged", extra={"reason": reason})
+        replica.damage.is_voluntary = is_voluntary
+        if not is_voluntary:
+            log.error("store_damaged", extra={"reason": reason})
         host.suspend(reason)
 
     def advance(self) -> None:
@@ -106,10 +115,12 @@ class StoreRepair:
     def finish(self, peer: str, index: int) -> None:
         """End the repair, because the host has loaded the snapshot of entry `index` from `peer`."""
         replica = self._replica
-        replica.damage = None
-        replica.stats.repairs += 1
+        damage, replica.damage = replica.damage, None
         for name in sorted(self._asked):
             replica.send(name, RepairRequest(replica.raft.term, 0))
         self._asked.clear()
+        if damage is not None and damage.is_voluntary:
+            return
+        replica.stats.repairs += 1
         seconds = round(replica.clock() - self._began_at, 3)
         log.info("store_repaired", extra={"peer": peer, "index": index, "seconds": seconds})
