@@ -31,6 +31,7 @@ from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
 from holdfast.protocol.advice import LOST_QUORUM_ADVICE
 from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error
 from holdfast_coordinator.cli.joining import is_listening
+from holdfast_coordinator.raft.ports import COPYING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 
 
 POLL_INTERVAL_SECONDS: Final = 0.5
+POLLS_PER_PROGRESS_LINE: Final = 10
 
 
 class UnsafeReplacementError(Exception):
@@ -84,6 +86,7 @@ class NodeStatus:
     states: Mapping[str, str]
     addresses: Mapping[str, NodeAddresses]
     is_ready: bool
+    why_not_ready: str = ""
 
 
 class ReplacementApi(Protocol):
@@ -103,6 +106,9 @@ class ReplacementApi(Protocol):
 
     async def wait_for_next_poll(self) -> bool:
         """Sleep for one poll interval, and return False once the deadline has passed."""
+
+    def restart_timer(self) -> None:
+        """Count the time until the deadline from now."""
 
 
 async def run_node_replacement(
@@ -128,7 +134,7 @@ async def run_node_replacement(
     await _wait_until_started(plan, api, report_progress)
     if await _admit_replacement(plan, api):
         report_progress(f"{plan.node} is admitted")
-    await _wait_until_ready(plan, api)
+    await _wait_until_ready(plan, api, report_progress)
     report_progress(f"{plan.node} has caught up and counts towards the quorum again")
 
 
@@ -262,7 +268,7 @@ async def _wait_until_started(
 
 
 async def _admit_replacement(plan: ReplacementPlan, api: ReplacementApi) -> bool:
-    """Admit the new node to the cluster; return False if it kept its data and needs no admission.
+    """Admit the new node to the cluster; return False if it kept its data, or is copying the store after an earlier admission.
 
     Every peer is tried, because one that is not yet connected to the new node, or has already admitted it, rejects the
     request.
@@ -271,17 +277,34 @@ async def _admit_replacement(plan: ReplacementPlan, api: ReplacementApi) -> bool
         await check_surviving_quorum(plan, api)
         if (error := await api.admit_replacement(plan.surviving_node_names, plan.node)) is None:
             return True
-        if await _is_replacement_ready(plan, api):
+        status = await api.fetch_status(plan.node)
+        if status is not None and (status.is_ready or status.why_not_ready.startswith(COPYING)):
             return False
         if not await api.wait_for_next_poll():
             raise UnsafeReplacementError(f"the admission of {plan.node} was not confirmed: {error}")
 
 
-async def _wait_until_ready(plan: ReplacementPlan, api: ReplacementApi) -> None:
-    while not await _is_replacement_ready(plan, api):
+async def _wait_until_ready(
+    plan: ReplacementPlan, api: ReplacementApi, report_progress: Callable[[str], None]
+) -> None:
+    """Wait until the new node is ready. The time counts only from the last progress of its copy."""
+    progress, quiet_polls = "", POLLS_PER_PROGRESS_LINE
+    while True:
+        status = await api.fetch_status(plan.node)
+        if status is not None and status.is_ready and status.epoch == plan.epoch:
+            return
+        reason = "it does not respond" if status is None else status.why_not_ready
+        quiet_polls += 1
+        if reason.startswith(COPYING) and reason != progress:
+            progress = reason
+            api.restart_timer()
+            if quiet_polls >= POLLS_PER_PROGRESS_LINE:
+                report_progress(f"{plan.node} is {reason}")
+                quiet_polls = 0
         if not await api.wait_for_next_poll():
+            because = f" ({reason})" if reason else ""
             raise UnsafeReplacementError(
-                f"{plan.node} is admitted but has not caught up yet; run the command again later"
+                f"{plan.node} is admitted but has not caught up yet{because}; run the command again later"
             )
 
 
@@ -294,7 +317,12 @@ class PollTimer:
     """A timer that paces a polling loop and tracks its deadline."""
 
     def __init__(self, seconds: float) -> None:
-        self._deadline = time.monotonic() + seconds  # noqa: TID251 - a command-line timeout
+        self._seconds = seconds
+        self.restart_timer()
+
+    def restart_timer(self) -> None:
+        """Count the time until the deadline from now."""
+        self._deadline = time.monotonic() + self._seconds  # noqa: TID251 - a command-line timeout
 
     async def wait_for_next_poll(self) -> bool:
         """Sleep for one poll interval, and return False once the deadline has passed."""
@@ -324,7 +352,7 @@ class HttpReplacementApi(PollTimer):
         status, view = await self._get(node, f"{wire.API_PREFIX}/cluster")
         if status != 200:
             return None
-        ready, _ = await self._get(node, "/readyz")
+        ready, problem = await self._get(node, "/readyz")
         members = view["nodes"]
         return NodeStatus(
             view["cluster"],
@@ -333,6 +361,7 @@ class HttpReplacementApi(PollTimer):
             {each["name"]: each["state"] for each in members},
             {each["name"]: NodeAddresses(each["http"], each["raft"]) for each in members},
             ready == 200,
+            str(problem.get("detail", "")).removeprefix("not ready: "),
         )
 
     async def reload_node_config(self, node: str) -> str | None:

@@ -13,6 +13,7 @@ from holdfast_coordinator.cli.replacement import (
     ReplacementPlan,
     UnsafeReplacementError,
 )
+from holdfast_coordinator.raft.ports import COPYING
 
 OLD, NEW = (
     NodeAddresses("http://old:7601", "old:7701"),
@@ -43,6 +44,12 @@ class Cluster:
     done: list[str] = field(default_factory=list)
     changed: dict[str, NodeStatus] = field(default_factory=dict)
 
+    copy: list[str] = field(default_factory=list)
+    """Why n3 is not ready once it is admitted, poll by poll."""
+
+    def restart_timer(self) -> None:
+        self.patience = 5
+
     def epoch(self, name: str) -> int:
         return self.own_epoch if name == "n3" else self.epochs.get(name, 7)
 
@@ -60,6 +67,8 @@ class Cluster:
         states["n3"] = "follower" if is_there or node == "n3" else "unreachable"
         is_ready = node != "n3" or self.admitted
         addresses = {name: place(name) for name in self.names} | {"n3": n3}
+        if node == "n3" and self.admitted and self.copy:
+            return NodeStatus(self.cluster, epoch, "n1", states, addresses, False, self.copy[0])
         return NodeStatus(self.cluster, epoch, self.leader, states, addresses, is_ready)
 
     async def reload_node_config(self, node: str) -> str | None:
@@ -81,6 +90,7 @@ class Cluster:
 
     async def wait_for_next_poll(self) -> bool:
         self.patience -= 1
+        del self.copy[:1]
         if callable(self.on_wait):
             self.on_wait()
         return self.patience > 0
@@ -114,6 +124,32 @@ async def test_replacement_reloads_each_peers_config_before_letting_the_new_node
     said = await cluster.replace()
     assert cluster.done == STEPS
     assert said[-1] == "n3 has caught up and counts towards the quorum again"
+
+
+def copying(*done: int) -> list[str]:
+    return [f"{COPYING}: {each} of 30 MiB" for each in done]
+
+
+async def test_copy_that_progresses_is_shown_and_outlasts_the_wait() -> None:
+    said = await started(Cluster(copy=copying(*range(30)))).replace()
+    assert said[-4:-1] == [f"n3 is {each}" for each in copying(0, 10, 20)]
+    assert said[-1] == "n3 has caught up and counts towards the quorum again"
+
+
+@pytest.mark.parametrize(
+    "copy", [copying(1, *[2] * 30), [f"it needs {n} MiB more" for n in range(30)]]
+)
+async def test_copy_without_progress_ends_the_wait_with_the_nodes_reason(copy) -> None:
+    cluster = started(Cluster(copy=list(copy)))
+    with pytest.raises(UnsafeReplacementError, match=r"not caught up yet \(.* MiB.*\)"):
+        await cluster.replace()
+    assert len(cluster.copy) > 20
+
+
+async def test_second_run_during_the_copy_waits_for_it() -> None:
+    cluster = started(Cluster(epochs={"n1": 8, "n2": 8}, copy=copying(*range(30))))
+    cluster.admitted, cluster.has_come = True, False
+    assert (await cluster.replace())[-1] == "n3 has caught up and counts towards the quorum again"
 
 
 async def test_repeated_replacement_is_noop() -> None:

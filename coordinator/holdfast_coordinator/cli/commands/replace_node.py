@@ -36,7 +36,10 @@ from holdfast_coordinator.cli.replacement import (
     metavar="NAME",
     help="With --config: another node that is known to be down. May be repeated.",
 )
-@wait_option(60.0, "With --config: time to wait for NODE to start and catch up.")
+@wait_option(
+    60.0,
+    "With --config: time to wait for NODE to start and catch up, not counting a copy that progresses.",
+)
 @endpoints_option
 @json_option
 def replace_node(
