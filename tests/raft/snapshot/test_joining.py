@@ -295,10 +295,10 @@ class TestReuse:
             raise OSError(errno.EPERM, "no hard links")
 
         monkeypatch.setattr(received_parts, "os", SimpleNamespace(link=refuse))
-        joined.publish(20, "abd")
+        joined.publish(20, "abx")
         assert joined.run()
         assert joined.copied_files == 3
-        joined.assert_has("abd")
+        joined.assert_has("abx")
 
     @pytest.mark.parametrize("restarts", [False, True])
     def test_kept_files_are_removed_when_the_node_catches_up_from_a_log(self, pair, restarts):
