@@ -86,7 +86,7 @@ PROBES: Final[tuple[Probe, ...]] = (
         "a node that is cut off gives up a waiter",
         SubmissionTracker,
         "give_up_all",
-        after=lambda orphans, _: orphans,
+        after=lambda orphans, _, **__: orphans,
     ),
     Probe(
         "a leader withdraws the waiters of a lost node",
