@@ -143,9 +143,9 @@ class Cluster(Nodes):
         """Choose a minority of the nodes that can stay down while the others keep a quorum.
 
         If a node has a replaced or damaged disk, that node is chosen, because its vote may not count yet.
-        The list is empty until the cluster has bootstrapped.
+        The list is empty until the cluster has bootstrapped, and while a node may need every peer for the repair of its store.
         """
-        if not self.liveness.is_founded:
+        if not self.liveness.is_founded or any(each.has_store_damage for each in self.servers):
             return []
         replaced = [each for each in self.servers if each.is_newcomer or each.is_damaged]
         count = (len(self.servers) - 1) // 2

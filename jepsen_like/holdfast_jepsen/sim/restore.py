@@ -44,13 +44,18 @@ BACKUP_RETRY_INTERVAL = SECOND
 
 
 def take_backup(cluster: Cluster) -> Path | None:
-    """Return a backup file from the first running node with a readable lock table, or None if there is no such node.
+    """Return a backup file from the first undamaged, running node with a readable lock table, or None if there is no such node.
 
     If the node keeps records in an on-disk database, the backup is its newest snapshot. Otherwise it is the node's current state.
     """
     for server in cluster.servers:
         node, engine = server.node, server.engine
-        if node is not None and engine is not None and node.is_table_readable:
+        if (
+            node is not None
+            and engine is not None
+            and node.is_table_readable
+            and not server.needs_repair
+        ):
             files = engine.store
             if files is not None and files.newest is not None and files.attached_bytes:
                 return stores.download_backup(files.open_reader(files.newest))

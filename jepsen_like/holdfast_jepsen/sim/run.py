@@ -43,6 +43,7 @@ from holdfast_jepsen.sim.nemesis.nemesis import Nemesis
 from holdfast_jepsen.sim.net import codec, http_stack
 from holdfast_jepsen.sim.net.proxy import PROXIES
 from holdfast_jepsen.sim.node.message_engine import MessageEngine
+from holdfast_jepsen.sim.node.scrub import simulated_scrub
 from holdfast_jepsen.sim.node.server import NodeSettings
 from holdfast_jepsen.sim.node.stores import simulated_stores
 from holdfast_jepsen.sim.node.stream_engine import StreamEngine
@@ -223,6 +224,7 @@ def _run(seed: int, run_options: RunOptions, keep_trace: bool, faults: int) -> R
     faults *= OUTAGE_STRETCH if is_outage else pace
     with contextlib.ExitStack() as stack:
         stack.enter_context(simulated_stores())
+        stack.enter_context(simulated_scrub(pace))
         if not is_outage:
             stack.enter_context(paces.scale_periods(pace))
             drawn = sizes.draw(Rng(seed, "sizes"), run_options.thresholds)
@@ -571,7 +573,8 @@ def _slow_phases(phases: list[int]) -> list[str]:
 class _FinalCheck:
     """The check that ends a run once all faults are undone.
 
-    A new client must acquire and release every key, and the cluster must have upgraded to the newest log format.
+    A new client must acquire and release every key, every damaged store must be repaired, and the cluster must have upgraded
+    to the newest log format.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -597,8 +600,10 @@ class _FinalCheck:
 
     @property
     def has_passed(self) -> bool:
-        """Return whether every key was acquired and the leader has upgraded to the newest log format. Once true, it stays true."""
-        self._has_passed = self._has_passed or (not self._keys and self._is_at_highest_level)
+        """Return whether every part of the check has passed. Once true, it stays true."""
+        self._has_passed = self._has_passed or (
+            not self._keys and not self._unrepaired and self._is_at_highest_level
+        )
         return self._has_passed
 
     @property
@@ -606,7 +611,15 @@ class _FinalCheck:
         """Return a message that says which part of the final check has not passed."""
         if self._keys:
             return f"not every key could be had: {self._keys}"
+        if self._unrepaired:
+            return f"the store of {', '.join(self._unrepaired)} is still damaged"
         return "the format level is still not the highest, though every node knows it"
+
+    @property
+    def _unrepaired(self) -> list[str]:
+        voters = self._cluster.invariants.configurations.voters
+        servers = self._cluster.servers
+        return [each.name for each in servers if each.needs_repair and each.name in voters]
 
     @property
     def _is_at_highest_level(self) -> bool:

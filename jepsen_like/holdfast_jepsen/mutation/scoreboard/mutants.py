@@ -29,7 +29,7 @@ from holdfast_coordinator.raft.storage import recovery, segments
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.transport import frames
 from holdfast_jepsen.doubles.memory_disk import MemoryFile
-from holdfast_jepsen.mutation.scoreboard import store_mutants, table_mutants
+from holdfast_jepsen.mutation.scoreboard import repair_mutants, store_mutants, table_mutants
 from holdfast_jepsen.mutation.scoreboard.client_mutants import CLIENT_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.member_mutants import MEMBERSHIP_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.once_mutants import ONCE_MUTANTS
@@ -388,7 +388,7 @@ MUTANTS: tuple[Mutant, ...] = (
       for each in store_mutants.SIMULATED],
     *[Mutant(each.name, area, each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))
       for area, group in (("Raft", SCENARIO_MUTANTS), ("client", CLIENT_MUTANTS), ("store", store_mutants.IN_SCENARIOS),
-                          ("table", table_mutants.TABLE_MUTANTS)) for each in group],
+                          ("store", repair_mutants.IN_SCENARIO), ("table", table_mutants.TABLE_MUTANTS)) for each in group],
     *[Mutant(each.name, "outages", each.description, each.run_options) for each in OUTAGE_MUTANTS],
 )  # fmt: skip
 

@@ -60,6 +60,8 @@ class StoreChecker:
         node, engine = server.node, server.engine
         if node is None or engine is None or engine.failure or not node.is_table_readable:
             return
+        if server.needs_repair:
+            return
         for wrong in self._check_node(server, node.machine):
             self._cluster.invariants.report_violation(f"{server.name}: {wrong}")
 

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.client import SimClient
     from holdfast_jepsen.sim.nemesis.context import FaultContext
-    from holdfast_jepsen.sim.node.interfaces import Engine
     from holdfast_jepsen.sim.node.server import Server
 
 STROBES = 12
@@ -34,7 +33,7 @@ TRAP_LIFETIME = 4 * SECOND
 LONG_PAUSE_SHARE = 0.25
 """The share of the pauses at a crash point that last as long as a machine suspension."""
 WALL_JUMP_MS = 7 * 24 * 3600 * 1000
-STORE_CRASH, STORE_READ_ERROR, STORE_STALL = "crash-in-store", "store-read-error", "stalled-store"
+STORE_CRASH, STORE_STALL = "crash-in-store", "stalled-store"
 """The kinds of fault that need a node with a store."""
 
 
@@ -66,7 +65,6 @@ class MachineFaults:
             "truncate": lambda f, r: self._corrupt_files(f, r, truncate=True),
             ROLLBACK: self._rollbacks.inject,
             STORE_CRASH: self._crash_in_store,
-            STORE_READ_ERROR: self._fail_store_read,
             STORE_STALL: self._stall_store,
             "skew": self._skew,
             "strobe": self._strobe,
@@ -221,24 +219,6 @@ class MachineFaults:
         self._context.after(second // 2, fall_behind)
         return server.actor is not None
 
-    def _fail_store_read(self, fault: Fault, rng: Rng) -> bool | None:
-        """Fail one read of a node's on-disk record database, check that the node stops, and restart it later."""
-        server = self._context.any_server(rng)
-
-        def expect_stop() -> None:
-            self._context.count(fault.kind)
-            self._world.after(0, check_stopped, server.engine)
-            self._context.after_fault(fault, server.start)
-
-        def check_stopped(engine: Engine) -> None:
-            if server.engine is engine and engine.failure is None:
-                self._cluster.invariants.report_violation(
-                    f"{server.name} goes on after a failed read of its store"
-                )
-
-        server.fail_store_read(expect_stop)
-        return None
-
     def _slow_disk(self, fault: Fault, rng: Rng) -> bool:
         server = self._context.any_server(rng)
         put = functools.partial(setattr, server, "sync_slowdown")
@@ -250,7 +230,8 @@ class MachineFaults:
     def _choose_node_to_damage(self, rng: Rng) -> Server | None:
         """Choose the one node of the run whose disk is wiped or corrupted.
 
-        Return None if one was already chosen, a node is down, or some node does not yet know every voter's data directory.
+        Return None if one was already chosen, a node is down or needs a repair, or some node does not yet know every voter's data
+        directory.
         """
         servers = self._cluster.servers
         server = next((s for s in servers if s.name == self._damaged_node), None) or rng.choice(
@@ -262,6 +243,8 @@ class MachineFaults:
         ):
             return None
         if self._damaged_node is not None or self._rollbacks.has_begun:
+            return None
+        if any(each.needs_repair for each in servers):
             return None
         self._damaged_node = server.name
         return server

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from holdfast_jepsen.nemesis.schedule import SUSPENSION_NS_MIN
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.nemesis.context import FaultContext
+from holdfast_jepsen.sim.nemesis.damage import DamageFaults
 from holdfast_jepsen.sim.nemesis.leadership import LeadershipScripts
 from holdfast_jepsen.sim.nemesis.limits import LimitChanges
 from holdfast_jepsen.sim.nemesis.machines import MachineFaults
@@ -86,7 +87,7 @@ class Nemesis(FaultContext):
             | MembershipFaults(self).actions
             | LimitChanges(self).actions
         )
-        self._actions |= Outages(self).actions
+        self._actions |= Outages(self).actions | DamageFaults(self).actions
         self._scripts = ScriptRunner(self)
         self._actions |= Steering(self, self._scripts).actions
         self._actions |= LeadershipScripts(self, self._scripts).actions

@@ -1,7 +1,8 @@
 """Faults of a server's in-memory disk: failed calls, a full disk, lost unsynced writes, and corruption at rest.
 
 An injected error counts as having happened only once a disk call has raised it. Files are corrupted while the node is down.
-A node that meets a disk error or corruption must stop itself with an error message, and the nemesis restarts it.
+A node that meets a disk error or corruption must stop itself with an error message, and the nemesis restarts it. Only a damaged
+snapshot or store is repaired instead.
 """
 
 from __future__ import annotations

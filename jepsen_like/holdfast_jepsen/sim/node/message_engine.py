@@ -20,6 +20,7 @@ from holdfast_coordinator.raft.membership.peers import PeerRegistry
 from holdfast_coordinator.raft.ports import BacklogStatus, StorageStatus, TimingStatus
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.compactor import build_snapshot
+from holdfast_coordinator.raft.snapshot.scrub import Scrubber
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.store.database import StoreDamaged
@@ -79,6 +80,7 @@ class MessageEngine:
         self.epochs: dict[str, int] = {}
         self._host = host
         self._compactor: Compactor | None = None
+        self._scrubber: Scrubber | None = None
         self._is_scheduled = False
         self._timer: Entry | None = None
         self._due = NEVER
@@ -231,6 +233,14 @@ class MessageEngine:
                 clock=server.clock_seconds,
                 fail=self.fail,
             )
+        if settings.store is not None:
+            self._scrubber = Scrubber(
+                self.store,
+                self.kernel,
+                settings.scrub_seconds,
+                clock=server.clock_seconds,
+                fail=self.fail,
+            )
         self.request_round()
 
     async def stop(self) -> None:
@@ -278,14 +288,14 @@ class MessageEngine:
         Like the product's engine, this takes a new snapshot only if the newest one ends before `wanted`.
         """
         store, compactor = self.store, self.compactor
-        if store is None or compactor is None:
+        if store is None or compactor is None or self.server.needs_repair:
             return None
         for _ in range(BACKUP_ATTEMPTS):
             if store.newest is not None and store.newest.index >= wanted:
                 break
             await compactor.take_snapshot_now()
         newest = store.newest
-        if newest is None or newest.index < wanted:
+        if newest is None or newest.index < wanted or self.server.needs_repair:
             return None  # Applied entries are not durable yet. The product's driver refuses too.
         return newest.index, read_whole_state(
             store.open_reader(newest), self.server.settings.limits
@@ -386,6 +396,8 @@ class MessageEngine:
             self._call_or_fail(self.journal.onOneSecondTimer)
             if self._compactor is not None:
                 self._compactor.start_if_due()
+            if self._scrubber is not None:
+                self._scrubber.start_if_due()
 
     def _schedule_next_round(self, deadline: float | None) -> None:
         if deadline is None:

@@ -34,7 +34,7 @@ on the first node that reaches a hashed index, because the other nodes must have
 
 
 class ObservedHost:
-    """A `raft.ports.Host` that forwards to a node and reports each applied entry to the invariant checker."""
+    """A `raft.ports.Host` and `RepairableHost` that forwards to a node and reports each applied entry to the invariant checker."""
 
     def __init__(self, invariants: RaftInvariants, server: Machine, node: Node) -> None:
         self._invariants = invariants
@@ -54,6 +54,9 @@ class ObservedHost:
         self.on_message = node.on_message
         self.on_peer_connected = node.on_peer_connected
         self.on_leader_change = node.on_leader_change
+        self.suspend = node.suspend
+        self.can_repair_from = node.can_repair_from
+        self.on_attachment_damaged = node.on_attachment_damaged
 
     def apply(self, index: int, term: int, payload: bytes) -> Collection[str] | PartlyAppliedMarker:
         """Apply a committed entry to the node, and check that it is not applied twice.

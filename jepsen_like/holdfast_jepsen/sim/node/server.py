@@ -49,6 +49,7 @@ if TYPE_CHECKING:
 DATA_DIR = Path("/simulated")
 HEARTBEAT_SECONDS = 0.1
 ELECTION_SECONDS = (0.4, 0.8)
+SCRUB_SECONDS = 4.0
 SESSION_REF_KEY = b"simulated"
 WALL_CLOCK_START_MS = 1_800_000_000_000
 """The Unix time at which a run starts."""
@@ -68,6 +69,8 @@ class NodeSettings:
     compact_keep: int = 20
     store: StoreSettings | None = None
     """The settings of the store, or None to keep all records in memory and in the snapshot's payload."""
+    scrub_seconds: float = SCRUB_SECONDS
+    """The interval between two scrubs of a store."""
     steps_per_turn: int = 512
     """The number of steps of one log entry that a node applies before it yields to its event loop."""
     limits: Limits = field(default_factory=lambda: Limits(ttl_ms_min=100))
@@ -87,6 +90,7 @@ class NodeSettings:
         return cls(
             heartbeat_s=HEARTBEAT_SECONDS * pace,
             election_s=(shortest * pace, longest * pace),
+            scrub_seconds=SCRUB_SECONDS * pace,
             limits=Limits(ttl_ms_min=100, wait_ms_max=30_000 * pace, **remembered),
             **other,
         )
@@ -100,6 +104,7 @@ class NodeSettings:
             compaction.serialize_limits(self.limits) | history,
             after_entries=self.compact_after,
             keep_entries=self.compact_keep,
+            scrub_seconds=self.scrub_seconds,
         )
 
 
@@ -169,6 +174,8 @@ class Server:
         """Whether a disk call of the current process has failed."""
         self.is_damaged = False
         """Whether the node's files were corrupted, so that it may refuse to start."""
+        self.has_store_damage = False
+        """Whether a fault has damaged the node's snapshot or store, and the node has not been seen intact since."""
         self.is_newcomer = False
         """Whether the node joins with an empty disk, and must be admitted by the cluster."""
         self.older_copy: OlderCopy | None = None
@@ -268,6 +275,17 @@ class Server:
         book = None if self.engine is None else self.engine.peer_registry
         return book is not None and book.knows_all_voter_directories and not book.founding
 
+    @property
+    def is_in_repair(self) -> bool:
+        """Return whether the running node knows that it is damaged."""
+        kernel = None if self.engine is None else self.engine.kernel
+        return kernel is not None and kernel.damage is not None
+
+    @property
+    def needs_repair(self) -> bool:
+        """Return whether the node's snapshot or store is damaged, even if the node has not noticed."""
+        return self.has_store_damage or self.is_in_repair
+
     def is_healthy_since(self, instant: int) -> bool:
         """Return whether the node has run without a stall or failure since `instant`, on its original, undamaged disk."""
         return (
@@ -277,6 +295,7 @@ class Server:
             and self.engine.failure is None
             and not self.is_newcomer
             and not self.is_damaged
+            and not self.has_store_damage
         )
 
     def set_rate(self, rate: float) -> None:
@@ -400,17 +419,6 @@ class Server:
         """Inject a disk fault into the following disk operations."""
         self._disk_errors.append(error)
         self._update_disk_hook()
-
-    def fail_store_read(self, on_fire: Callable[[], None]) -> None:
-        """Inject an I/O error into the next read that the node makes from its RocksDB store while it applies a log entry."""
-
-        def fail(name: str) -> None:
-            if self.host is not None and self.host.is_applying:
-                self.disk.before_read, self.has_disk_error = None, True
-                on_fire()
-                raise OSError(f"IO error: while reading {name}")
-
-        self.disk.before_read = fail
 
     def clear_disk_errors(self) -> None:
         """Remove all injected disk faults, including a full disk."""

@@ -120,6 +120,8 @@ class StreamEngine(Engine):
         process.streams = cast("StreamNetwork", self.server.network)
         with self._patch_resources():
             await super().start()
+        if self.server.settings.store is None:
+            self._resources.scrubber = None  # see `sim.node.scrub`
         network = cast("Any", self._resources.network)
         network.receiver = _CheckingReceiver(network.receiver, self.server)
         self._send_messages = network.send_messages
@@ -246,6 +248,9 @@ class StreamEngine(Engine):
         try:
             _, reader = await self.open_backup()
         except AdminRefused:
+            return None
+        if self.server.needs_repair:
+            reader.close()  # whoever downloads a backup verifies it
             return None
         return reader.info.index, read_whole_state(reader, self.server.settings.limits)
 

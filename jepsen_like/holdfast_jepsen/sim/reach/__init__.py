@@ -8,16 +8,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.sim.reach import clients, raft, storage, table
+from holdfast_jepsen.sim.reach import clients, raft, repair, storage, table
 
 if TYPE_CHECKING:
     from holdfast_jepsen.sim.options import RunOptions
     from holdfast_jepsen.sim.probes import Probe
 
 SEEDS_PER_ROUND: Final = 30
-PROBES: Final[tuple[Probe, ...]] = (*raft.PROBES, *storage.PROBES, *table.PROBES, *clients.PROBES)
+PROBES: Final[tuple[Probe, ...]] = (
+    *raft.PROBES,
+    *storage.PROBES,
+    *repair.PROBES,
+    *table.PROBES,
+    *clients.PROBES,
+)
 SCENARIOS: Final[dict[str, RunOptions]] = (
-    table.SCENARIOS | clients.SCENARIOS | raft.SCENARIOS | storage.SCENARIOS
+    table.SCENARIOS | clients.SCENARIOS | raft.SCENARIOS | storage.SCENARIOS | repair.SCENARIOS
 )
 
 

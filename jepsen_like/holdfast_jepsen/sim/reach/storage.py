@@ -22,7 +22,8 @@ from holdfast_coordinator.store.history import HistoryArchive
 from holdfast_coordinator.store.records import RocksRecordStore
 from holdfast_jepsen.nemesis import schedule
 from holdfast_jepsen.sim.checker.stores import StoreChecker
-from holdfast_jepsen.sim.nemesis.machines import STORE_CRASH, STORE_READ_ERROR, STORE_STALL
+from holdfast_jepsen.sim.nemesis.damage import STORE_READ_ERROR
+from holdfast_jepsen.sim.nemesis.machines import STORE_CRASH, STORE_STALL
 from holdfast_jepsen.sim.node.message_engine import MessageEngine
 from holdfast_jepsen.sim.node.stores import StoreSettings
 from holdfast_jepsen.sim.node.stream_engine import StreamEngine
@@ -61,11 +62,11 @@ STORE_THRESHOLDS: Final = {
 
 
 def _use_stores(
-    engine_class: type[Engine], store: StoreSettings
+    engine_class: type[Engine] | None, store: StoreSettings
 ) -> Callable[[NodeSettings], NodeSettings]:
     return lambda drawn: replace(
         drawn,
-        engine_class=engine_class,
+        engine_class=engine_class or drawn.engine_class,
         store=store,
         compact_after=40,
         compact_keep=1,
@@ -80,7 +81,7 @@ def _start_store_workloads(cluster: Cluster, rng: Rng) -> None:
     StoreChecker(cluster, rng).start()
 
 
-def _in_turn(gap_ms: int, *kinds: str) -> Callable[..., list[schedule.Fault]]:
+def in_turn(gap_ms: int, *kinds: str) -> Callable[..., list[schedule.Fault]]:
     """Return a function that builds a fault schedule by cycling through `kinds`, with about `gap_ms` between two faults."""
 
     def draw(rng: Rng, begin: int, end: int, pace: int) -> list[schedule.Fault]:
@@ -95,9 +96,10 @@ def _in_turn(gap_ms: int, *kinds: str) -> Callable[..., list[schedule.Fault]]:
     return draw
 
 
-def _build_store_scenario(
-    engine_class: type[Engine], store: StoreSettings, **more: Any
+def build_store_scenario(
+    engine_class: type[Engine] | None, store: StoreSettings, **more: Any
 ) -> RunOptions:
+    """Return the options of a run whose nodes keep stores. Without an `engine_class`, the seed chooses one."""
     return RunOptions(
         settings=_use_stores(engine_class, store),
         size=3,
@@ -110,13 +112,13 @@ def _build_store_scenario(
 
 
 SCENARIOS: Final[dict[str, RunOptions]] = {
-    "store-generations": _build_store_scenario(
+    "store-generations": build_store_scenario(
         MessageEngine,
         StoreSettings(retention_ms=5_000 * STRETCH),
         workload=ONCE,
         kinds=("wall-jump",),
         thresholds={**STORE_THRESHOLDS, "EXPIRIES_PER_ENTRY": 0, "EXPIRIES_PER_MS": 0},
-        more_faults=_in_turn(
+        more_faults=in_turn(
             1_600,
             STORE_STALL,
             "hand-over",
@@ -126,13 +128,13 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
             "lost-chunks",
         ),
     ),
-    "store-crashes": _build_store_scenario(
+    "store-crashes": build_store_scenario(
         StreamEngine,
         StoreSettings(bytes_max=20_000),
         workload="done",
         kinds=(STORE_CRASH,),
         thresholds=STORE_THRESHOLDS,
-        more_faults=_in_turn(2_000, STORE_STALL, "power", "disk-full", "power", "write-error"),
+        more_faults=in_turn(2_000, STORE_STALL, "power", "disk-full", "power", "write-error"),
     ),
     "rollbacks": RunOptions(
         settings=lambda drawn: replace(drawn, engine_class=StreamEngine),
@@ -140,7 +142,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         pace=STRETCH,
         kinds=(schedule.ROLLBACK,),
         parameters=lambda drawn, rng: replace(drawn, clients=2, crowd=0),
-        more_faults=_in_turn(1_500, "kill", "reset", "power", "isolate-leader", "reset"),
+        more_faults=in_turn(1_500, "kill", "reset", "power", "isolate-leader", "reset"),
     ),
 }
 
