@@ -20,7 +20,7 @@ from holdfast_jepsen.workload.catalog import WORKLOADS
 if TYPE_CHECKING:
     from holdfast_jepsen.live.run import LiveResult
 
-DEFAULT_NEMESIS: Final = "outages,partition,kill,pause"
+DEFAULT_NEMESIS: Final = "outages,damage,partition,kill,pause"
 REASONS_MAX: Final = 20
 """The most violation messages that are printed. A store that does not lock at all produces hundreds."""
 EXIT_CODE_NOT_RUN: Final = 2
@@ -47,7 +47,7 @@ def add_to(commands: Any) -> None:
         "--time",
         type=float,
         default=60.0,
-        help="seconds with faults; each outage comes before them and lasts as long, up to 12 s",
+        help="seconds with faults; outages and damage come before them, and each outage lasts as long, up to 12 s",
     )
     live.add_argument("--nodes", type=int, default=3, choices=(3, 5))
     live.add_argument(
@@ -122,6 +122,8 @@ def _print_result(outcome: LiveResult, directory: Path, command: str) -> None:
     print(f"faults that fired: {faults or 'none'}")
     if outcome.payments:
         print(payments.format_counts(outcome.payments))
+    if outcome.damage is not None:
+        print(outcome.damage)
     print(
         f"answers a second: {before:.0f} before, {during:.0f} during, {after:.0f} after the faults"
     )

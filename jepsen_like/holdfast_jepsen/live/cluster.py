@@ -29,10 +29,10 @@ CLUSTER = "jepsen-live"
 SECRET = "of a test cluster, and no secret"  # noqa: S105 - the addresses end with the run
 SETTINGS = """\
 timing: {heartbeat_ms: 100, election_ms_min: 400, election_ms_max: 800}
-snapshots: {after_entries: 200, keep_entries: 50}
+snapshots: {after_entries: 200, keep_entries: 50, scrub_seconds: 3}
 limits: {ttl_ms_min: 100}
 """
-"""Node settings for frequent snapshots, and for leases as short as the simulator's."""
+"""Node settings for frequent snapshots and scrubs, and for leases as short as the simulator's."""
 
 
 class LiveCluster(LocalCluster):

@@ -3,6 +3,7 @@
     start        the nodes elect a leader, and every client gets a response
     baseline     no faults, to measure the normal throughput
     outages      faults that leave a quorum, one at a time, during which healthy clients must lose no lock
+    damage       flipped bits in one node's store at a time, which must heal with no lock or done record lost
     faults       the fault schedule
     recovery     all faults are healed, and the clients continue
     final check  a new client acquires and releases every key; all nodes must have the same state hash
@@ -44,12 +45,13 @@ from holdfast_jepsen.live.dropped_tables import DROP_TABLES
 from holdfast_jepsen.live.namespaces import NamespaceNetwork
 from holdfast_jepsen.live.nemesis import outages
 from holdfast_jepsen.live.nemesis.clients import ClientNemesis
+from holdfast_jepsen.live.nemesis.damage import DamageNemesis
 from holdfast_jepsen.live.network import Network, Unavailable
 from holdfast_jepsen.live.node import NodeOverrides
 from holdfast_jepsen.live.proxies import ProxyNetwork
 from holdfast_jepsen.live.slow_disk import SlowDisk
 from holdfast_jepsen.live.small_disk import SmallDisk
-from holdfast_jepsen.live.verdict import FinalStateReport
+from holdfast_jepsen.live.verdict import DamageReport, FinalStateReport
 from holdfast_jepsen.live.worker import live_workload_parameters
 from holdfast_jepsen.nemesis import live_schedule as plan
 from holdfast_jepsen.rng import Rng
@@ -112,6 +114,7 @@ class LiveResult:
     """When the faults, the healing and the final check began, in nanoseconds since the run began."""
     payments: Counter[str] = field(default_factory=Counter)
     """The counts of `checker.payments`, under the `once` workload."""
+    damage: DamageReport | None = None
 
 
 async def _skip_final_state(keys: Sequence[str]) -> FinalStateReport:
@@ -309,9 +312,7 @@ async def _run_on_cluster(stage: _RunContext) -> LiveResult:
         )  # fmt: skip
         clients = stage.create_clients(subject.urls, skewed="clock" in kinds)
         stack.push_async_callback(clients.stop)
-        nemesis = outages.OutageNemesis(
-            cluster, clients, http, disks, say, lambda: int(stage.world.now)
-        )
+        nemesis = DamageNemesis(cluster, clients, http, disks, say, lambda: int(stage.world.now))
         return await _run_phases(stage, subject, clients, nemesis, kinds)
 
 
@@ -330,13 +331,14 @@ async def _run_phases(
     await asyncio.sleep(quiet_seconds)
     begin = world.now
     faults = []
-    for drawn in plan.draw_outages(
-        Rng(options.seed, "outages"), seconds=options.seconds, kinds=kinds
+    for drawn in (
+        *plan.draw_outages(Rng(options.seed, "outages"), seconds=options.seconds, kinds=kinds),
+        *plan.draw_damage(Rng(options.seed, "damage"), kinds=kinds),
     ):
         faults.append(replace(drawn, at=world.now - begin))
         await nemesis.inject(faults[-1])
     offset = world.now - begin if faults else 0
-    kinds = tuple(kind for kind in kinds if kind not in plan.OUTAGES)
+    kinds = tuple(kind for kind in kinds if kind not in (*plan.OUTAGES, *plan.DAMAGE))
     length = offset + (int(options.seconds * SECOND) if kinds or not faults else 0)
     others = plan.draw(Rng(options.seed, "live faults"), begin=offset, end=length, kinds=kinds)
     faults += others
@@ -352,8 +354,10 @@ async def _run_phases(
     history = await clients.stop()
     say("last word")
     history, missing = await _run_final_check(stage, subject, history)
+    damage = await nemesis.audit_damage()
     nemesis.check_exits()
     afterwards = await subject.check_final_state(history.keys())
+    may_have_gaps = damage is not None and damage.may_have_lost_events
     writes, unbalanced = ledger.read_accepted_writes(mix, stage.directory, history)
     audit = Audit()
     if stage.payments is not None:
@@ -363,9 +367,10 @@ async def _run_phases(
     verdict = await asyncio.to_thread(
         verdicts.check_run,
         history,
-        events=afterwards.events,
+        events=afterwards.events_after_gaps if may_have_gaps else afterwards.events,
         failures=[
             *nemesis.failures,
+            *(damage.failures if damage else ()),
             *afterwards.failures,
             *checker.check(history, writes, ()),
             *unbalanced,
@@ -375,7 +380,11 @@ async def _run_phases(
         planned=Counter(fault.kind for fault in faults),
         fired=nemesis.fired,
         phases=phases,
-        harness_errors=[*clients.harness_errors, *afterwards.doubts],
+        harness_errors=[
+            *clients.harness_errors,
+            *afterwards.doubts,
+            *(damage.doubts if damage else ()),
+        ],
         tokens_rise=subject.tokens_rise,
         keeps_locks=not nemesis.fired[DROP_TABLES],
     )
@@ -385,7 +394,7 @@ async def _run_phases(
         seed=options.seed, verdict=verdict.verdict, reasons=verdict.reasons, workload=options.workload,
         subject=subject, rates=verdict.rates, fired=nemesis.fired,
         plan=shifted, acts=acts, history=history, culprits=verdict.culprits,
-        illegal_keys=verdict.illegal_keys, phases=phases, payments=audit.counts,
+        illegal_keys=verdict.illegal_keys, phases=phases, payments=audit.counts, damage=damage,
     )  # fmt: skip
 
 

@@ -40,6 +40,42 @@ class FinalStateReport:
     failures: Sequence[str] = ()
     doubts: Sequence[str] = ()
     events: Mapping[int, EventRecord] = field(default_factory=dict)
+    last_lost_revision: int = 0
+    """The revision after which some node reports no gap in its history."""
+
+    @property
+    def events_after_gaps(self) -> dict[int, EventRecord]:
+        """The events from which none can be missing, even if histories were damaged."""
+        return {at: each for at, each in self.events.items() if at > self.last_lost_revision}
+
+
+@dataclass(frozen=True, slots=True)
+class DamageReport:
+    """The result of a run's damage to stores: its counts, and the violations that the final audit has found."""
+
+    flips: int
+    repairs: int
+    salvages: int
+    records: int
+    """The acknowledged done records that were looked up on every node."""
+    may_have_lost_events: bool = False
+    failures: Sequence[str] = ()
+
+    @property
+    def doubts(self) -> list[str]:
+        """The reasons why the run says nothing about repairs."""
+        counts = {
+            "no bit was flipped": self.flips,
+            "no node was repaired from a peer": self.repairs,
+            "no done record was written during the damage": self.records,
+        }
+        return [doubt for doubt, count in counts.items() if not count]
+
+    def __str__(self) -> str:
+        return (
+            f"flipped bits: {self.flips}; repairs from a peer: {self.repairs}; salvaged histories: {self.salvages}; "
+            f"done records checked on every node: {self.records}"
+        )
 
 
 @dataclass(slots=True)
@@ -135,8 +171,8 @@ async def check_final_state(
 ) -> FinalStateReport:
     """Check that all nodes have the same state, and report the same events for `keys`."""
     violations, doubts = await check_convergence(cluster, http)
-    events, mismatches = await read_events(cluster, http, keys)
-    return FinalStateReport([*violations, *mismatches], doubts, events)
+    events, mismatches, last_lost = await read_events(cluster, http, keys)
+    return FinalStateReport([*violations, *mismatches], doubts, events, last_lost)
 
 
 async def check_convergence(
@@ -172,8 +208,13 @@ async def check_convergence(
 
 async def read_events(
     cluster: LiveCluster, http: aiohttp.ClientSession, keys: Sequence[str]
-) -> tuple[dict[int, EventRecord], list[str]]:
-    """Read the events of `keys` from every node, and return them by revision, with a message for each mismatch or failed read."""
+) -> tuple[dict[int, EventRecord], list[str], int]:
+    """Read the events of `keys` from every node.
+
+    Returns:
+        The events by revision, a message for each mismatch or failed read, and the revision after which some node has no gap.
+    """
+    last_lost = dict.fromkeys(cluster.names, 0)
     events: dict[int, EventRecord] = {}
     found: list[str] = []
     for name in cluster.names:
@@ -187,6 +228,8 @@ async def read_events(
                 if page is None:
                     found.append(f"{name} does not tell the history of {key}")
                     break
+                for gap in page.get("gaps", ()):
+                    last_lost[name] = max(last_lost[name], gap["last_revision"])
                 for row in page["records"]:
                     record = EventRecord(**{**row, "keys": tuple(row["keys"])})
                     known = events.setdefault(record.revision, record)
@@ -197,4 +240,4 @@ async def read_events(
                 if page["next"] is None:
                     break
                 after = page["next"]
-    return events, found
+    return events, found, min(last_lost.values())

@@ -21,6 +21,14 @@ OUTAGES: Final = (*DISK_OUTAGES, "silent-leader", "silent-address")
 """The fault kinds that `live.nemesis.outages` injects before all other faults of a live run."""
 OUTAGE_SECONDS_MAX: Final = 12.0
 """The longest duration of an outage in a live run, chosen to exceed the default lease."""
+DAMAGE: Final = (
+    "flip-follower",
+    "flip-leader",
+    "flip-stopped",
+    "flip-leader-in-join",
+    "flip-follower-in-join",
+)
+"""The fault kinds that `live.nemesis.damage` injects after the outages. Each lasts until the cluster has healed."""
 GROUPS: Final = {
     "kill": ("kill", "kill-leader", "kill-minority", "kill-majority", "kill-all"),
     "restart": ("rolling-restart",),
@@ -35,6 +43,7 @@ GROUPS: Final = {
     "wipe": ("wipe",),
     "hand-over": ("hand-over",),
     "outages": OUTAGES,
+    "damage": DAMAGE,
 }
 """The named groups of fault kinds that `live --nemesis` accepts in addition to single kinds."""
 KINDS: Final = tuple(kind for kinds in GROUPS.values() for kind in kinds)
@@ -94,3 +103,9 @@ def draw_outages(rng: Rng, *, seconds: float, kinds: tuple[str, ...]) -> list[Fa
         Fault(number * duration, kind, duration, rng.bits())
         for number, kind in enumerate(rng.sample(chosen, len(chosen)))
     ]
+
+
+def draw_damage(rng: Rng, *, kinds: tuple[str, ...]) -> list[Fault]:
+    """Draw each kind of damage among `kinds` once, in a random order. The cluster decides their times and durations."""
+    chosen = [kind for kind in kinds if kind in DAMAGE]
+    return [Fault(0, kind, 0, rng.bits()) for kind in rng.sample(chosen, len(chosen))]

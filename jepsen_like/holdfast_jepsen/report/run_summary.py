@@ -85,6 +85,7 @@ def summarize_live_run(outcome: LiveResult, command: str) -> RunSummary:
             f"Real processes: {outcome.workload} on {outcome.subject.description}",
             *filter(None, [outcome.subject.guarantees]),
             f"Faults from {outcome.phases[0] / SECOND:.1f} s to {outcome.phases[1] / SECOND:.1f} s",
+            *([] if outcome.damage is None else [str(outcome.damage).capitalize()]),
             f"Answers a second: {before:.0f} before, {during:.0f} during, {after:.0f} after the faults",
         ],
         command=command,

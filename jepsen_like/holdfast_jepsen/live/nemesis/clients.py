@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from holdfast_jepsen.live.client_pool import ClientPool
     from holdfast_jepsen.live.stores import ServerFault
+    from holdfast_jepsen.live.verdict import DamageReport
     from holdfast_jepsen.nemesis.schedule import Fault
 
     Action = Callable[[Fault, Rng], Awaitable[bool]]
@@ -60,7 +61,8 @@ class ClientNemesis:
 
     async def inject(self, fault: Fault) -> None:
         """Inject one fault, wait until it has ended, and record whether it had an effect."""
-        self._say(f"{fault.kind} for {fault.duration / SECOND:.1f} s")
+        length = f" for {fault.duration / SECOND:.1f} s" if fault.duration else ""
+        self._say(f"{fault.kind}{length}")
         begun = self._now()
         if await self._actions[fault.kind](fault, Rng(fault.draw)):
             self.fired[fault.kind] += 1
@@ -76,6 +78,10 @@ class ClientNemesis:
 
     def check_exits(self) -> None:
         """Do nothing. Subclasses record servers that exited unexpectedly here; client exits are recorded by `ClientPool`."""
+
+    async def audit_damage(self) -> DamageReport | None:
+        """Return None, because this base class damages no store."""
+        return None
 
     async def _pause_client(self, fault: Fault, rng: Rng) -> bool:
         place = rng.below(self._clients.count)

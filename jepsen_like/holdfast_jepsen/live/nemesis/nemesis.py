@@ -216,13 +216,16 @@ class ClusterNemesis(ClientNemesis):
         """Restart a random node with an empty data directory, and return whether its peers refused and then readmitted it."""
         await self._allow_progress()
         for name in await self._send_sigkill([rng.choice(self._cluster.names)], fault):
-            for each in self._cluster.data_dir(name).iterdir():
-                shutil.rmtree(each) if each.is_dir() else each.unlink()
-            self.record_action(fault, f"the disk of {name} is empty")
+            self._empty_disk(name, fault)
             await asyncio.sleep(fault.duration / SECOND)
             await self._restart([name])
             return await self._readmit(name)
         return False
+
+    def _empty_disk(self, name: str, fault: Fault) -> None:
+        for each in self._cluster.data_dir(name).iterdir():
+            shutil.rmtree(each) if each.is_dir() else each.unlink()
+        self.record_action(fault, f"the disk of {name} is empty")
 
     async def _readmit(self, name: str) -> bool:
         """Ask the leader to readmit a wiped node until that node is ready, and return whether its peers had refused it before.

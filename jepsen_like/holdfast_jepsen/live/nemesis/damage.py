@@ -1,0 +1,202 @@
+"""Flips bits in the stores of a live cluster, and checks that it heals without an operator and loses no lock or done record.
+
+The faults never overlap with each other or with other faults, and each flip must be gone before the next, so that a healthy copy
+always exists. A flip is gone once the node is ready and its files verify: after a repair from a peer, after a salvage of the
+history, or because a later snapshot no longer has the file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from typing import TYPE_CHECKING, Final
+
+from holdfast_jepsen.live import store_files
+from holdfast_jepsen.live.done_records import DoneRecords
+from holdfast_jepsen.live.nemesis.outages import OutageNemesis
+from holdfast_jepsen.live.verdict import DamageReport
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+    from typing import Any
+
+    from holdfast_jepsen.live.nemesis.outages import Outage
+    from holdfast_jepsen.nemesis.schedule import Fault
+    from holdfast_jepsen.rng import Rng
+
+HEAL_TIMEOUT_SECONDS: Final = 90.0
+"""The time for a scrub, a snapshot on the leader and its transfer, on a busy machine."""
+POLL_SECONDS: Final = 0.25
+REPAIRED_LOG_TEXT: Final = '"store_repaired"'
+SALVAGED_LOG_TEXT: Final = '"history_salvaged"'
+
+
+class DamageNemesis(OutageNemesis):
+    """A cluster nemesis that also damages snapshots and stores, while healthy clients hold locks and complete keys."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._records = DoneRecords()
+        self._flips: list[store_files.Flip] = []
+        self._has_flipped_history = False
+        self._is_stuck = False
+        """Whether a node has not healed, so that another flip could hit the last healthy copy."""
+        faults: dict[str, Outage] = {
+            "flip-follower": lambda f, r, _: self._flip_every_part(f, r, in_leader=False),
+            "flip-leader": lambda f, r, _: self._flip_every_part(f, r, in_leader=True),
+            "flip-stopped": self._flip_while_stopped,
+            "flip-leader-in-join": lambda f, r, _: self._flip_in_joins(f, r, in_leader=True),
+            "flip-follower-in-join": lambda f, r, _: self._flip_in_joins(f, r, in_leader=False),
+        }
+        for kind, fault in faults.items():
+            self._actions[kind] = functools.partial(self._with_records, fault)
+
+    async def audit_damage(self) -> DamageReport | None:
+        """Check that every node is ready, intact and has every done record; return None if the run had no such fault."""
+        cluster = self._cluster
+        if not self._records.results and not self._flips:
+            return None
+        failures = [
+            f"at the end {name} is not intact: {wrong}"
+            for name in cluster.names
+            if (wrong := await self._wait_until_intact(name)) is not None
+        ]
+        failures += await self._records.find_losses(cluster, self._http)
+        logs = "".join(map(cluster.log, cluster.names))
+        return DamageReport(
+            flips=len(self._flips),
+            repairs=logs.count(REPAIRED_LOG_TEXT),
+            salvages=logs.count(SALVAGED_LOG_TEXT),
+            records=len(self._records.results),
+            may_have_lost_events=self._has_flipped_history,
+            failures=failures,
+        )
+
+    async def _with_records(self, damage: Outage, fault: Fault, rng: Rng) -> bool:
+        if self._is_stuck:
+            return False
+        urls = [self._cluster.url(name) for name in self._cluster.names]
+        async with self._records.keep_writing(urls):
+            return await self._with_holders(damage, fault, rng)
+
+    # The faults.
+
+    async def _flip_every_part(self, fault: Fault, rng: Rng, *, in_leader: bool) -> bool:
+        for part in rng.sample(store_files.PARTS, len(store_files.PARTS)):
+            if (leader := await self._wait_for_leader()) is None:
+                return False
+            name = leader if in_leader else rng.choice(self._others(leader))
+            if not await self._wait_for_data(name, part) or not await self._flip_and_heal(
+                fault, rng, name, part
+            ):
+                return False
+        return True
+
+    async def _flip_while_stopped(self, fault: Fault, rng: Rng, leader: str) -> bool:
+        """Damage the snapshot file of one stopped node, and then a database of another."""
+        names = rng.sample([leader, rng.choice(self._others(leader))], 2)
+        parts = store_files.SNAPSHOT, rng.choice(store_files.PARTS[:-1])
+        for name, part in zip(names, parts, strict=True):
+            if not await self._wait_for_data(name, part):
+                return False
+            await self._send_sigkill([name], fault)
+            restart = functools.partial(self._restart, [name])
+            if not await self._flip_and_heal(fault, rng, name, part, restart):
+                return False
+        return True
+
+    async def _flip_in_joins(self, fault: Fault, rng: Rng, *, in_leader: bool) -> bool:
+        """Damage what needs a repair during one join, and in the leader, which sends it, the history during another."""
+        needed = [part for part in store_files.PARTS if part != store_files.HISTORY]
+        for part in (rng.choice(needed), *[store_files.HISTORY] * in_leader):
+            if not await self._flip_in_join(fault, rng, part, in_leader=in_leader):
+                return False
+        return True
+
+    async def _flip_in_join(self, fault: Fault, rng: Rng, part: str, *, in_leader: bool) -> bool:
+        """Wipe a follower, and damage another node just before the wiped one is readmitted and needs a copy of the store."""
+        if (leader := await self._wait_for_leader()) is None:
+            return False
+        joining, other = rng.sample(self._others(leader), 2)
+        name = leader if in_leader else other
+        if not await self._wait_for_data(name, part):
+            return False
+        await self._send_sigkill([joining], fault)
+        self._empty_disk(joining, fault)
+        await self._restart([joining])
+        await self._poll(lambda: self._cluster.status(joining, self._http))
+        violations, readmit = len(self.failures), functools.partial(self._readmit, joining)
+        has_healed = await self._flip_and_heal(fault, rng, name, part, readmit)
+        self._is_stuck = len(self.failures) > violations
+        return has_healed and not self._is_stuck
+
+    # One flip.
+
+    async def _wait_for_data(self, name: str, part: str) -> bool:
+        async def has_data() -> bool:
+            return store_files.has_data(self._cluster.data_dir(name), part)
+
+        return bool(await self._poll(has_data))
+
+    async def _flip_and_heal(
+        self,
+        fault: Fault,
+        rng: Rng,
+        name: str,
+        part: str,
+        then: Callable[[], Awaitable[object]] | None = None,
+    ) -> bool:
+        """Flip a bit, call `then`, and return whether the node has healed. If it has not, record a violation."""
+        data_dir, began = self._cluster.data_dir(name), asyncio.get_running_loop().time()
+        logged = len(self._cluster.log(name))
+        flip = await self._poll(
+            lambda: asyncio.to_thread(store_files.flip_bit, data_dir, part, rng)
+        )
+        if flip is not None:
+            self._flips.append(flip)
+            self._has_flipped_history |= part == store_files.HISTORY
+            where = f"{flip.path.relative_to(data_dir)} of {name}"
+            self.record_action(fault, f"a bit flips at byte {flip.offset} in {where}")
+        if then is not None:
+            await then()
+        if flip is None:
+            return False
+        if (wrong := await self._wait_until_intact(name)) is not None:
+            self.failures.append(f"{name} has not healed after a flip in {where}: {wrong}")
+            self._is_stuck = True
+            return False
+        log, how = self._cluster.log(name)[logged:], "replaced by a later snapshot"
+        if REPAIRED_LOG_TEXT in log or SALVAGED_LOG_TEXT in log:
+            how = "repaired from a peer" if REPAIRED_LOG_TEXT in log else "salvaged"
+        summary = f"{where}: {how} within {asyncio.get_running_loop().time() - began:.1f} s"
+        self.record_action(fault, summary)
+        self._say(f"  {summary}")
+        return True
+
+    async def _wait_until_intact(self, name: str) -> str | None:
+        """Wait until a node's files verify and it is ready, and return None; or return what is still wrong."""
+        cluster, wrong = self._cluster, None
+
+        async def is_decided() -> bool:
+            nonlocal wrong
+            self.check_exits()
+            if not cluster.is_running(name):
+                wrong = "it has exited"
+                return True
+            data_dir = cluster.data_dir(name)
+            wrong = await asyncio.to_thread(store_files.find_damage, data_dir, self._flips)
+            if wrong is None and await cluster.get(name, self._http, "/readyz") is None:
+                wrong = "it is not ready"
+            return wrong is None
+
+        await self._poll(is_decided)
+        return wrong
+
+    @staticmethod
+    async def _poll(attempt: Callable[[], Awaitable[Any]]) -> Any:
+        """Repeat `attempt` until its result is true or `HEAL_TIMEOUT_SECONDS` have passed, and return its last result."""
+        loop = asyncio.get_running_loop()
+        end = loop.time() + HEAL_TIMEOUT_SECONDS
+        while not (result := await attempt()) and loop.time() < end:  # noqa: ASYNC110 - other processes decide
+            await asyncio.sleep(POLL_SECONDS)
+        return result
