@@ -35,8 +35,8 @@ from holdfast.cli.doubts import check_doubts
 from holdfast.cli.finding import Finding, Severity
 from holdfast.cli.incarnation import check_incarnation
 from holdfast.cli.slow_disks import explain_slow_disks
-from holdfast.cli.versions import check_versions, find_builds
 from holdfast.cli.snapshot_backlog import check_snapshots
+from holdfast.cli.versions import check_versions, find_builds
 from holdfast.errors import HoldfastError, Refused
 from holdfast.results.reports import NodeReport
 from holdfast.wire import Code
