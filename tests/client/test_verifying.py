@@ -143,7 +143,7 @@ def test_tampered_record_fails_verification_and_error_names_its_block(
         lambda lines: [],
         lambda lines: [*lines, lines[-1]],
         lambda lines: [b"no json\n", *lines[1:]],
-        lambda lines: [lines[0].replace(b'"format":1', b'"format":3'), *lines[1:]],
+        lambda lines: [lines[0].replace(b'"format":1', b'"format":4'), *lines[1:]],
         lambda lines: [lines[0].replace(b'"first_revision":1', b'"first_revision":2'), *lines[1:]],
         lambda lines: [*lines[:-2], lines[-1]],
     ],
