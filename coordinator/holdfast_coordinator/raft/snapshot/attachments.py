@@ -60,6 +60,9 @@ ERRNOS_WITHOUT_DAMAGE: Final = frozenset(
 )
 """The reasons why a sound file cannot be used: a lack of resources or rights. Even a reader of the store writes one small file."""
 
+TABLE_SUFFIX: Final = ".sst"
+"""The ending of the files that the host never writes again. Any other may be replaced by one of the same name and size."""
+
 _PATH_PATTERN: Final = re.compile(r"[\w-]{1,64}/[\w-][\w.-]{0,63}", re.ASCII)
 
 
@@ -234,8 +237,12 @@ def _try_to_link(old: Path, new: Path) -> bool:
 
 
 def seal_directory(directory: Path, cloned: Manifest) -> Manifest:
-    """Sync a directory's files and return their manifest. Large files that are still those of `cloned` keep their digest."""
-    known = {(each.path, each.size): each for each in cloned if each.size > SMALL_FILE_BYTES}
+    """Sync a directory's files and return their manifest. Large table files that are still those of `cloned` keep their digest."""
+    known = {
+        (each.path, each.size): each
+        for each in cloned
+        if each.size > SMALL_FILE_BYTES and each.path.endswith(TABLE_SUFFIX)
+    }
     manifest = []
     for folder in sorted(directory.iterdir()):
         files = disk.OsDirectory(folder)
