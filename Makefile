@@ -114,7 +114,7 @@ torture: $(VENV)/.ready-to-develop ## simulate new seeds on two cores for TORTUR
 audit: $(VENV)/.ready-to-develop ## known vulnerabilities of the pinned dependencies (needs an index that tells them)
 	@sh tools/audit.sh $(BIN)/pip-audit constraints.txt
 
-live: $(VENV)/.ready-with-servers ## real nodes on slow disks, killed, paused and cut off; three minutes (ARGS="--nemesis all --time 600 --nodes 5")
+live: $(VENV)/.ready-with-servers ## real nodes on slow disks, killed, paused and cut off, with damaged stores; five minutes (ARGS="--nemesis all --time 600 --nodes 5")
 	$(BIN)/python -m holdfast_jepsen live $(ARGS)
 
 day: $(VENV)/.ready-to-develop ## run the operations scenario: upgrade, restore, membership changes (needs root)

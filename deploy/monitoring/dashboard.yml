@@ -103,6 +103,12 @@ rows:
           - {legend: 'on disk', expr: 'max(holdfast_history_bytes{$C})'}
           - {legend: 'needed for the retention time', expr: 'max(holdfast_history_needed_bytes{$C})'}
           - {legend: 'budget', expr: 'min(holdfast_history_max_bytes{$C})'}
+      - title: Damage in the history
+        unit: none
+        text: 'Another node may have the events of a gap.'
+        queries:
+          - {legend: '{{instance}}: awaits a salvage', expr: 'holdfast_history_damaged{$C}'}
+          - {legend: '{{instance}}: gaps', expr: 'holdfast_history_gaps{$C}'}
   - title: Callers
     panels:
       - title: Time to a grant

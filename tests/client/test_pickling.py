@@ -17,6 +17,7 @@ import trustme
 import holdfast
 import holdfast_ledger
 from holdfast.results.closed import Closure
+from holdfast.verifying import Verified
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -89,6 +90,11 @@ def test_copied_client_is_independent(threaded_cluster: Any) -> None:
 
 ANY_NUMBER = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 CLOSURE = Closure("k", "done", 1, "completed", 5.0, "result")
+SAMPLE_ARGUMENTS = {
+    "message": "m",
+    "closed": CLOSURE,
+    "found": Verified("c", 1, 9, 5, 1, 0, "", "", gaps=((3, 6),)),
+}
 
 
 def errors() -> list[Exception]:
@@ -108,7 +114,7 @@ def errors() -> list[Exception]:
             for name, each in inspect.signature(kind.__init__).parameters.items()
             if name != "self" and each.default is each.empty and each.kind not in ANY_NUMBER
         ]
-        values = {name: {"message": "m", "closed": CLOSURE}.get(name, 1) for name in needed}
+        values = {name: SAMPLE_ARGUMENTS.get(name, 1) for name in needed}
         found.append(kind(**values) if needed else kind("a message"))
     return found
 

@@ -29,7 +29,7 @@ async def start_node(directory: Path, ports: dict[str, int]) -> int:
     addresses = ", ".join(f"{name}: '127.0.0.1:{port}'" for name, port in ports.items())
     path = directory / "cluster.yml"
     path.write_text(f"cluster: c\ndata_dir: data\nnodes:\n  - {{name: n1, {addresses}}}\n")
-    return await server._serve(load(path, {}), "n1", SystemdNotifier(None), bootstrap=True)
+    return await server._serve(load(path, {}), "n1", SystemdNotifier(None), {}, bootstrap=True)
 
 
 @pytest.mark.parametrize("listener", LISTENERS)

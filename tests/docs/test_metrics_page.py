@@ -16,6 +16,8 @@ LABELS = {
     "version",
     "reason",
     "use",
+    "state",
+    "action",
     "outcome",
     "by",
     "route",

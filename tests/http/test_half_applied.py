@@ -59,6 +59,8 @@ class Pausing:
         await self._whole.wait()
         return self._node.machine
 
+    table_for_diagnostics = readable_table
+
     async def barrier(self) -> Refused | Unknown | None:
         """An entry of its own, so that it passes only behind the one that is half applied."""
         await self.readable_table()

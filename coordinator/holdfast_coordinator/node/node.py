@@ -594,11 +594,11 @@ class Node:
     def _on_version_report(self, peer: str, payload: bytes) -> None:
         is_repeated = self._levels.get_report(peer) is not None
         report = self._levels.record_report(peer, payload)
-        if is_repeated and report.backlog is not None:
-            return  # only the backlog is news, and the housekeeping reads it
         own = self._levels.supported
         if report.level > own.highest:
             raise EngineFailure(f"the log of {peer} {own.explain_unsupported(report.level)}")
+        if is_repeated and report.backlog is not None:
+            return  # only the backlog is news, and the housekeeping reads it
         if self.initial_limits_observer is not None:
             self.initial_limits_observer(peer, report.initial_limits)
         if report.highest < self._table.level:

@@ -13,11 +13,28 @@ from typing import TYPE_CHECKING, Literal
 
 from holdfast.table.event_log import EventGap
 from holdfast_coordinator.config import HistorySettings
-from holdfast_coordinator.node.throttle import ThrottleStatus
 from holdfast_coordinator.raft.ports import BacklogStatus, TimingStatus
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
+
+
+ThrottleState = Literal["none", "delaying", "refusing", "paused"]
+
+
+@dataclass(frozen=True, slots=True)
+class ThrottleStatus:
+    """How a node treats new work. The diagnostic report includes it unchanged, so its fields are part of the HTTP API.
+
+    Attributes:
+        state: Whether new work is delayed or refused, or the node is paused.
+        delay_ms: The delay of new work.
+        cause: The node whose backlog is the reason, or None.
+    """
+
+    state: ThrottleState = "none"
+    delay_ms: int = 0
+    cause: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, get_args
 
 import structlog
@@ -23,6 +22,7 @@ import structlog
 from holdfast.table.operations import Acquire, ImportRecords, OpenSession, RedisTransaction
 from holdfast.table.outcomes import Overloaded
 from holdfast.table.records import RedisKey
+from holdfast_coordinator.node.report import ThrottleStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -50,7 +50,6 @@ RETRY_AFTER_MS: Final = 1_000
 
 Condition = Literal["ok", "not_ready", "failing", "paused"]
 CONDITIONS: Final = get_args(Condition)
-ThrottleState = Literal["none", "delaying", "refusing", "paused"]
 
 
 class BacklogReport(NamedTuple):
@@ -66,21 +65,6 @@ class BacklogReport(NamedTuple):
 
 
 NO_BACKLOG: Final = BacklogReport()
-
-
-@dataclass(frozen=True, slots=True)
-class ThrottleStatus:
-    """How a node treats new work. The diagnostic report includes it unchanged, so its fields are part of the HTTP API.
-
-    Attributes:
-        state: Whether new work is delayed or refused, or the node is paused.
-        delay_ms: The delay of new work.
-        cause: The node whose backlog is the reason, or None.
-    """
-
-    state: ThrottleState = "none"
-    delay_ms: int = 0
-    cause: str | None = None
 
 
 def decide_throttle(

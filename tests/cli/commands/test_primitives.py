@@ -129,14 +129,19 @@ class FakeClient:
         self.asked |= {"prefix": prefix, **more}
         return parse_closed_page({"closed": [CLOSED], "next": "k"})
 
-    async def history(self, key: str, **more: Any) -> AsyncIterator[holdfast.Record]:
-        self.asked |= {"key": key, **more}
-        for each in self.records:
-            yield parse_event_record(each)
-
     async def history_page(self, key: str, *, limit: int, **more: Any) -> holdfast.HistoryPage:
         late = {"key": key, "fence": 7, "highest": 9, "wall_ms": 1_700_000_060_000}
-        page = {"key": key, "records": [], "next": None, "first_revision": 12, "last_revision": 12}
+        records = []
+        if "after" in more:  # the events; the other requests are for the bounds and late writes
+            self.asked |= {"key": key, **more}
+            records = self.records
+        page = {
+            "key": key,
+            "records": records,
+            "next": None,
+            "first_revision": 12,
+            "last_revision": 12,
+        }
         return parse_history_page(page | {"late_writes": [late]})
 
     async def export_history(self, *, after: int) -> AsyncIterator[bytes]:

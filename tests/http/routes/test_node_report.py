@@ -33,6 +33,9 @@ async def test_node_report_has_version_clock_peers_disk_and_counts(caller: Any) 
         "free_bytes": 1 << 30,
         "used_bytes": 1 << 20,
         "store_bytes": 0,
+        "damage": None,
+        "waiting_for_copy": False,
+        "scrub_age_seconds": 0,
     }
     assert body["settings"] == {"limits": "af82"}
     assert body["locks"]["holds"] == body["locks"]["grants_total"] == 1

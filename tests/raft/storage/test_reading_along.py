@@ -177,4 +177,4 @@ class TestReadingWhatIsCommitted:
         store.journal.sync()
         assert self.read(store, 0, 2, term=2) == [1, 2]
         with pytest.raises(EntriesUnavailable):
-            self.read(store, 0, 3)
+            self.read(store, 0, 3, term=2)

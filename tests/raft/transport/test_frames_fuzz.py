@@ -275,6 +275,7 @@ _messages: st.SearchStrategy[Message] = st.one_of(
         schema.SnapshotChunk, _number, _number, _number, _number, st.binary(min_size=1, max_size=40)
     ),
     st.builds(schema.SnapshotResponse, _number, _number, _number, _number, st.booleans()),
+    st.builds(schema.RepairRequest, _number, _number),
 )
 
 
@@ -314,7 +315,7 @@ def _almost_messages(draw: st.DrawFn) -> Any:
 def test_fuzzer_generates_every_message_type() -> None:
     """A new one must be added to these tests."""
     kinds = set(schema.Message.__args__)
-    assert len(schema.Message.__args__) == 17, kinds
+    assert len(schema.Message.__args__) == 18, kinds
     assert {type(each) for each in OF_ZEROS_AND_ONES} == kinds
 
 
@@ -368,6 +369,7 @@ OF_ZEROS_AND_ONES: list[Message] = [
     schema.SnapshotOffer(1, 0, 1, 0, 1, bytes(32)),
     schema.SnapshotChunk(1, 0, 1, 0, b"x"),
     schema.SnapshotResponse(1, 0, 1, 0, refused=False),
+    schema.RepairRequest(1, 0),
 ]
 
 

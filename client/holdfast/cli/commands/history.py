@@ -25,7 +25,6 @@ from holdfast.cli.output import (
     print_verified,
 )
 from holdfast.cli.output_file import create_whole_file, name_partial_file
-from holdfast.cluster_calls import HISTORY_PAGE_SIZE
 from holdfast.reading.small_files import open_text_file
 from holdfast.reading.text_encoding import NotText
 from holdfast.verifying import Incomplete, Tampered, verify
@@ -84,6 +83,8 @@ def show_key_history(
 async def _print_history(
     endpoints: str, key: str, since: datetime | None, until: datetime | None, as_json: bool
 ) -> None:
+    from holdfast.cluster_calls import HISTORY_PAGE_SIZE  # `--help` loads no network library
+
     count = 0
     async with connect(endpoints) as client:
         after: int | None = 0

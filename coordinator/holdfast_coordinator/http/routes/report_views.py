@@ -17,8 +17,8 @@ from holdfast_coordinator.node.report import (
     HistoryUsage,
     LimitUsage,
     PeerReport,
+    ThrottleStatus,
 )
-from holdfast_coordinator.node.throttle import ThrottleStatus
 from holdfast_coordinator.raft.ports import BacklogStatus, TimingStatus
 
 if TYPE_CHECKING:

@@ -269,7 +269,7 @@ def _limit_own_resources() -> None:
 
 
 def _read_peak_mib() -> int:
-    """Return the peak resident memory, or 0 where it is unknown. `ru_maxrss` would include the node's."""
+    """Return the peak resident memory, or 0 where it is unknown. The kernel's resource usage would include the node's."""
     try:
         found = re.search(rb"VmHWM:\s*(\d+) kB", Path("/proc/self/status").read_bytes())
     except OSError:

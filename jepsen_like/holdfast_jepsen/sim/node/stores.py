@@ -16,6 +16,7 @@ from unittest import mock
 from holdfast.table import Machine
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.snapshot import attachments, compactor, received_parts, snapshots
+from holdfast_coordinator.raft.snapshot.backup_reader import BackupReader
 from holdfast_coordinator.raft.storage import disk
 from holdfast_coordinator.store import database, history, history_salvage
 from holdfast_coordinator.store.generation import StoreGeneration
@@ -87,7 +88,7 @@ def write_backup(info: snapshots.SnapshotInfo, stream: bytes) -> Path:
     return cast("Path", path)
 
 
-def download_backup(reader: snapshots.SnapshotReader) -> Path:
+def download_backup(reader: snapshots.SnapshotReader | BackupReader) -> Path:
     """Read a snapshot to its end, close it, and return it as a backup file."""
     stream = b""
     with contextlib.closing(reader):
@@ -107,6 +108,6 @@ def load_backup(path: Path, limits: Limits) -> Machine:
     return machine
 
 
-def read_whole_state(reader: snapshots.SnapshotReader, limits: Limits) -> bytes:
+def read_whole_state(reader: snapshots.SnapshotReader | BackupReader, limits: Limits) -> bytes:
     """Restore a snapshot with its database files, and return the whole state serialized as one self-contained payload."""
     return load_backup(download_backup(reader), limits).snapshot()
