@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from holdfast.results.transfer import RecordPage, VerificationPeriod
     from holdfast.settings import Ports, Settings
 
-log = logging.getLogger("holdfast")
+log: logging.Logger = logging.getLogger("holdfast")
 
 T = TypeVar("T")
 

@@ -9,6 +9,7 @@ from snapshot_lives import PATH, ListHost, Nodes
 from holdfast_coordinator.raft.core import follower
 from holdfast_coordinator.raft.core.messages import RepairRequest
 from holdfast_coordinator.raft.errors import SnapshotError
+from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, Compactor
 from holdfast_coordinator.raft.snapshot.repair import WAITING_AFTER_SECONDS
 from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES, file_name
 
@@ -199,6 +200,22 @@ def test_damaged_node_stops_accepting_entries_at_its_memory_bound(nodes, monkeyp
         nodes.commit(1, nodes.third)
     assert before < kernel.last_index < before + 10
     nodes.assert_healed(30)
+
+
+def test_damaged_node_has_no_backlog_for_which_it_would_pause(nodes):
+    life = nodes.lives[nodes.second]
+    compactor = Compactor(
+        CompactionConfig(command=()),
+        directory=life.directory,
+        store=life.store,
+        kernel=life.kernel,
+        journal=life.journal,
+        clock=life.clock,
+        fail=pytest.fail,
+    )
+    assert compactor.backlog.size_bytes > 0
+    nodes.damage(nodes.second)
+    assert compactor.backlog.size_bytes == 0
 
 
 def test_damaged_node_sends_no_request_to_a_version_that_would_disconnect_it(nodes):

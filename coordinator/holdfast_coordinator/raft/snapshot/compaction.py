@@ -196,6 +196,8 @@ class Compactor:
     def backlog(self) -> BacklogStatus:
         """The memory that snapshots have yet to free, and why they fail if they do."""
         kernel, failure = self._kernel, self._failure
+        if kernel.damage is not None:
+            return BacklogStatus(0, self._due_bytes, None)  # a repair has its own bound
         entries = kernel.applied_index - self._last_snapshot_index()
         size = kernel.bytes_since_snapshot + ENTRY_OVERHEAD_BYTES * max(0, entries)
         if self._attachment_host is not None:
