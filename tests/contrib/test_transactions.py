@@ -292,9 +292,12 @@ def test_savepoint_rollback_discards_only_the_results_inside_it(shop):
 @both
 def test_rolled_back_result_is_freed_and_not_stored_by_a_later_commit(shop):
     collect = shop.define(recover=None)
+    of_earlier_tests = list(transactions._uncommitted.values())  # until the next garbage collection
     with rolled_back(shop.database.begin()):
         collect("o")
-    assert not transactions._uncommitted
+    assert [
+        each for each in transactions._uncommitted.values() if each not in of_earlier_tests
+    ] == []
     with shop.database.begin(), pytest.raises(holdfast.InDoubt):
         collect("o")
     assert shop.totals() == (1, 0, "in_doubt")
