@@ -108,7 +108,7 @@ class ReplacementApi(Protocol):
         """Sleep for one poll interval, and return False once the deadline has passed."""
 
     def restart_timer(self) -> None:
-        """Count the time until the deadline from now."""
+        """Restart the timeout, so that the deadline is one full wait from now."""
 
 
 async def run_node_replacement(
@@ -321,7 +321,7 @@ class PollTimer:
         self.restart_timer()
 
     def restart_timer(self) -> None:
-        """Count the time until the deadline from now."""
+        """Restart the timeout, so that the deadline is one full wait from now."""
         self._deadline = time.monotonic() + self._seconds  # noqa: TID251 - a command-line timeout
 
     async def wait_for_next_poll(self) -> bool:

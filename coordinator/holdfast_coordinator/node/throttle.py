@@ -53,7 +53,11 @@ CONDITIONS: Final = get_args(Condition)
 
 
 class BacklogReport(NamedTuple):
-    """What a node tells its peers. `percent` is 0 up to `SLOW_PERCENT`, so that a healthy cluster sends no reports."""
+    """A node's snapshot backlog and condition, as it reports them to its peers.
+
+    `percent` is relative to the backlog at which a snapshot is due. Up to `SLOW_PERCENT` it is reported as 0, so that a healthy
+    cluster sends no updates.
+    """
 
     percent: int = 0
     condition: Condition = "ok"

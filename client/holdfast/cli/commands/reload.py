@@ -19,7 +19,7 @@ _REMEDIES: Final = {
     "needs_restart": "restart the node to apply {}",
     "outdated_limits": "run `holdfast limits apply` to apply {}",
 }
-"""What puts the settings in force that each field of a node's response names."""
+"""The remedy for each field of a reload response that lists settings which are not yet in force."""
 
 
 @click.command(short_help="Make the nodes read their cluster.yml again.")

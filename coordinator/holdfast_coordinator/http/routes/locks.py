@@ -246,6 +246,6 @@ class LockHandlers:
 def _scan_readable_keys(
     kind: KeyFilter, readable: ReadableKeys, after: str | None, limit: int
 ) -> KeyPageScan:
-    """Begin the search for a page in which neither the keys nor the cursor are beyond the caller's rights."""
+    """Start a scan for one page of keys. The page and its cursor contain only keys that the caller may read."""
     permitted = kind._replace(has=lambda state, key: readable.permits(key) and kind.has(state, key))
     return KeyPageScan(permitted, readable.prefixes, after, limit)

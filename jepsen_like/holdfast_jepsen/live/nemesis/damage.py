@@ -106,7 +106,7 @@ class DamageNemesis(OutageNemesis):
         return True
 
     async def _flip_in_joins(self, fault: Fault, rng: Rng, *, in_leader: bool) -> bool:
-        """Damage what needs a repair during one join, and in the leader, which sends it, the history during another."""
+        """Flip a bit in replicated state during a join. With `in_leader`, also flip one in the history during a second join."""
         needed = [part for part in store_files.PARTS if part != store_files.HISTORY]
         for part in (rng.choice(needed), *[store_files.HISTORY] * in_leader):
             if not await self._flip_in_join(fault, rng, part, in_leader=in_leader):
