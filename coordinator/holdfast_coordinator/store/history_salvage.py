@@ -62,8 +62,8 @@ def salvage_history(
     names = {each.rpartition("/")[2] for each in marked}
     path.mkdir(DIRECTORY_MODE, exist_ok=True)
     path.rename(damaged)
-    tables = {each.name for each in damaged.glob("*.sst")}
-    unusable = {name for name in names if name.endswith(".sst")}
+    tables = {each.name for each in damaged.glob(f"*{attachments.TABLE_SUFFIX}")}
+    unusable = {name for name in names if name.endswith(attachments.TABLE_SUFFIX)}
     for each in list(damaged.iterdir()):  # only a table file has parts with checksums of their own
         if each.name in names - unusable:
             each.unlink()
