@@ -15,8 +15,19 @@ from holdfast.cli.connection import load_credentials
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    import aiohttp
+
 PROBE_TIMEOUT_SECONDS: Final = 3.0
 NO_ANSWER: Final = "does not answer"
+
+
+def open_anonymous_session() -> aiohttp.ClientSession:
+    """Open an HTTP session with the current command's TLS settings, but without its token."""
+    import aiohttp
+
+    connector = aiohttp.TCPConnector(ssl=load_credentials().tls or True)
+    timeout = aiohttp.ClientTimeout(PROBE_TIMEOUT_SECONDS)
+    return aiohttp.ClientSession(connector=connector, timeout=timeout)
 
 
 async def find_http_faults(cluster: str, urls: Mapping[str, str]) -> dict[str, str]:
@@ -39,12 +50,10 @@ async def probe_http(cluster: str, node: str, url: str) -> str | None:
 
     from holdfast.connection.connect_errors import describe_connect_error
 
-    connector = aiohttp.TCPConnector(ssl=load_credentials().tls or True)
-    timeout = aiohttp.ClientTimeout(PROBE_TIMEOUT_SECONDS)
     target = f"{url.rstrip('/')}{wire.API_PREFIX}/cluster"
     try:
         async with (
-            aiohttp.ClientSession(connector=connector, timeout=timeout) as http,
+            open_anonymous_session() as http,
             http.get(target, allow_redirects=False) as response,
         ):
             view = await response.json(content_type=None)

@@ -17,6 +17,7 @@ from holdfast.cli.address_probe import (
     probe_http,
 )
 from holdfast.protocol.advice import advise_on_unreachable_learner
+from holdfast_coordinator.cli.catch_up import CatchUpProgress
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -92,12 +93,14 @@ async def wait_for_promotion(
     fetch_view: Callable[[], Awaitable[Mapping[str, Any] | None]],
     wait_for_next_poll: Callable[[], Awaitable[bool]],
     report_progress: Callable[[str], None],
+    fetch_why_not_ready: Callable[[], Awaitable[str]],
 ) -> str | None:
     """Wait until the learner `node` is a voter and return None, or return why it is not."""
     reason = catching_up = (
         f"{node} is not a voter yet and is still catching up; check its progress with: holdfast members"
     )
     unreachable_polls, was_connected = 0, False
+    progress = CatchUpProgress(node, report_progress)
     while True:
         view = await fetch_view()
         members = {} if view is None else {each["name"]: each for each in view["nodes"]}
@@ -111,6 +114,7 @@ async def wait_for_promotion(
                 if not was_connected:
                     report_progress(f"{node} is connected and is catching up")
                 reason, unreachable_polls, was_connected = catching_up, 0, True
+                progress.record_poll(await fetch_why_not_ready())
         is_hopeless = unreachable_polls >= UNREACHABLE_POLLS_MAX and not was_connected
         if is_hopeless or not await wait_for_next_poll():
             return reason

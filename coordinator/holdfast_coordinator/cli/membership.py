@@ -14,6 +14,7 @@ from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
 from holdfast.cli.denials import TLS_FAILED
 from holdfast.connection.transport import NotSent
 from holdfast.wire import Code
+from holdfast_coordinator.cli import catch_up
 from holdfast_coordinator.cli.joining import find_wrong_address
 from holdfast_coordinator.cli.replacement import NodeAddresses, PollTimer
 
@@ -59,6 +60,9 @@ class MembershipApi(Protocol):
     async def remove_member(self, node: str) -> str | None:
         """Remove a node from the cluster; return the error message, or None on success."""
 
+    async def fetch_why_not_ready(self, url: str) -> str:
+        """Return why the node at `url` is not ready, or an empty string."""
+
     async def wait_for_next_poll(self) -> bool:
         """Sleep for one poll interval, and return False once the deadline has passed."""
 
@@ -77,6 +81,7 @@ async def reconcile_members(
     `MembershipChangeError` on a conflict or timeout.
     """
     last_reported = ""
+    progress = {name: catch_up.CatchUpProgress(name, report_progress) for name in wanted}
     while True:
         membership = await api.fetch_membership()
         if membership is None:
@@ -95,11 +100,23 @@ async def reconcile_members(
             if step is None:
                 return surplus
             blocker = step
+            if blocker == last_reported:
+                await _poll_learners(present, progress, api)
         if blocker and blocker != last_reported:
             report_progress(blocker)
             last_reported = blocker
         if blocker and not await api.wait_for_next_poll():
             raise MembershipChangeError(f"timed out: {blocker}. Run the command again to resume")
+
+
+async def _poll_learners(
+    present: Mapping[str, Member],
+    progress: Mapping[str, catch_up.CatchUpProgress],
+    api: MembershipApi,
+) -> None:
+    for name, each in present.items():
+        if name in progress and each.is_connected and not each.votes:
+            progress[name].record_poll(await api.fetch_why_not_ready(each.addresses.http))
 
 
 async def _try_next_membership_change(
@@ -205,6 +222,10 @@ class HttpMembershipApi(PollTimer):
     async def remove_member(self, node: str) -> str | None:
         """Remove a node from the cluster; return a retryable error's message, or None on success."""
         return await self._send_change(build_remove_request(node))
+
+    async def fetch_why_not_ready(self, url: str) -> str:
+        """Return why the node at `url` is not ready, or an empty string."""
+        return await catch_up.fetch_why_not_ready(url)
 
     async def _send_change(self, request: admin_api.AdminRequest) -> str | None:
         try:

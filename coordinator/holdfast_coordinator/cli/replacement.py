@@ -29,9 +29,10 @@ from holdfast.cli.admin_api import (
 )
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
 from holdfast.protocol.advice import LOST_QUORUM_ADVICE
+from holdfast_coordinator.cli.catch_up import CatchUpProgress, parse_why_not_ready
 from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error
 from holdfast_coordinator.cli.joining import is_listening
-from holdfast_coordinator.raft.ports import COPYING
+from holdfast_coordinator.raft.ports import COPYING, REPLAYING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -42,7 +43,6 @@ if TYPE_CHECKING:
 
 
 POLL_INTERVAL_SECONDS: Final = 0.5
-POLLS_PER_PROGRESS_LINE: Final = 10
 
 
 class UnsafeReplacementError(Exception):
@@ -268,7 +268,7 @@ async def _wait_until_started(
 
 
 async def _admit_replacement(plan: ReplacementPlan, api: ReplacementApi) -> bool:
-    """Admit the new node to the cluster; return False if it kept its data, or is copying the store after an earlier admission.
+    """Admit the new node to the cluster; return False if it kept its data, or is catching up after an earlier admission.
 
     Every peer is tried, because one that is not yet connected to the new node, or has already admitted it, rejects the
     request.
@@ -278,7 +278,9 @@ async def _admit_replacement(plan: ReplacementPlan, api: ReplacementApi) -> bool
         if (error := await api.admit_replacement(plan.surviving_node_names, plan.node)) is None:
             return True
         status = await api.fetch_status(plan.node)
-        if status is not None and (status.is_ready or status.why_not_ready.startswith(COPYING)):
+        if status is not None and (
+            status.is_ready or status.why_not_ready.startswith((COPYING, REPLAYING))
+        ):
             return False
         if not await api.wait_for_next_poll():
             raise UnsafeReplacementError(f"the admission of {plan.node} was not confirmed: {error}")
@@ -287,20 +289,15 @@ async def _admit_replacement(plan: ReplacementPlan, api: ReplacementApi) -> bool
 async def _wait_until_ready(
     plan: ReplacementPlan, api: ReplacementApi, report_progress: Callable[[str], None]
 ) -> None:
-    """Wait until the new node is ready. The time counts only from the last progress of its copy."""
-    progress, quiet_polls = "", POLLS_PER_PROGRESS_LINE
+    """Wait until the new node is ready. The time counts only from the last progress of its copy or replay."""
+    progress = CatchUpProgress(plan.node, report_progress)
     while True:
         status = await api.fetch_status(plan.node)
         if status is not None and status.is_ready and status.epoch == plan.epoch:
             return
         reason = "it does not respond" if status is None else status.why_not_ready
-        quiet_polls += 1
-        if reason.startswith(COPYING) and reason != progress:
-            progress = reason
+        if progress.record_poll(reason):
             api.restart_timer()
-            if quiet_polls >= POLLS_PER_PROGRESS_LINE:
-                report_progress(f"{plan.node} is {reason}")
-                quiet_polls = 0
         if not await api.wait_for_next_poll():
             because = f" ({reason})" if reason else ""
             raise UnsafeReplacementError(
@@ -361,7 +358,7 @@ class HttpReplacementApi(PollTimer):
             {each["name"]: each["state"] for each in members},
             {each["name"]: NodeAddresses(each["http"], each["raft"]) for each in members},
             ready == 200,
-            str(problem.get("detail", "")).removeprefix("not ready: "),
+            parse_why_not_ready(problem),
         )
 
     async def reload_node_config(self, node: str) -> str | None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from holdfast_coordinator.raft.membership.peers import explain_refusal
+from holdfast_coordinator.raft.ports import REPLAYING
 from holdfast_coordinator.raft.snapshot.repair import WAITING_FOR_COPY
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ def why_not_ready(node: NodePort) -> str | None:
         return status.storage.transfer
     lag_ms = node.lag_ms
     if lag_ms is None:
-        return f"catching up: {status.applied_index} entries applied, {status.commit_index} known to be committed"
+        return f"{REPLAYING}: {status.applied_index} entries applied, {status.commit_index} known to be committed"
     return f"behind the leader's commit index for {lag_ms} ms"
 
 

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 COPYING: Final = "copying the leader's snapshot"
 """The start of `StorageStatus.transfer` during a transfer. The rest of the text changes only with its progress."""
+REPLAYING: Final = "catching up"
+"""The start of a node's reason for not being ready while it applies the leader's log. The position follows, up to a comma."""
 
 
 @dataclass(frozen=True, slots=True)

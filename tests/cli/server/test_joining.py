@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import aiohttp
 import pytest
@@ -12,7 +13,7 @@ from aiohttp.test_utils import TestServer
 
 from holdfast.cli import address_probe
 from holdfast.connection.credentials import Credentials
-from holdfast_coordinator.cli import joining
+from holdfast_coordinator.cli import catch_up, joining
 from holdfast_coordinator.local_cluster import find_free_ports
 
 
@@ -27,7 +28,12 @@ async def addresses(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[dict[str, 
         nodes = [{"name": name, "raft": request.host}]
         return web.json_response({"cluster": "c", "node": name, "nodes": nodes})
 
+    async def get_readiness(request: web.Request) -> web.Response:
+        detail = f"not ready: token {request.headers.get('Authorization')}"
+        return web.json_response({"detail": detail}, status=503)
+
     app = web.Application()
+    app.router.add_get("/readyz", get_readiness)
     app.router.add_get("/{name}/v1/cluster", get_status)
     async with TestServer(app) as server:
         raft, closed = f"127.0.0.1:{server.port}", f"127.0.0.1:{find_free_ports(1)[0]}"
@@ -82,6 +88,29 @@ async def test_member_add_stops_waiting_for_learner_that_never_connects(
         return len(seen) < 100
 
     progress: list[str] = []
-    reason = await joining.wait_for_promotion("n4", fetch_view, wait_for_next_poll, progress.append)
+    reason = await joining.wait_for_promotion(
+        "n4", fetch_view, wait_for_next_poll, progress.append, AsyncMock(return_value="")
+    )
     assert reason is None if expected is None else expected in str(reason)
     assert (len(seen), len(progress)) == (polls, "follower" in states)
+
+
+async def test_member_add_shows_the_progress_of_the_learner() -> None:
+    learner = {"name": "n4", "state": "follower", "votes": False}
+    views = [{"nodes": [learner]}] * 11 + [{"nodes": [learner | {"votes": True}]}]
+    reasons = [f"copying the leader's snapshot: {done} of 11 MiB" for done in range(11)]
+    said: list[str] = []
+    fetch_view, ask_learner = AsyncMock(side_effect=views), AsyncMock(side_effect=reasons)
+    wait = AsyncMock(return_value=True)
+    assert not await joining.wait_for_promotion("n4", fetch_view, wait, said.append, ask_learner)
+    assert said[1:] == [f"n4 is {reasons[0]}", f"n4 is {reasons[10]}"]
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"), [("{raft}", "token None"), ("{closed}", ""), ("{raft}/elsewhere", "")]
+)
+async def test_learner_is_asked_without_the_token_and_need_not_answer(
+    addresses, monkeypatch, url, expected
+) -> None:
+    monkeypatch.setattr(address_probe, "load_credentials", lambda: Credentials(token="x" * 32))
+    assert await catch_up.fetch_why_not_ready(f"http://{url}".format(**addresses)) == expected

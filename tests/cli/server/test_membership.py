@@ -51,6 +51,9 @@ class Nodes:
         del self.members[node]
         return None
 
+    async def fetch_why_not_ready(self, url: str) -> str:
+        return f"catching up: {9 - self.patience} entries applied at {url}"
+
     async def wait_for_next_poll(self) -> bool:
         self.patience -= 1
         if self.on_wait:
@@ -76,6 +79,20 @@ async def test_missing_nodes_are_added_one_after_the_other() -> None:
         "n4 has joined the cluster and is catching up",
         "n5 is added",
         "n5 has joined the cluster and is catching up",
+    ]
+
+
+async def test_apply_shows_the_progress_of_a_slow_learner() -> None:
+    class SlowNodes(Nodes):
+        async def wait_for_next_poll(self) -> bool:
+            self.patience -= 1
+            return self.patience > 5 or await super().wait_for_next_poll()
+
+    nodes = SlowNodes()
+    await nodes.become("n1", "n2", "n3", "n4")
+    assert nodes.said[1:] == [
+        "n4 has joined the cluster and is catching up",
+        "n4 is catching up: 1 entries applied at http://n4:7601",
     ]
 
 

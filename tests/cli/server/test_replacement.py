@@ -13,7 +13,7 @@ from holdfast_coordinator.cli.replacement import (
     ReplacementPlan,
     UnsafeReplacementError,
 )
-from holdfast_coordinator.raft.ports import COPYING
+from holdfast_coordinator.raft.ports import COPYING, REPLAYING
 
 OLD, NEW = (
     NodeAddresses("http://old:7601", "old:7701"),
@@ -134,6 +134,32 @@ async def test_copy_that_progresses_is_shown_and_outlasts_the_wait() -> None:
     said = await started(Cluster(copy=copying(*range(30)))).replace()
     assert said[-4:-1] == [f"n3 is {each}" for each in copying(0, 10, 20)]
     assert said[-1] == "n3 has caught up and counts towards the quorum again"
+
+
+def replaying(applied: int, committed: int) -> str:
+    return f"{REPLAYING}: {applied} entries applied, {committed} known to be committed"
+
+
+async def test_replay_after_the_copy_outlasts_the_wait() -> None:
+    reasons = copying(29) + [replaying(applied, 30) for applied in range(30)]
+    said = await started(Cluster(copy=reasons)).replace()
+    assert f"n3 is {replaying(9, 30)}" in said
+    assert said[-1] == "n3 has caught up and counts towards the quorum again"
+
+
+@pytest.mark.parametrize(
+    "reasons",
+    [
+        [replaying(7, committed) for committed in range(7, 37)],
+        [replaying(7, 9), *copying(0)] * 15,
+    ],
+    ids=["only the commit index rises", "the copy starts over"],
+)
+async def test_node_that_stands_still_ends_the_wait_although_its_reason_changes(reasons) -> None:
+    cluster = started(Cluster(copy=list(reasons)))
+    with pytest.raises(UnsafeReplacementError, match="not caught up yet"):
+        await cluster.replace()
+    assert len(cluster.copy) > 20
 
 
 @pytest.mark.parametrize(

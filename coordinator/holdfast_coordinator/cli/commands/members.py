@@ -26,7 +26,7 @@ from holdfast.cli.output import (
     print_notice,
 )
 from holdfast.protocol.advice import advise_on_wrong_http_address
-from holdfast_coordinator.cli import joining, membership
+from holdfast_coordinator.cli import catch_up, joining, membership
 from holdfast_coordinator.cli.config_loading import config_option, load_config, resolve_config_path
 from holdfast_coordinator.cli.replacement import (
     NodeAddresses,
@@ -210,8 +210,9 @@ async def _wait_until_voter(
     """Return whether `node` became a voter, and what is wrong with it, if anything."""
     fetch_view = partial(_fetch_cluster_status_or_exit, endpoints)
     timer = PollTimer(seconds)
+    ask_learner = partial(catch_up.fetch_why_not_ready, http)
     problem = await joining.wait_for_promotion(
-        node, fetch_view, timer.wait_for_next_poll, print_notice
+        node, fetch_view, timer.wait_for_next_poll, print_notice, ask_learner
     )
     view = await fetch_view()
     fault = view and await joining.find_http_fault(view, node, http)

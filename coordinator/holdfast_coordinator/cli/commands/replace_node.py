@@ -38,7 +38,7 @@ from holdfast_coordinator.cli.replacement import (
 )
 @wait_option(
     60.0,
-    "With --config: time to wait for NODE to start and catch up, not counting a copy that progresses.",
+    "With --config: time to wait for NODE to start and catch up, counted from its last progress.",
 )
 @endpoints_option
 @json_option

@@ -1,0 +1,59 @@
+"""Follows a node that copies the leader's store and replays its log, for the commands that wait for it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from holdfast.cli.address_probe import open_anonymous_session
+from holdfast_coordinator.raft.ports import COPYING, REPLAYING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+POLLS_PER_PROGRESS_LINE: Final = 10
+
+
+class CatchUpProgress:
+    """The progress of one node, which is reported at most every `POLLS_PER_PROGRESS_LINE` polls."""
+
+    def __init__(self, node: str, report_progress: Callable[[str], None]) -> None:
+        self._node = node
+        self._report_progress = report_progress
+        self._positions: dict[str, str] = {}
+        self._quiet_polls = POLLS_PER_PROGRESS_LINE
+
+    def record_poll(self, why_not_ready: str) -> bool:
+        """Note the node's reason for not being ready, and return whether its copy or its replay has advanced."""
+        self._quiet_polls += 1
+        phase, _, position = why_not_ready.partition(": ")
+        if phase == REPLAYING:
+            position = position.partition(",")[0]  # the commit index rises on a stuck node too
+        elif phase != COPYING:
+            return False
+        if self._positions.get(phase) == position:
+            return False
+        self._positions[phase] = position
+        if self._quiet_polls >= POLLS_PER_PROGRESS_LINE:
+            self._report_progress(f"{self._node} is {why_not_ready}")
+            self._quiet_polls = 0
+        return True
+
+
+def parse_why_not_ready(problem: object) -> str:
+    """Return the reason in the body of a node's `/readyz`, or an empty string if it has none."""
+    detail = problem.get("detail", "") if isinstance(problem, dict) else ""
+    return str(detail).removeprefix("not ready: ")
+
+
+async def fetch_why_not_ready(url: str) -> str:
+    """Return why the node at `url` is not ready, or an empty string if it is ready or cannot be asked from this machine."""
+    import aiohttp
+
+    try:
+        async with (
+            open_anonymous_session() as http,
+            http.get(f"{url.rstrip('/')}/readyz", allow_redirects=False) as response,
+        ):
+            return parse_why_not_ready(await response.json(content_type=None))
+    except (aiohttp.ClientError, TimeoutError, ValueError):
+        return ""
