@@ -15,6 +15,7 @@ from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.core.pysyncobj_adapter import LEADER
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.ports import UNFINISHED
+from holdfast_coordinator.raft.snapshot.steps import ENTRY_OVERHEAD_BYTES
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.replica import Damage, Replica
@@ -24,9 +25,6 @@ if TYPE_CHECKING:
 
 APPLY_PER_TICK_MAX = 1024
 """Maximum number of entries applied per tick, so that a node stays responsive during a long replay."""
-
-ENTRY_OVERHEAD_BYTES = 200
-"""The approximate memory of a log entry besides its command."""
 
 
 @dataclass(eq=False, repr=False)
