@@ -27,6 +27,7 @@ from holdfast_coordinator.config.certificates import CertificateError
 from holdfast_coordinator.http import HttpListenError, HttpServer, Metrics, start_http
 from holdfast_coordinator.http.server.connections import ConnectionListener
 from holdfast_coordinator.node import Node, compaction
+from holdfast_coordinator.node.allocator import tune_allocator
 from holdfast_coordinator.node.gc_tuning import GcTuner
 from holdfast_coordinator.node.initial_limits import InitialLimitsHost
 from holdfast_coordinator.node.limits_keeper import LimitsKeeper, find_outdated_limits
@@ -83,6 +84,7 @@ def run(
     logs.configure_logging(config.log, node)
     manager = SystemdNotifier.from_environment(os.environ, os.getpid())
     GcTuner().install()
+    tune_allocator()
     with asyncio.Runner(loop_factory=_uvloop_factory_if_installed()) as runner:
         return runner.run(_serve(config, node, manager, environ, bootstrap=bootstrap))
 

@@ -207,7 +207,7 @@ rows:
           - {legend: '{{instance}}', expr: 'holdfast_scrub_age_seconds{$C}'}
       - title: Snapshot backlog
         unit: bytes
-        text: 'Memory that snapshots have yet to free. By default, new work is delayed from 96 MiB and refused at 144 MiB.'
+        text: 'Memory that snapshots have yet to free. By default, new work is delayed from 96 MiB and refused at 128 MiB.'
         queries:
           - {legend: '{{instance}}', expr: 'holdfast_snapshot_backlog_bytes{$C}'}
       - title: Throttling

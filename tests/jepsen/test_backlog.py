@@ -21,7 +21,7 @@ PROBES = (
 
 
 def run_with_heavy_entries(seed, monkeypatch, fault_seconds):
-    """Each entry counts as 4 MiB, so 40 of them are a full backlog."""
+    """Each entry counts as 4 MiB, so about 30 of them are a full backlog."""
     for module in (steps, compaction, compactor):
         monkeypatch.setattr(module, "ENTRY_OVERHEAD_BYTES", 4 << 20)
     with count_situations(PROBES) as counts:

@@ -62,19 +62,19 @@ async def pass_delay(cluster, node, elapsed_ms):
     ("own", "peers", "expected"),
     [
         ((150,), [(0,), (0,)], ("none", None)),
-        ((200,), [(0,), (0,)], ("delaying", "n1")),
-        ((0,), [(0,), (245,)], ("delaying", "n3")),
+        ((185,), [(0,), (0,)], ("delaying", "n1")),
+        ((0,), [(0,), (220,)], ("delaying", "n3")),
         ((0,), [(0,), (900, "failing")], ("none", None)),
-        ((0,), [(0,), (235, "paused")], ("none", None)),
-        ((0,), [(0,), (235, "not_ready")], ("none", None)),
-        ((0,), [(235, "paused"), (0,)], ("refusing", "n2")),  # the leader, until it has handed over
-        ((0,), [(225,), (235,)], ("refusing", "n2")),
-        ((0,), [(200, "failing")], ("delaying", "n2")),
-        ((0,), [(225, "failing")], ("refusing", "n2")),
-        ((224, "failing"), [(0,), (0,)], ("none", None)),
-        ((225, "failing"), [(0,), (0,)], ("paused", "n1")),
-        ((225,), [(0,), (0,)], ("refusing", "n1")),
-        ((250,), [(0,), (224,)], ("paused", "n1")),
+        ((0,), [(0,), (210, "paused")], ("none", None)),
+        ((0,), [(0,), (210, "not_ready")], ("none", None)),
+        ((0,), [(210, "paused"), (0,)], ("refusing", "n2")),  # the leader, until it has handed over
+        ((0,), [(200,), (210,)], ("refusing", "n2")),
+        ((0,), [(185, "failing")], ("delaying", "n2")),
+        ((0,), [(200, "failing")], ("refusing", "n2")),
+        ((199, "failing"), [(0,), (0,)], ("none", None)),
+        ((200, "failing"), [(0,), (0,)], ("paused", "n1")),
+        ((200,), [(0,), (0,)], ("refusing", "n1")),
+        ((225,), [(0,), (199,)], ("paused", "n1")),
         ((900, "failing"), [(0,), (0, "failing")], ("refusing", "n1")),
         ((900, "paused"), [(0,), (0, "not_ready")], ("refusing", "n1")),
         ((900, "paused"), [(0,)], ("refusing", "n1")),
@@ -96,7 +96,7 @@ def test_node_that_every_quorum_needs_never_pauses_although_a_learner_is_healthy
 
 
 async def test_backlog_of_a_follower_delays_new_work_at_the_leader_but_no_release(cluster):
-    await set_backlogs(cluster, n3=235)
+    await set_backlogs(cluster, n3=210)
     acquires = [ask(cluster, "n1", anonymous(key, session=key * 32)) for key in "ab"]
     assert not isinstance(await done(cluster, "n1", op.Release(SESSION, 1)), Refused)
     await pass_delay(cluster, "n1", DELAY_MS_MAX - 1)
@@ -107,7 +107,7 @@ async def test_backlog_of_a_follower_delays_new_work_at_the_leader_but_no_releas
 
 
 async def test_delayed_acquire_of_a_caller_that_left_takes_no_lock(cluster):
-    await set_backlogs(cluster, n1=215)
+    await set_backlogs(cluster, n1=195)
     acquire = ask(cluster, "n1", anonymous())
     await cluster.settle()
     acquire.cancel()
@@ -116,7 +116,7 @@ async def test_delayed_acquire_of_a_caller_that_left_takes_no_lock(cluster):
 
 
 async def test_delayed_work_is_bounded_and_answered_when_the_node_stops(cluster):
-    await set_backlogs(cluster, n1=215)
+    await set_backlogs(cluster, n1=195)
     acquires = [ask(cluster, "n1", anonymous()) for _ in range(IN_FLIGHT_INITIAL + 1)]
     await cluster.settle()
     assert isinstance(acquires.pop().result(), Overloaded)
@@ -125,7 +125,7 @@ async def test_delayed_work_is_bounded_and_answered_when_the_node_stops(cluster)
 
 
 async def test_failing_snapshots_on_all_nodes_refuse_new_work_until_they_recover(cluster):
-    await set_backlogs(cluster, FULL_DISK, n1=225, n2=225, n3=300)
+    await set_backlogs(cluster, FULL_DISK, n1=200, n2=200, n3=300)
     for operation in (
         anonymous(),
         op.OpenSession("o" * 32, 10_000),
@@ -173,7 +173,7 @@ async def test_running_work_reaches_the_log_at_once_however_large_the_backlog(cl
 async def test_one_failing_follower_pauses_and_resumes_when_the_quorum_needs_it(cluster):
     waiter = ask(cluster, "n3", anonymous("held", wait_ms=30_000))
     await cluster.settle()
-    await set_backlogs(cluster, FULL_DISK, n3=225)
+    await set_backlogs(cluster, FULL_DISK, n3=200)
     assert list_states(cluster) == ["none", "none", "paused"]
     assert [each.paused_nodes for each in cluster.log.engines.values()] == [{"n3"}] * 3
     assert isinstance(waiter.result(), Unknown)
@@ -194,7 +194,7 @@ async def test_backlog_is_reported_only_when_it_changes_and_never_to_an_older_ve
     cluster.nodes["n1"].on_peer_connected("n2")
     cluster.nodes["n1"].on_message("n2", msgpack.packb([2, 1, 8, 1, "0.1.0", None]))
     receivers = []
-    for percent in (140, 200, 200):
+    for percent in (140, 185, 185):
         cluster.log.messages.clear()
         cluster.log.engines["n1"].backlog = BacklogStatus(percent, 100)
         cluster.nodes["n1"].run_housekeeping()

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from holdfast.table import Limits, Machine, Quota, decode_entry
 from holdfast.table.codec import EMPTY_ENTRY
 from holdfast.table.levels import STORED_RECORDS_LEVEL
+from holdfast_coordinator.node.allocator import tune_allocator
 from holdfast_coordinator.raft.errors import AttachmentsDamaged
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.snapshot import attachments, compactor, snapshots
@@ -140,4 +141,5 @@ def _reporting_damage() -> Iterator[None]:
 
 
 if __name__ == "__main__":
+    tune_allocator()
     sys.exit(compactor.main(LockTableReplayer))

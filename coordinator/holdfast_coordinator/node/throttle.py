@@ -36,10 +36,10 @@ log = structlog.get_logger("holdfast.node")
 SLOW_PERCENT: Final = 150
 """The backlog above which new work is delayed: half a snapshot's worth has built up while one is being taken."""
 
-FULL_PERCENT: Final = 225
+FULL_PERCENT: Final = 200
 """The backlog at which new work is refused. With the table's full caches, a node then stays below 400 MiB."""
 
-PAUSE_PERCENT: Final = 250
+PAUSE_PERCENT: Final = 225
 """The backlog at which a node pauses although its snapshots work. If they fail, it pauses at `FULL_PERCENT`."""
 
 DELAY_MS_MAX: Final = 250
