@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from holdfast import wire
-from holdfast.table.redis_keys import DATABASE_PREFIX, has_database_prefix, strip_database_prefix
+from holdfast.table.prefixes import covers_key, names_databases
+from holdfast.table.redis_keys import has_database_prefix
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -33,6 +34,11 @@ DIGESTS_MAX: Final = 4
 
 CERTIFICATE_NAMES_MAX: Final = 16
 """Maximum number of certificate names per identity."""
+
+EMPTY_PREFIXES_REMEDY: Final = (
+    "list the prefixes, or leave it out to grant every key. "
+    "To withdraw the rights, remove the whole entry of `may`"
+)
 
 _DIGEST_PREFIX_BYTES: Final = 8
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -84,9 +90,7 @@ class Identity:
         prefixes = self.rights.get(right, ())
         if not has_database_prefix(key):
             return key.startswith(prefixes)
-        return strip_database_prefix(key).startswith(prefixes) or any(
-            key.startswith(each) for each in prefixes if _names_databases(each)
-        )
+        return any(covers_key(each, key) for each in prefixes)
 
     def can_access_all_keys(self, right: Right) -> bool:
         """Return whether this identity has the permission for every possible key."""
@@ -171,7 +175,7 @@ def hash_token(token: bytes) -> bytes:
 
 
 _BLANK_TOKEN_DIGESTS: Final = frozenset(map(hash_token, (b"", b"\n", b"\r\n", b" ", b" \n")))
-"""What `sha256sum` prints for an empty variable. The Redis port would accept such a password."""
+"""The digests that `echo $TOKEN | sha256sum` gives for an empty variable. With one, a blank Redis password would be valid."""
 
 
 class PermissionSettings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -281,7 +285,7 @@ def _parse_prefixes(where: str, grant: PermissionSettings) -> list[str]:
     if grant.prefixes is None:
         return [""]
     if not grant.prefixes:
-        raise AccessConfigError(f"{where}.prefixes", "is empty; leave it out to grant every key")
+        raise AccessConfigError(f"{where}.prefixes", f"is empty; {EMPTY_PREFIXES_REMEDY}")
     for prefix in grant.prefixes:
         if not 1 <= len(prefix.encode()) <= wire.KEY_BYTES_MAX:
             detail = f"must each be 1 to {wire.KEY_BYTES_MAX} bytes long; omit prefixes to grant every key"
@@ -289,17 +293,12 @@ def _parse_prefixes(where: str, grant: PermissionSettings) -> list[str]:
     return grant.prefixes
 
 
-def _names_databases(prefix: str) -> bool:
-    """Return whether a prefix grants Redis databases on purpose. `re` begins their keys only by accident."""
-    return not prefix or prefix.startswith(DATABASE_PREFIX.removesuffix("/"))
-
-
 def _drop_covered_prefixes(prefixes: Iterable[str]) -> tuple[str, ...]:
     """Return the prefixes in sorted order, without those that a shorter prefix already covers."""
     kept: list[str] = []
     for prefix in sorted(prefixes):
         is_covered = bool(kept) and prefix.startswith(kept[-1])
-        if not is_covered or (_names_databases(prefix) and not _names_databases(kept[-1])):
+        if not is_covered or (names_databases(prefix) and not names_databases(kept[-1])):
             kept.append(prefix)
     return tuple(kept)
 

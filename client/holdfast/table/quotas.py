@@ -2,14 +2,19 @@
 
 The `adjust_*` functions must be called wherever a record is added or removed. A quota is checked once, when a request arrives.
 Nothing here runs unless quotas are configured.
+
+From format level 8 on, a quota's prefix covers the same keys as a right's (`prefixes.py`). Below it, a key of the Redis port
+counts under its name within its database, and every other lock under its whole key.
 """
 
 from __future__ import annotations
 
+from holdfast.table.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.limits import Quota
 from holdfast.table.outcomes import Refused
+from holdfast.table.prefixes import covers_key
 from holdfast.table.records import Hold, RedisKey, Session, Waiter
-from holdfast.table.redis_keys import strip_database_prefix
+from holdfast.table.redis_keys import DATABASE_PREFIX, strip_database_prefix
 from holdfast.table.refusals import limit_reached
 from holdfast.table.state import State
 from holdfast.table.steps import Steps
@@ -25,26 +30,28 @@ def adjust_session_usage(state: State, session: Session, by: int) -> None:
 def adjust_hold_usage(state: State, hold: Hold, by: int) -> None:
     """Add a hold to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
-        if count := _count_matching_keys(quota, hold.keys, hold.owner):
+        if count := _count_matching_keys(state, quota, hold.keys, hold.owner):
             state.tally.quota_holds[index] += by * count
 
 
 def adjust_redis_usage(state: State, record: RedisKey, by: int) -> None:
     """Add a Redis key to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
-        state.tally.quota_holds[index] += by * _count_redis_key(quota, record.key, record.owner)
+        state.tally.quota_holds[index] += by * _count_redis_key(
+            state, quota, record.key, record.owner
+        )
 
 
 def adjust_waiter_usage(state: State, waiter: Waiter, by: int) -> None:
     """Add a waiter to (`by` = 1) or remove it from (`by` = -1) the usage of matching quotas."""
     for index, quota in enumerate(state.limits.quotas):
         state.tally.quota_waiters[index] += by * _count_matching_keys(
-            quota, waiter.keys, waiter.owner
+            state, quota, waiter.keys, waiter.owner
         )
 
 
 def rebuild_usage(state: State) -> Steps:
-    """Count the usage of all quotas anew, in steps, after the quotas have changed."""
+    """Count the usage of all quotas anew, in steps, after the quotas or the format level have changed."""
     count, tally = len(state.limits.quotas), state.tally
     tally.quota_sessions, tally.quota_holds = [0] * count, [0] * count
     tally.quota_waiters = [0] * count
@@ -72,11 +79,14 @@ def recount_usage(state: State) -> tuple[list[int], list[int], list[int]]:
     return (
         [sum(q.owner is not None and each.owner == q.owner for each in sessions) for q in found],
         [
-            sum(_count_matching_keys(q, each.keys, each.owner) for each in holds)
-            + sum(_count_redis_key(q, each.key, each.owner) for each in state.redis)
+            sum(_count_matching_keys(state, q, each.keys, each.owner) for each in holds)
+            + sum(_count_redis_key(state, q, each.key, each.owner) for each in state.redis)
             for q in found
         ],
-        [sum(_count_matching_keys(q, each.keys, each.owner) for each in waiters) for q in found],
+        [
+            sum(_count_matching_keys(state, q, each.keys, each.owner) for each in waiters)
+            for q in found
+        ],
     )
 
 
@@ -97,7 +107,7 @@ def check_key_quota(
     used_by_quota = tally.quota_waiters if waiting else tally.quota_holds
     for index, quota in enumerate(state.limits.quotas):
         maximum = quota.waiters if waiting else quota.holds
-        share = _count_matching_keys(quota, keys, owner)
+        share = _count_matching_keys(state, quota, keys, owner)
         if maximum is not None and share and used_by_quota[index] + share > maximum:
             what = "waiters" if waiting else "holds"
             return limit_reached(f"quota.{what}:{quota.name}", maximum, f"{what} of this tenant")
@@ -109,19 +119,22 @@ def check_redis_quota(
 ) -> Refused | None:
     """Return a refusal if adding and removing these Redis keys would exceed a quota, or None."""
     for quota, used in zip(state.limits.quotas, state.tally.quota_holds, strict=True):
-        growth = sum(_count_redis_key(quota, key, owner) for key in added)
-        growth -= sum(_count_redis_key(quota, each.key, each.owner) for each in removed)
+        growth = sum(_count_redis_key(state, quota, key, owner) for key in added)
+        growth -= sum(_count_redis_key(state, quota, each.key, each.owner) for each in removed)
         if quota.holds is not None and growth > 0 and used + growth > quota.holds:
             return limit_reached(f"quota.holds:{quota.name}", quota.holds, "holds of this tenant")
     return None
 
 
-def _count_redis_key(quota: Quota, key: str, owner: str) -> int:
-    """Return 1 if a Redis key counts against a quota, which applies to its name in every database."""
-    return _count_matching_keys(quota, (strip_database_prefix(key),), owner)
+def _count_redis_key(state: State, quota: Quota, key: str, owner: str) -> int:
+    """Return 1 if a key of the Redis port counts against a quota, or else 0."""
+    counted = key if state.level >= DOUBT_DETAILS_LEVEL else strip_database_prefix(key)
+    return _count_matching_keys(state, quota, (counted,), owner)
 
 
-def _count_matching_keys(quota: Quota, keys: tuple[str, ...], owner: str | None) -> int:
+def _count_matching_keys(
+    state: State, quota: Quota, keys: tuple[str, ...], owner: str | None
+) -> int:
     """Return how many of `keys` count against a quota."""
     prefix = quota.prefix
     if prefix is None:
@@ -129,6 +142,8 @@ def _count_matching_keys(quota: Quota, keys: tuple[str, ...], owner: str | None)
     count = 0
     # A loop takes a third of the time of `sum` over a generator, and this runs three times for each hold.
     for key in keys:
-        if key.startswith(prefix):
+        if key.startswith(DATABASE_PREFIX) and state.level >= DOUBT_DETAILS_LEVEL:
+            count += covers_key(prefix, key)
+        elif key.startswith(prefix):
             count += 1
     return count

@@ -169,3 +169,10 @@ async def test_session_quota_limits_only_the_owner_it_names(serve, make_node):
     refused = await caller.post("/v1/sessions", {"ttl_ms": 10_000, "owner": "batch"})
     assert (refused.status, refused.body["limit"]) == (429, "quota.sessions:owner batch")
     assert (await caller.post("/v1/sessions", {"ttl_ms": 10_000, "owner": "web"})).status == 201
+
+
+def test_rate_limit_of_a_short_prefix_spares_other_names_in_redis_databases(clock):
+    rates = RateLimiter([TenantRateLimit("re", None, 1)], clock)
+    assert _refused(rates, "refund/1") is None
+    assert _refused(rates, "redis-db/2/pay/1") is None
+    assert _refused(rates, "redis-db/2/refund/2") is not None

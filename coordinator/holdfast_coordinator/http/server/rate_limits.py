@@ -11,7 +11,7 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from holdfast.protocol.problems import Problem
-from holdfast.table.redis_keys import strip_database_prefix
+from holdfast.table.prefixes import covers_key
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -117,9 +117,7 @@ class _TokenBucket:
         if self.rate.prefix is None:
             return self.rate.owner == owner
         prefix = self.rate.prefix
-        return any(
-            key.startswith(prefix) or strip_database_prefix(key).startswith(prefix) for key in keys
-        )
+        return any(covers_key(prefix, key) for key in keys)
 
     def refill_and_get_wait(self, now: float) -> float:
         """Refill the token bucket and return the seconds until a token is available, or 0."""

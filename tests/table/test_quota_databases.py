@@ -1,0 +1,70 @@
+"""A quota's prefix counts the same keys of Redis databases as a right's prefix allows, from format level 8 on."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from holdfast.table import (
+    Acquire,
+    Entry,
+    Granted,
+    Limits,
+    Machine,
+    Origin,
+    Queued,
+    Quota,
+    check_invariants,
+)
+from holdfast.table.operations import RedisTransaction, RedisWrite
+
+
+class Tenant:
+    """A lock table with one quota of one hold and one waiter."""
+
+    def __init__(self, prefix, level):
+        self.machine = Machine(Limits(quotas=(Quota(prefix, holds=1, waiters=1),)))
+        self.level, self.sequence = level, itertools.count(1)
+
+    def apply(self, operation):
+        origin = Origin("n1", 1, next(self.sequence))
+        outcomes = dict(self.machine.apply(Entry(1, 0, ((origin, operation),), level=self.level)))
+        check_invariants(self.machine)
+        return outcomes[origin]
+
+    def acquire(self, key, session, wait_ms=0):
+        return self.apply(Acquire((key,), session, ttl_ms=5_000, wait_ms=wait_ms))
+
+    @property
+    def holds(self):
+        return self.machine.state.tally.quota_holds[0]
+
+
+def test_holds_and_waiters_in_another_database_count_against_the_quota():
+    tenant = Tenant("pay/", level=8)
+    assert isinstance(tenant.acquire("redis-db/2/pay/1", "a"), Granted)
+    for key in ("pay/2", "redis-db/3/pay/2"):
+        assert tenant.acquire(key, "b").limit == "quota.holds:pay/"
+    assert isinstance(tenant.acquire("redis-db/2/pay/1", "c", wait_ms=50), Queued)
+    assert tenant.acquire("redis-db/2/pay/1", "d", wait_ms=50).limit == "quota.waiters:pay/"
+
+
+@pytest.mark.parametrize(
+    ("prefix", "level", "of_client", "of_port"),
+    [
+        ("pay/", 7, 0, 1),
+        ("pay/", 8, 1, 1),
+        ("re", 7, 1, 0),
+        ("re", 8, 0, 0),
+        ("redis-db/2/", 7, 1, 0),
+        ("redis-db/2/", 8, 1, 1),
+    ],
+)
+def test_client_and_redis_port_count_alike_from_level_8_and_as_before_below_it(
+    prefix, level, of_client, of_port
+):
+    client, port = Tenant(prefix, level), Tenant(prefix, level)
+    client.acquire("redis-db/2/pay/1", "a")
+    port.apply(RedisTransaction((RedisWrite("redis-db/2/pay/1", b"me", 5_000),)))
+    assert (client.holds, port.holds) == (of_client, of_port)
