@@ -15,7 +15,7 @@ from deploy_files import KIT, ROOT, cannot_run
 
 from holdfast._version import __version__
 from holdfast.cli.app import command
-from holdfast_coordinator.config import ENV_SECRET, INSECURE, load
+from holdfast_coordinator.config import ENV_SECRET, INSECURE, ConfigError, load
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -178,6 +178,15 @@ def test_settings_values_appear_in_cluster_yml() -> None:
     assert yaml.safe_load(text)["timing"] == {"heartbeat_ms": 120}
 
 
+@pytest.mark.parametrize("setting", ["raft_tls", "http_tls", "format_level_max"])
+def test_setting_without_a_value_reaches_the_node_which_refuses_it(setting, tmp_path):
+    objects = rendered({**GIVEN, "settings": {**SETTINGS, setting: None}})
+    file = tmp_path / "cluster.yml"
+    file.write_text(objects["ConfigMap/locks-holdfast"]["data"]["cluster.yml"])
+    with pytest.raises(ConfigError, match=f"{setting}: is empty"):
+        load(file, {ENV_SECRET: "0123456789abcdef" * 4})
+
+
 @pytest.mark.parametrize(
     ("values", "said"),
     [
@@ -187,6 +196,8 @@ def test_settings_values_appear_in_cluster_yml() -> None:
         ({**GIVEN, "replica": 3}, "replica"),
         ({**GIVEN, "settings": {"nodes": []}}, "settings"),
         ({**GIVEN, "probes": {"scheme": "ftp"}}, "scheme"),
+        ({**GIVEN, "networkPolicy": {"enabled": None}}, "networkPolicy.enabled is empty"),
+        ({**GIVEN, "networkPolicy": {"clients": None}}, "networkPolicy.clients is empty"),
     ],
 )
 def test_invalid_chart_values_are_rejected(values: dict[str, Any], said: str) -> None:

@@ -89,7 +89,7 @@ monitoring:
   labels: {}
 
 networkPolicy:
-  # The Raft port is for the nodes alone; HTTP for whom `clients` names (NetworkPolicyPeer; empty: for everybody).
+  # The Raft port is for the nodes alone; HTTP for whom `clients` names (NetworkPolicyPeer; []: for everybody).
   enabled: true
   clients: []
 

@@ -95,8 +95,12 @@ accessMode: {{ .Values.storage.accessMode | default $storage.accessMode }}
 {{- $name := printf "%s-%d" (include "holdfast.fullname" $) $number -}}
 {{- $nodes = append $nodes (dict "name" $name "http" (printf "%s:7601" $host) "raft" (printf "%s:7701" $host)) -}}
 {{- end -}}
-{{- $own := dict "cluster" (.Values.clusterName | default .Release.Name) "data_dir" "/var/lib/holdfast" "nodes" $nodes -}}
-{{ toYaml (merge $own .Values.settings) }}
+{{- $config := dict "cluster" (.Values.clusterName | default .Release.Name) "data_dir" "/var/lib/holdfast" "nodes" $nodes -}}
+{{- /* Not `merge`: it drops a setting without a value, so the node would not refuse an empty `raft_tls:` but run without TLS. */ -}}
+{{- range $name, $value := .Values.settings -}}
+{{- $_ := set $config $name $value -}}
+{{- end -}}
+{{ toYaml $config }}
 {{- end -}}
 
 {{- define "holdfast.probe" -}}

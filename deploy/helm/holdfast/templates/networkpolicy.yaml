@@ -1,4 +1,11 @@
+{{- /* Helm removes a value that is empty in the operator's file, together with its default. */}}
+{{- if not (hasKey .Values.networkPolicy "enabled") }}
+{{- fail "networkPolicy.enabled is empty; write true, or false to open the Raft port to every pod" }}
+{{- end }}
 {{- if .Values.networkPolicy.enabled }}
+{{- if not (hasKey .Values.networkPolicy "clients") }}
+{{- fail "networkPolicy.clients is empty; list the clients, or write [] to let every pod call the nodes" }}
+{{- end }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
