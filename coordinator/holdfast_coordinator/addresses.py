@@ -26,6 +26,11 @@ class AddressBook:
         self._name = name
 
     @property
+    def name(self) -> str:
+        """The name of the node that uses this address book."""
+        return self._name
+
+    @property
     def epoch(self) -> int:
         """The version number of the address configuration in use."""
         return self._config.epoch
@@ -49,9 +54,14 @@ def find_address_changes(
 
     Raises `AdminRefused` if a running node may not apply the change.
     """
-    before = {node.name: node for node in old.nodes}
+    # No peer uses a node's Redis address, so a change of it is no move.
+    before = {node.name: (node.http, node.raft) for node in old.nodes}
     after = {node.name: node for node in new.nodes}
-    moved = [name for name in after if name in before and before[name] != after[name]]
+    moved = [
+        name
+        for name, node in after.items()
+        if name in before and before[name] != (node.http, node.raft)
+    ]
     others = [name for name in after if name not in before]
     if new.epoch == old.epoch and not moved:
         return ()

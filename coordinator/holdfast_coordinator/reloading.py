@@ -1,7 +1,7 @@
 """Reloading of cluster.yml in a running node, on SIGHUP or through the admin route.
 
-A reload applies all reloadable settings or none. It never turns authentication off: the listeners stay where they are, so the
-exposure checks of the new file say nothing about them.
+A reload applies all reloadable settings or none. It never turns authentication off, even if the new file names only loopback
+addresses: the node keeps listening on the addresses with which it started.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 import structlog
 
 from holdfast.protocol.views import ConfigReloadedView
-from holdfast_coordinator.config import ClusterConfig, ConfigError, load
+from holdfast_coordinator.config import Address, ClusterConfig, ConfigError, load
 from holdfast_coordinator.node.types import AdminRefused
 
 if TYPE_CHECKING:
@@ -25,8 +25,12 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger("holdfast.server")
 
-IDENTITY_SETTINGS: Final = ("cluster", "incarnation", "data_dir")
-"""Settings that must not differ on reload, because they define a node's identity."""
+IDENTITY_SETTINGS: Final = {
+    "cluster": "put the name back, because after a restart the node would refuse its own data",
+    "incarnation": "raise it only for a restore, which restarts all nodes",
+    "data_dir": "stop the node, move its data directory there, and restart it",
+}
+"""The settings that define a node's identity, each with the remedy for a reload that changes it. A plain restart would not help."""
 
 RELOADED_SETTINGS: Final = (
     *("nodes", "epoch", "access", "secret", "secondary_secret", "rates", "quota_labels"),
@@ -58,6 +62,7 @@ class ConfigReloader:
         self._environ = environ
         self._addresses = addresses
         self._reload_addresses = reload_addresses
+        self._redis_address = self._find_own_redis_address(config)
         self._lock = asyncio.Lock()
 
     async def reload(self) -> ConfigReloadedView:
@@ -108,6 +113,8 @@ class ConfigReloader:
         values: dict[str, Any] = {name: getattr(new, name) for name in RELOADED_SETTINGS}
         applied = dataclasses.replace(old, **values)
         pending = _find_changes(applied, new)
+        if self._find_own_redis_address(new) != self._redis_address:
+            pending = sorted([*pending, f"nodes[{self._addresses.name}].redis"])
         concerns = (
             *(each for each in new.concerns if each.name not in pending),
             *(each for each in old.concerns if each.name in pending),
@@ -122,6 +129,10 @@ class ConfigReloader:
             reason = "these settings have changed in the file, but are not in force until the node restarts"
             log.warning("config_needs_restart", settings=pending, reason=reason)
         log_config_warnings(new)
+
+    def _find_own_redis_address(self, config: ClusterConfig) -> Address | None:
+        name = self._addresses.name
+        return next((node.redis for node in config.nodes if node.name == name), None)
 
 
 def log_config_warnings(config: ClusterConfig) -> None:
@@ -169,9 +180,9 @@ _NAMES_IN_FILE: Final = {
 
 def _explain_needed_restart(old: ClusterConfig, new: ClusterConfig) -> str | None:
     """Return why a running node may not change from one configuration to the other, or None."""
-    for name in IDENTITY_SETTINGS:
+    for name, remedy in IDENTITY_SETTINGS.items():
         if getattr(old, name) != getattr(new, name):
-            return f"{name} has changed, which needs a restart of the node"
+            return f"{name} has changed, which a reload cannot apply; {remedy}"
     if old.has_secret != new.has_secret:
         return "the secret was added or removed, which needs a restart of all nodes"
     if not ({old.secret, old.secondary_secret} & {new.secret, new.secondary_secret}) - {None}:

@@ -114,6 +114,7 @@ access: {identities: [{name: a, certificate_names: [a.example]}]}"""
         (text(epoch=1, n1=9, more=GUARDED), "own addresses have changed"),
         (text(epoch=1, n3=9, more=GUARDED + "incarnation: 1"), "incarnation has changed"),
         (text(more=GUARDED).replace("cluster: c", "cluster: d"), "cluster has changed"),
+        (text(more=GUARDED).replace("./data", "./other"), "move its data directory there"),
         (text(epoch=1, n3=3, n2=3), "is taken already"),
         ("nodes: 7", "cluster.yml"),
         (text(more=f"secret: {NEW}\n{ACCESS}"), "first add the new one as secondary_secret_file"),
@@ -176,6 +177,24 @@ async def test_every_reload_names_the_settings_that_need_a_restart_until_they_ar
         assert node.applied[-1].summarize_concerns() == {"needs_restart": settings}
     await node.reload(text(more=before))
     assert node.applied[-1].summarize_concerns() == {}
+
+
+async def test_redis_addresses_need_no_new_epoch_and_the_nodes_own_needs_a_restart(node):
+    def with_redis(*numbers):
+        content = text()
+        for number in numbers:
+            content = content.replace(f"770{number}'", f"770{number}', redis: '127.0.0.1:{number}'")
+        return content
+
+    node.connected = frozenset({"n2", "n3"})
+    for numbers, pending in (
+        ((2,), ()),
+        ((1, 2, 3), ("nodes[n1].redis",)),
+        ((1,), ("nodes[n1].redis",)),
+        ((), ()),
+    ):
+        assert await node.reload(with_redis(*numbers)) == []
+        assert node.reloader.config.needs_restart == pending
 
 
 async def test_setting_added_to_the_configuration_later_needs_a_restart(
