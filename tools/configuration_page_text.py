@@ -48,13 +48,13 @@ secret or PEM file, and the digest of an empty token. These settings may be left
 | `may`, `bearer_sha256`, `certificate_names`, `quotas` | no entries |
 | `name` of a quota, and one of its `prefix` and `owner` | not set |
 | `secret`, `secret_file`, `HOLDFAST_SECRET_FILE` | not used; refused unless the secret comes from elsewhere |
-| `limits`, `epoch`, `redis_databases`; `timing`, `snapshots`, `history`, `log` and their settings | the default |
+| `limits`, `epoch`; `timing`, `snapshots`, `history`, `log` and their settings | the default |
 
 ## Placeholders and warnings
 
 A secret such as `${SECRET}`, `{{ secret }}`, `<secret>` or `CHANGE_ME` is a placeholder, in this file, in a secret file and in the
 environment. For tokens the file has only digests, so a node recognizes only common placeholders; `holdfast credential digest`
-refuses the others.
+refuses the others. A `data_dir` with a variable or a template is refused, unless that folder exists.
 
 | situation | effect of a placeholder |
 |---|---|
@@ -80,7 +80,7 @@ refuses the others.
 the previous settings stay in force, and the command, the log (`config_reload_refused`) and `holdfast doctor` say why.
 It refuses a file that
 
-* is invalid, or changes `cluster`, `incarnation`, `data_dir` or the node's own addresses;
+* is invalid, or changes `cluster`, `incarnation`, `data_dir` or the node's own `http` or `raft` address;
 * removes `access`, or adds or removes the cluster secret;
 * shares no secret with those in force (see [rotation](../operations/security.md#rotate-the-cluster-secret));
 * has `certificate_names` although the node started without `http_tls.ca`;

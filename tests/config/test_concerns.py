@@ -53,6 +53,21 @@ xxxxxxxxxxxxxxxx
 /run/secrets/holdfast
 vault:secret/data/holdfast#key
 op://production/holdfast/secret
+$$HOLDFAST_CLUSTER_SECRET
+\\${HOLDFAST_CLUSTER_SECRET}
+${HOLDFAST_CLUSTER_SECRET
+%{lookup('holdfast::secret')}
+!HOLDFAST_CLUSTER_SECRET!
+<same secret on all 3 nodes!>
+<clusterSecretInBase64>
+os.environ["HOLDFAST_KEY"]
+process.env.HOLDFAST_KEY
+./secrets/cluster.secret
+$CREDENTIALS_DIRECTORY/cluster.secret
+InsertYourSecretHere
+TO_BE_REPLACED_LATER
+FILL_ME_IN_PLEASE
+XXXX-XXXX-XXXX-XXXX
 """
 
 
@@ -81,6 +96,7 @@ def test_random_secrets_and_passphrases_are_no_placeholders():
     rng = random.Random(1)  # noqa: S311 - seeded test data
     letters = string.ascii_letters + string.digits
     secrets = [b"correct-horse-battery-staple", b"exchange-medal-replacement-yours"]
+    secrets += [b"$real-secret-8f3a91c07d52", b"my secret: environment, fill, token"]
     for size in (16, 24, 32, 64) * 50:
         data = rng.randbytes(size)
         word = "".join(rng.choices(letters, k=size))
@@ -98,6 +114,7 @@ def test_random_secrets_and_passphrases_are_no_placeholders():
         (f"{SECRET}secondary_secret_file: secret", {}, "$.secondary_secret_file", 5),
         (SECRET, {"HOLDFAST_SECRET": PLACEHOLDER}, "HOLDFAST_SECRET in the environment", None),
         (access(token=b"${TOKEN}\n"), {}, "$.access.identities[0].bearer_sha256", 4),
+        (access(token=b"{{ .Values.token }}"), {}, "$.access.identities[0].bearer_sha256", 4),
     ],
 )
 def test_placeholder_from_any_source_is_a_concern_that_does_not_show_it(
@@ -114,6 +131,17 @@ def test_placeholder_from_any_source_is_a_concern_that_does_not_show_it(
 def test_placeholder_that_is_no_valid_secret_is_called_a_placeholder(file, value):
     with pytest.raises(ConfigError, match=r"yml:4: .*placeholder"):
         load(write(file, f"secret: {value}\n"), {})
+
+
+@pytest.mark.parametrize(
+    "folder", ["{{ data_dir }}", "${DATA:-d}", "$(DATA)/x", "$data", "%DATA%", "<data dir>"]
+)
+def test_data_dir_with_a_variable_is_refused_unless_the_folder_exists(file, folder):
+    file.write_text(write(file, "").read_text().replace("dir: data", f"dir: '{folder}'"))
+    with pytest.raises(ConfigError, match=r"yml:2: .* write the path itself"):
+        load(file, {})
+    (file.parent / folder).mkdir(parents=True)
+    assert load(file, {}).data_dir == file.parent / folder
 
 
 def test_config_check_refuses_a_placeholder_unless_the_cluster_exists_or_is_restored(file):
@@ -138,6 +166,9 @@ def test_config_check_refuses_a_placeholder_unless_the_cluster_exists_or_is_rest
         (access("^payments/.*"), "write 'payments/'"),
         (access("*"), "leave out prefixes to grant every key"),
         (access("${TEAM}/"), "are not expanded"),
+        (access("$TEAM/"), "are not expanded"),
+        (access("tenants/<name>/"), "are not expanded"),
+        (access("payments/.+"), "write 'payments/'"),
         ("quotas: [{prefix: 'reports/%', holds: 1}]", "write 'reports/'"),
         ("quotas: [{owner: batch-*, sessions: 1}]", "the owner's whole name"),
     ],

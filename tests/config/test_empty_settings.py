@@ -35,6 +35,7 @@ OTHER_EMPTY_VALUES = ("", " \t", [], {}, [None], [" "])
 PROTECTIVE = {
     *("secret", "secret_file", "access", "raft_tls", "http_tls", "console", "incarnation"),
     *("http_tls.ca", "http_tls.require_client_certificate", "format_level_max"),
+    "redis_databases",
     *("access.identities[].may[].prefixes", "quotas[].holds", "quotas[].acquires_per_second"),
 }
 
@@ -145,3 +146,10 @@ def test_digest_of_an_empty_token_is_refused(tmp_path, token):
         load_text(
             tmp_path, f"{TEXT}access: {{identities: [{{name: a, bearer_sha256: ['{digest}']}}]}}"
         )
+
+
+@pytest.mark.parametrize("value", [None, []])
+def test_empty_prefixes_in_any_spelling_get_the_remedy_that_withdraws_rights(tmp_path, value):
+    document, section, name = build_document("access.identities[].may[].prefixes")
+    section[name] = value
+    assert "To withdraw the rights, remove the whole entry" in str(try_load(tmp_path, document))

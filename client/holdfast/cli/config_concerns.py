@@ -34,8 +34,9 @@ _TEXTS_BY_KIND: Final = {
         "restart these nodes one at a time; a change to or from raft_tls needs all nodes stopped",
     ),
 }
+"""The finding and the advice for each kind of concern that a node reports about its cluster.yml."""
 _UNKNOWN_KIND: Final = ("a setting needs attention", "run holdfast config check on these nodes")
-"""The texts for a kind that only a newer node knows."""
+"""The finding and the advice for a kind of concern that only a newer node knows."""
 
 
 def check_config_concerns(poll: ClusterPoll) -> list[Finding]:

@@ -1,7 +1,7 @@
 """Recognition of placeholders that stand where a secret belongs: unexpanded variables, templates, and phrases like CHANGE_ME.
 
 A random secret may contain `$`, `%` or `<` anywhere. So a marker counts only if it encloses the whole value in two-character
-brackets, or if everything in and around it reads as words.
+brackets, if the value says "secret", "token" or "password" after it, or if everything in and around it reads as words.
 """
 
 from __future__ import annotations
@@ -13,6 +13,10 @@ TEMPLATE: Final = re.compile(
     r"\$\{.*?\}|\$\(.*?\)|\{\{.*?\}\}|\{%.*?%\}|<%.*?%>|%\(\w+\)s|%(?:[A-Z_]{3,}|[a-z_]{3,})%"
 )
 """Matches an expression of a shell or a template engine."""
+_VARIABLE: Final = re.compile(
+    rf"{TEMPLATE.pattern}|\$[A-Z_]{{2,}}|(?:^|/)\$[a-z]\w*(?:/|$)|%[A-Z][A-Z0-9_]{{2,}}%|<[\w .-]+>"
+)
+"""Matches the same, and the shorter forms such as `$NAME` and `<name>`, which only a random secret has by chance."""
 
 _MARKER: Final = re.compile(
     r"\$[A-Za-z_][\w:.-]*|[\w.=-]+[-_=]\$[A-Z_]{3,}[\w.-]*|(?:[\w.-]+[-_=])?<.+>|#?\{.+\}#?|\[.+\]|\(.+\)|`.+`"
@@ -21,13 +25,18 @@ _MARKER: Final = re.compile(
 """Matches a value in the form of a variable or of a gap to fill in, which a random one may have by chance."""
 _REFERENCE: Final = re.compile(
     r"(?:vault|file|env):[\w/-]+[/_#][\w/#.-]*$|(?:op|vault|ref\+[a-z]+)://|arn:aws:|ENC\[AES|\$ANSIBLE_VAULT;"
-    r"|/(?:run|etc|var)/[\w./-]+$|openssl rand "
+    r"|/(?:run|etc|var)/[\w./-]+$|openssl rand |(?i:(?:[a-z]+\.)?env(?:iron)?(?:\.|\W['\"]?))[A-Z]+_[A-Z_]{3,}"
 )
 """Matches the start of a value that says where the secret is, or how to make it."""
+_MARKED_NAME: Final = re.compile(
+    r"(?!(?:\D*\d){5})(?:[$%<{\[(@#!\\]|[.~]?/).*(?:secret|token|password)", re.IGNORECASE
+)
+"""Matches a variable in any syntax, or a path, that is named for a secret. Five digits would suggest a random part."""
 _PHRASE: Final = re.compile(
     r"changeme|changethis|replaceme(?!nt)|replacethis|replacewith|placeholder"
     r"|(?<![a-z])(?:(?:change|replace)[-_. ](?:me|this|it|with)|your[-_. ](?:[a-z]+[-_. ])?(?:secret|token|password)"
-    r"|(?:secret|token|password|goes)[-_. ]here)(?![a-z])|^(?:x+|\*+|\.+)$",
+    r"|(?:secret|token|password|goes)[-_. ]here|fill[-_. ](?:me|in)|to[-_. ]be[-_. ](?:replaced|changed|defined|set))(?![a-z])"
+    r"|yoursecret|secrethere|^(?:x[x-]*|\*+|\.+)$",
     re.IGNORECASE,
 )
 _REMINDERS: Final = frozenset({"todo", "fixme", "tbd", "redacted"})
@@ -46,7 +55,9 @@ _WORDS_PER_LETTER_MAX: Final = 0.25
 def is_placeholder(secret: bytes) -> bool:
     """Return whether a secret or token is text that its author meant to have replaced."""
     text = secret.decode("utf-8", "replace").strip().strip("\"'")
-    if TEMPLATE.fullmatch(text) or _REFERENCE.match(text) or _PHRASE.search(text):
+    if TEMPLATE.fullmatch(text) or _PHRASE.search(text):
+        return True
+    if _REFERENCE.match(text) or _MARKED_NAME.match(text):
         return True
     rest, templates = TEMPLATE.subn(" ", text)
     if templates and _reads_as_words(_MARKER_CHARACTERS.sub(" ", rest)):
@@ -54,6 +65,11 @@ def is_placeholder(secret: bytes) -> bool:
     words = _MARKER_CHARACTERS.sub(" ", text)
     has_marker = _MARKER.fullmatch(text) or _REMINDERS & set(_SEPARATORS.split(words.lower()))
     return bool(has_marker) and _reads_as_words(words)
+
+
+def has_variable(text: str) -> bool:
+    """Return whether a path or a key prefix contains a variable or a template that nothing has expanded."""
+    return _VARIABLE.search(text) is not None
 
 
 def _reads_as_words(text: str) -> bool:

@@ -12,13 +12,14 @@ warning. `types` defines the result.
 from __future__ import annotations
 
 import dataclasses
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from holdfast import wire
-from holdfast.reading import small_files
+from holdfast.reading import placeholders, small_files
 from holdfast.table import INCARNATION_MAX
 from holdfast.table.levels import HIGHEST_LEVEL
 from holdfast.table.limits import FORMER_DEFAULTS, with_former_defaults
@@ -215,7 +216,7 @@ def _find_concerns(
 
 
 def _list_unused(primary: LoadedSecret, secondary: LoadedSecret) -> list[str]:
-    """Return the settings of each secret that has a value, which can only be empty if another source overrides them."""
+    """Return the secret settings that may be empty, because their secret was loaded from another source."""
     return [
         name + suffix
         for name, loaded in (("secret", primary), ("secondary_secret", secondary))
@@ -248,7 +249,12 @@ def _resolve_data_dir(path: Path, raw: str) -> tuple[Path, list[str]]:
             f"the nodes of this machine and move it to {str(Path(raw).expanduser())!r}"
         )
         return literal_path.resolve(), [warning]
-    return Path(_expand_path(path, "$.data_dir", raw, path.parent)).resolve(), []
+    expanded = Path(_expand_path(path, "$.data_dir", raw, path.parent))
+    # Any other path with a variable names a missing file, but a node would create this folder.
+    if placeholders.has_variable(raw) and not os.path.lexists(expanded):
+        detail = f"{raw!r}: variables and templates are not expanded; write the path itself"
+        raise ConfigError(path, "$.data_dir", detail)
+    return expanded.resolve(), []
 
 
 def _expand_path(path: Path, where: str, raw: str, base_dir: Path | None = None) -> str:

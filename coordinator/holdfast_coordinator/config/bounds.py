@@ -36,9 +36,10 @@ HEARTBEAT_MS_MIN: Final = 10
 TIMING_MS_MAX: Final = 60_000
 
 SNAPSHOTS_MAX: Final = 1_000_000
+"""Upper bound of the thresholds under `snapshots`; a journal of a million entries or a TiB takes too long to replay."""
+
 SCRUB_SECONDS_MAX: Final = 43_200
-"""Half a day, so that every file is read at least daily."""
-"""Upper bound of each `validate_snapshots` setting; a journal of a million entries or a TiB takes too long to replay."""
+"""Upper bound of `snapshots.scrub_seconds`: half a day, so that every file is read at least daily."""
 
 RETENTION_DAYS_MAX: Final = 36_500
 """Upper bound of `history.retention_days`; a higher value was probably meant in another unit."""
@@ -93,7 +94,7 @@ def validate_format_level(path: Path, value: int) -> int:
 
 
 def validate_limits(path: Path, raw: dict[str, Any]) -> tuple[Limits, HttpLimits]:
-    """Validate the `validate_limits` section and split it into lock table limits and HTTP limits."""
+    """Validate the `limits` section and split it into lock table limits and HTTP limits."""
     # Only the integer fields: quotas have their own section.
     machine_names = [f.name for f in dataclasses.fields(Limits) if type(f.default) is int]
     http_names = [f.name for f in dataclasses.fields(HttpLimits)]

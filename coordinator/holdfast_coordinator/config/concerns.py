@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-from holdfast.reading.placeholders import TEMPLATE, is_placeholder
+from holdfast.reading.placeholders import has_variable, is_placeholder
 from holdfast_coordinator.access import hash_token
 from holdfast_coordinator.config.types import Concern, Secret
 
@@ -20,28 +20,32 @@ if TYPE_CHECKING:
     from holdfast_coordinator.config.file import QuotaSection
     from holdfast_coordinator.config.types import NodeConfig
 
-_WILDCARD: Final = re.compile(r"\*|^\^|%$")
+_WILDCARD: Final = re.compile(r"\*|\.\+|^\^|%$")
 """Matches the wildcards of globs, regular expressions and SQL's LIKE."""
 
 _TOKEN_VARIABLES: Final = (
     *("TOKEN", "BEARER", "BEARER_TOKEN", "SECRET", "PASSWORD", "API_TOKEN", "ADMIN_TOKEN"),
     *("HOLDFAST_TOKEN", "HOLDFAST_BEARER", "HOLDFAST_BEARER_TOKEN"),
+    *("WORKER_TOKEN", "WORKERS_TOKEN", "OPERATOR_TOKEN", "METRICS_TOKEN"),
 )
-_VARIABLE_FORMS: Final = ("X", "$X", "${X}", "$(X)", "{{X}}", "{{ X }}", "%X%", "<X>")
+_VARIABLE_FORMS: Final = (
+    *("X", "$X", "${X}", "$(X)", "%X%", "<X>", "__X__"),
+    *("{{X}}", "{{ X }}", "{{ .Values.X }}", "${{ secrets.X }}"),
+)
 _TOKEN_PHRASES: Final = (
     *("CHANGEME", "CHANGE_ME", "CHANGE-ME", "REPLACEME", "REPLACE_ME", "REPLACE-ME", "TODO"),
     *("PLACEHOLDER", "YOUR_TOKEN_HERE", "YOUR-TOKEN-HERE", "None", "null", "undefined"),
 )
 _PLACEHOLDER_DIGESTS: Final = frozenset(
     hash_token(token.encode() + end).hex()
-    for text in (
-        *_TOKEN_PHRASES,
-        *(form.replace("X", name) for form in _VARIABLE_FORMS for name in _TOKEN_VARIABLES),
+    for spell in (str, str.lower)
+    for token in (
+        *map(spell, _TOKEN_PHRASES),
+        *(form.replace("X", spell(name)) for form in _VARIABLE_FORMS for name in _TOKEN_VARIABLES),
     )
-    for token in (text, text.lower())
     for end in (b"", b"\n")
 )
-"""The file has only the digests of tokens, so only common placeholders can be recognized."""
+"""The digests of common placeholders. cluster.yml has only the digests of tokens, so no other placeholder can be recognized."""
 
 
 def find_placeholder_secret(setting: str, secret: Secret | None) -> Iterator[Concern]:
@@ -93,13 +97,13 @@ def find_plaintext_raft(nodes: Sequence[NodeConfig], *, has_tls: bool) -> Iterat
 
 def _find_pattern(where: str, text: str) -> Iterator[Concern]:
     wildcard = _WILDCARD.search(text)
-    if TEMPLATE.search(text):
+    if has_variable(text):
         remedy = "variables and templates are not expanded, so write the value itself"
     elif wildcard is None:
         return
     elif where.endswith("owner"):
         remedy = f"{wildcard[0]} is no wildcard, so write the owner's whole name"
-    elif start := re.split(r"\.?\*|%$", text.removeprefix("^"))[0]:
+    elif start := re.split(r"\.?\*|\.\+|%$", text.removeprefix("^"))[0]:
         remedy = f"{wildcard[0]} is no wildcard, so write {start!r} for all keys that begin with it"
     else:
         remedy = f"{wildcard[0]} is no wildcard, so write the beginning of the keys"

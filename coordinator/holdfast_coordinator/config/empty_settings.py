@@ -10,6 +10,7 @@ import re
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.reading import spelling
+from holdfast_coordinator.access import EMPTY_PREFIXES_REMEDY
 from holdfast_coordinator.config.types import ConfigError
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ HARMLESS_IF_EMPTY: Final = frozenset(
         *("limits", "quotas"),
         # These have safe defaults.
         *("timing", "timing.*", "snapshots", "snapshots.*", "history", "history.*", "log", "log.*"),
-        *("epoch", "redis_databases"),
+        "epoch",
     }
 )
 """The settings that count as absent if they are null or have no entries; `.*` stands for all settings of a section."""
@@ -42,6 +43,7 @@ _EFFECT_OF_ABSENCE: Final = {
     "secret": "run without a secret",
     "secret_file": "run without a secret",
     "console": "serve the console",
+    "redis_databases": "keep the cluster's mode, in which a new cluster's databases share their locks",
     "format_level_max": "let the format level rise, which cannot be undone",
 }
 _INDEX: Final = re.compile(r"\[\d+\]")
@@ -50,7 +52,7 @@ _INDEX: Final = re.compile(r"\[\d+\]")
 def reject_empty_settings(path: Path, document: Any, unused: Collection[str]) -> None:
     """Raise `ConfigError` for the first empty setting of a valid document that is not harmless.
 
-    `unused` names the settings that others override, whatever their value.
+    `unused` names the settings that may be empty because another source, such as the environment, overrides them.
     """
     for where, value in _find_empty_values(document, "$"):
         setting = _INDEX.sub("[]", where).removeprefix("$.")
@@ -63,10 +65,7 @@ def reject_empty_settings(path: Path, document: Any, unused: Collection[str]) ->
 
 def _choose_remedy(setting: str) -> str:
     if setting.endswith("prefixes"):
-        return (
-            "list the prefixes. To withdraw the rights, remove the whole entry of `may`; "
-            "leave out only `prefixes` to grant every key"
-        )
+        return EMPTY_PREFIXES_REMEDY
     if setting in _EFFECT_OF_ABSENCE:
         return f"give it a value, or remove the setting to {_EFFECT_OF_ABSENCE[setting]}"
     return "give it a value, or remove it if its default is intended"
