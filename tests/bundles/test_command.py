@@ -7,6 +7,7 @@ import os
 import re
 import ssl
 import stat
+import zipfile
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -64,6 +65,11 @@ def test_operators_file_can_be_checked_without_the_certificates_of_a_node(origin
     summary = run_for_json("config", "check", original_bundles / "operator/cluster.yml")
     (warning,) = summary["warnings"]
     assert "certificates were not checked" in warning
+
+
+def test_config_check_shows_an_ipv6_address_in_brackets(original_bundles):
+    result = run("config", "check", original_bundles / "n3/cluster.yml")
+    assert "n3: http [2001:db8::3]:7601, raft [2001:db8::3]:7701" in result.stdout
 
 
 def test_each_secret_is_only_in_the_bundles_that_need_it(original_bundles):
@@ -142,13 +148,13 @@ def test_invalid_arguments_exit_2_and_write_nothing(tmp_path, arguments, message
     assert message in result.stderr
 
 
-def fail_call(monkeypatch, owner, name, number):
-    """Let one call of a function fail as on a full disk."""
+def fail_call(monkeypatch, owner, name, number, error=None):
+    """Let one call of a function raise `error`, or fail as on a full disk."""
     calls, original = iter(range(1, 1000)), getattr(owner, name)
 
     def failing(*arguments):
         if next(calls) == number:
-            raise OSError(errno.ENOSPC, "No space left on device", "file")
+            raise error or OSError(errno.ENOSPC, "No space left on device", "file")
         return original(*arguments)
 
     monkeypatch.setattr(owner, name, failing)
@@ -159,6 +165,59 @@ def test_failed_write_leaves_nothing(tmp_path, monkeypatch, owner, name):
     fail_call(monkeypatch, owner, name, 3)
     result = run("init", "a", "--directory", tmp_path / "a/b")
     assert (result.exit_code, list(tmp_path.iterdir())) == (1, [])
+
+
+@pytest.mark.parametrize(("owner", "name"), [(os, "fsync"), (Path, "rename")])
+def test_ctrl_c_leaves_nothing(tmp_path, monkeypatch, owner, name):
+    fail_call(monkeypatch, owner, name, 3, KeyboardInterrupt())
+    result = run("init", "a", "--directory", tmp_path / "new")
+    assert (result.exit_code != 0, list(tmp_path.iterdir())) == (True, [])
+
+
+def test_unusable_parent_folder_is_named_with_the_remedy(tmp_path):
+    (tmp_path / "file").touch()
+    result = run("init", "a", "--directory", tmp_path / "file/new")
+    assert result.exit_code == 1
+    assert "file: no folder can be created there (Not a directory)" in result.stderr
+
+
+def leave_staging(folder):
+    """Leave what a command leaves that is killed while it writes."""
+    (folder / directory.STAGING_FOLDER / "n1").mkdir(parents=True)
+    (folder / directory.STAGING_FOLDER / "n1/cluster.secret").write_text("half")
+
+
+def test_command_after_a_killed_one_removes_its_leftovers(tmp_path):
+    leave_staging(tmp_path)
+    run_for_json("init", "a", "--directory", tmp_path)
+    leave_staging(tmp_path / "update-1")
+    assert run_for_json("init", "--renew", "--directory", tmp_path)["directory"].endswith("date-1")
+    assert list(tmp_path.rglob(directory.STAGING_FOLDER)) == []
+
+
+def test_half_moved_bundles_are_kept_and_named_as_incomplete(tmp_path):
+    leave_staging(tmp_path)
+    (tmp_path / "operator").mkdir()
+    before = read_tree(tmp_path)
+    result = run("init", "a", "--directory", tmp_path)
+    assert (result.exit_code, read_tree(tmp_path)) == (1, before)
+    assert "has left incomplete bundles" in result.stderr
+
+
+def test_update_repeats_the_warnings_of_config_check_for_the_new_number_of_nodes(bundles):
+    file = bundles / "operator/cluster.yml"
+    file.write_text(file.read_text().replace("read]}", "read], prefixes: [payments/*]}"))
+    assert len(run_for_json("init", "--add", "d", "--directory", bundles)["warnings"]) == 2
+    (warning,) = run_for_json("init", "--add", "e", "--directory", bundles)["warnings"]
+    assert "'payments/*' is compared literally" in warning
+
+
+def test_update_says_that_its_wheel_upgrades_no_node(bundles, tmp_path):
+    wheel = tmp_path / "holdfast_locks-9-py3-none-any.whl"
+    zipfile.ZipFile(wheel, "w").close()
+    result = run("init", "--renew", "--wheel", wheel, "--directory", bundles)
+    assert "only where /opt/holdfast is missing" in result.stdout
+    assert (bundles / "update-1/n1" / wheel.name).exists()
 
 
 def test_add_that_fails_at_its_last_file_is_undone(bundles, monkeypatch):
@@ -175,6 +234,8 @@ def test_renewal_changes_no_file_and_carries_the_operators_edits(bundles):
     before = read_tree(bundles)
     summary = run_for_json("init", "--renew", "--days", 40, "--directory", bundles)
     assert before.items() <= read_tree(bundles).items()
+    (warning,) = summary["warnings"]
+    assert "differ in https://a.example:7601, https://moved.example:7601" in warning
     renewed = read_tree(bundles / "update-1/n1")
     assert renewed["cluster.yml"] == edited.read_bytes()
     assert renewed["cluster.secret"] == before["n1/cluster.secret"]

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
 AUTHORITY_LIFETIME: Final = timedelta(days=3653)
-"""Ten years, because a new authority must reach every caller."""
+"""The lifetime of a new authority. It is ten years, because replacing it changes a file of every caller."""
 BACKDATING: Final = timedelta(days=1)
-"""A certificate starts this much earlier, for a machine whose clock is behind or in the wrong time zone."""
+"""How long before its issue a certificate becomes valid, so that a machine whose clock is behind accepts it."""
 
 _SigningKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 

@@ -32,15 +32,16 @@ WORKERS_FOLDER: Final = "/etc/holdfast/workers"
 """Where the workers' holdfast.env expects its bundle, because systemd and Docker expand nothing in such a file."""
 
 _SERVICE_ENVIRONMENT: Final = b"""\
-# The option has no effect on a data directory in use. Without it, a cluster that has lost all directories does not start empty.
+# --bootstrap creates the cluster at its first start, and has no effect on a data directory in use. Delete this file afterwards,
+# so that a cluster that has lost all its data directories waits for a restore instead of starting empty.
 HOLDFAST_SERVE_OPTIONS=--bootstrap
 """
-_ENDPOINTS_LINE: Final = re.compile(rb"^export HOLDFAST_ENDPOINTS='[^'\n]+(?=')", re.MULTILINE)
+_ENDPOINTS_LINE: Final = re.compile(rb"^export HOLDFAST_ENDPOINTS='([^'\n]+)(?=')", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """What the bundles of the nodes are made from."""
+    """The nodes, configuration, secret and authority from which the bundles are built."""
 
     nodes: Sequence[Node]
     config_text: str = field(repr=False)
@@ -50,7 +51,7 @@ class Cluster:
     trusted: bytes
     """The certificates of all trusted authorities; there are two while one replaces the other."""
     base_text: str = field(repr=False)
-    """The operator's cluster.yml before any node was added."""
+    """The operator's cluster.yml before this command added nodes; install.sh may replace a file with that content."""
 
 
 def create_cluster(
@@ -71,7 +72,7 @@ def create_cluster(
 def build_node_bundles(
     cluster: Cluster, now: datetime, expiry: datetime, wheel: Mapping[str, bytes]
 ) -> Files:
-    """Return a bundle with new certificates for each node; `wheel` is the program's file, or empty."""
+    """Return a bundle with new certificates for each node; `wheel` maps the name of Holdfast's wheel to its content, if any."""
     return {
         f"{node.name}/{name}": content
         for node in cluster.nodes
@@ -129,6 +130,12 @@ def build_caller_bundles(cluster: Cluster, tokens: Mapping[str, str], directory:
         files[f"{identity}/ca.pem"] = cluster.trusted
         files[f"{identity}/{identity}.token"] = f"{tokens[identity]}\n".encode()
     return files
+
+
+def read_endpoints(script: bytes) -> set[str] | None:
+    """Return the URLs in an env.sh, or None if the operator has rewritten their line."""
+    line = _ENDPOINTS_LINE.search(script)
+    return None if line is None else set(line[1].decode(errors="replace").split(","))
 
 
 def append_endpoints(script: bytes, nodes: Sequence[Node]) -> bytes:

@@ -13,7 +13,6 @@ import fcntl
 import os
 import re
 import shutil
-import tempfile
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -34,12 +33,14 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
 PRIVATE_FOLDER_MODE: Final = 0o700
+STAGING_FOLDER: Final = "unfinished-holdfast-init"
+"""Where bundles are written before they are moved into place, so that a killed command leaves none that looks usable."""
 _UPDATE_FOLDER: Final = re.compile(r"update-([0-9]+)")
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """The arguments that a new cluster and an update have in common."""
+    """The arguments of `holdfast init` that apply to a new cluster and to an update."""
 
     directory: Path
     hosts: Sequence[str]
@@ -47,12 +48,12 @@ class Request:
     days: int
     """The lifetime of the nodes' certificates."""
     wheel: Mapping[str, bytes]
-    """The program's file name and content, or nothing."""
+    """The file name and the content of Holdfast's wheel, or empty without --wheel."""
 
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """The result of a request: `folder` has a bundle for each of `nodes`, of which `added` are new."""
+    """What `holdfast init` has written: `folder` has a bundle for each of `nodes`, of which `added` are new."""
 
     folder: Path
     operator: Path
@@ -95,6 +96,7 @@ def write_update(request: Request) -> Written:
     operator = _find_operator_bundle(directory)
     with _lock_folder(operator):
         cluster, warnings = _load_cluster(operator)
+        warnings += _find_endpoint_warnings(operator / "env.sh", cluster.nodes)
         added = hosts.plan_added_nodes(request.hosts, cluster.nodes)
         edits: dict[Path, bytes] = {}
         if added:
@@ -103,12 +105,25 @@ def write_update(request: Request) -> Written:
             edits, edit_warnings = _plan_edits(operator, text, added)
             warnings += edit_warnings
         expiry, certificate_warnings = _plan_certificates(cluster, request)
-        matches = (_UPDATE_FOLDER.fullmatch(each.name) for each in directory.iterdir())
-        folder = directory / f"update-{max((int(m[1]) for m in matches if m), default=0) + 1}"
+        folder = _choose_update_folder(directory)
         files = contents.build_node_bundles(cluster, request.now, expiry, request.wheel)
         with _create_tree(folder, files):
             _replace_files(edits)
     return Written(folder, operator, cluster.nodes, added, expiry, warnings + certificate_warnings)
+
+
+def _choose_update_folder(directory: Path) -> Path:
+    """Return the `update-N` after the last finished one, which replaces any that a killed command has begun."""
+    numbers = (
+        int(match[1])
+        for each in directory.iterdir()
+        if (match := _UPDATE_FOLDER.fullmatch(each.name)) and not _has_only_staging(each)
+    )
+    return directory / f"update-{max(numbers, default=0) + 1}"
+
+
+def _has_only_staging(folder: Path) -> bool:
+    return (folder / STAGING_FOLDER).is_dir() and len(list(folder.iterdir())) == 1
 
 
 def _plan_certificates(cluster: Cluster, request: Request) -> tuple[datetime, list[str]]:
@@ -136,6 +151,18 @@ def _plan_edits(
     return {**edits, script: after}, []
 
 
+def _find_endpoint_warnings(script: Path, nodes: Sequence[Node]) -> list[str]:
+    """Return a warning if env.sh names other nodes than cluster.yml, as it does after a node was moved or removed."""
+    named = contents.read_endpoints(script.read_bytes()) if script.exists() else None
+    urls = {node.url for node in nodes}
+    if named is None or named == urls:
+        return []
+    differing = ", ".join(sorted(named ^ urls))
+    return [
+        f"{script} and cluster.yml differ in {differing}; correct HOLDFAST_ENDPOINTS there and for the workers"
+    ]
+
+
 def _find_operator_bundle(directory: Path) -> Path:
     for folder in (directory / OPERATOR, directory):
         if (folder / "ca.key").exists():
@@ -147,7 +174,7 @@ def _find_operator_bundle(directory: Path) -> Path:
 
 
 def _load_cluster(operator: Path) -> tuple[Cluster, list[str]]:
-    """Read the operator's bundle, and return it with warnings about settings that ignore the new certificates."""
+    """Read the operator's bundle, and return it with the warnings about its cluster.yml."""
     path = operator / "cluster.yml"
     loaded = config.load(path, {})
     if loaded.secondary_secret is not None:
@@ -171,7 +198,9 @@ def _load_cluster(operator: Path) -> tuple[Cluster, list[str]]:
         raise BundleError(
             f"ca.pem and ca.key in {operator} cannot sign: {error}; put back the files that `holdfast init` wrote"
         ) from None
-    warnings = []
+    # The number of nodes is judged later, with those that are added.
+    of_topology = topology_warnings(loaded.nodes)
+    warnings = [each for each in loaded.list_warnings() if each not in of_topology]
     for setting, suffix in (("raft_tls", ".pem"), ("http_tls", "-http.pem")):
         tls, issued = getattr(loaded, setting), f"tls/{{node}}{suffix}"
         if tls is None or not tls.files_for_node("{node}").certificate.match(issued):
@@ -203,26 +232,35 @@ def _create_tree(directory: Path, files: Files) -> Iterator[None]:
             if not os.path.lexists(folder):
                 _create_folder(folder)
                 undo.callback(_remove_if_empty, folder)
-        with _lock_folder(directory):
-            if (found := next(directory.iterdir(), None)) is not None:
-                raise FileExistsError(
-                    errno.EEXIST,
-                    f"is not empty (it has {found.name}), and nothing was overwritten. Choose another --directory, or "
-                    "change its cluster with --add or --renew",
-                    str(directory),
-                )
-            # Bundles appear only when all are written, so that a killed command leaves none that looks usable.
-            staging = Path(tempfile.mkdtemp(prefix="unfinished-", dir=directory))
-            undo.callback(_remove, staging)
-            staging.chmod(PRIVATE_FOLDER_MODE)
+        with _lock_folder(directory), contextlib.ExitStack() as undo_writes:
+            staging = directory / STAGING_FOLDER
+            if _has_only_staging(directory):  # a running command would hold the lock
+                _remove(staging)
+            _require_empty(directory)
+            undo_writes.callback(_remove, staging)
+            _create_folder(staging)
             _write_files(staging, files)
             for entry in list(staging.iterdir()):
-                undo.callback(_remove, directory / entry.name)
+                undo_writes.callback(_remove, directory / entry.name)
                 entry.rename(directory / entry.name)
             staging.rmdir()
             _sync_folder(directory)
             yield
+            undo_writes.pop_all()
         undo.pop_all()
+
+
+def _require_empty(directory: Path) -> None:
+    """Raise `FileExistsError` if the directory has content, with the remedy that fits it."""
+    if not (names := sorted(each.name for each in directory.iterdir())):
+        return
+    remedy = "Choose another --directory"
+    if STAGING_FOLDER in names:
+        remedy = "An interrupted `holdfast init` has left incomplete bundles there; delete them"
+    elif OPERATOR in names:
+        remedy += ", or change its cluster with --add or --renew"
+    detail = f"is not empty (it has {names[0]}), and nothing was overwritten. {remedy}"
+    raise FileExistsError(errno.EEXIST, detail, str(directory))
 
 
 def _write_files(root: Path, files: Files) -> None:
@@ -257,7 +295,11 @@ def _replace_file(path: Path, content: bytes) -> None:
 
 
 def _create_folder(folder: Path) -> None:
-    folder.mkdir(PRIVATE_FOLDER_MODE)
+    try:
+        folder.mkdir(PRIVATE_FOLDER_MODE)
+    except OSError as error:
+        detail = f"no folder can be created there ({error.strerror}); correct that, or choose another --directory"
+        raise OSError(error.errno, detail, str(folder.parent)) from None
     folder.chmod(PRIVATE_FOLDER_MODE)
 
 

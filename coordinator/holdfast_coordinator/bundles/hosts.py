@@ -110,7 +110,8 @@ def _identify(address: Address) -> tuple[str, int]:
 def _choose_names(hosts: Sequence[str], present: Sequence[Node]) -> list[str]:
     """Name the nodes n1, n2, ..., but let a host with such a name keep it.
 
-    Otherwise the HTTP certificate of the host n2 would name another node, to which the same authority gives the name n2.
+    A node's Raft certificate carries its node name, and its HTTP certificate its host. If the host n2 ran the node n1, its HTTP
+    certificate could pass for the Raft certificate of the node n2.
     """
     taken = {node.name.lower() for node in present}
     highest = max((int(m[1]) for name in taken if (m := _NODE_NAME.fullmatch(name))), default=0)

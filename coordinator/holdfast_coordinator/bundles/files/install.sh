@@ -146,7 +146,7 @@ if ! systemctl --quiet is-enabled "holdfast@$node"; then
   echo "$node is running. When all nodes are, run: holdfast doctor"
 elif systemctl --quiet is-active "holdfast@$node"; then
   systemctl reload "holdfast@$node"
-  echo "$node was told to reload; holdfast doctor reports a file that it has refused"
+  echo "$node was told to reload. To see whether all nodes have applied their files, run: holdfast doctor"
 else
   echo "$node is installed, but stopped. Start it with: systemctl start holdfast@$node"
 fi

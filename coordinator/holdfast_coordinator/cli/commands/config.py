@@ -76,6 +76,7 @@ def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
       2  the file is invalid or missing
     """
     from holdfast_coordinator.cli import placeholder_check
+    from holdfast_coordinator.config import Address
 
     path = resolve_config_path(file or config_path)
     loaded = load_config(path)
@@ -93,5 +94,5 @@ def check(file: Path | None, config_path: Path | None, as_json: bool) -> None:
     tolerance = f"survives the loss of {spare}" if spare else "not available when a node is lost"
     click.echo(f"{path} is good: cluster {loaded.cluster} with {count}, {tolerance}")
     for node in nodes:
-        addresses = ", ".join(f"{what} {host}:{port}" for what, host, port in node.listens)
+        addresses = ", ".join(f"{what} {Address(host, port)}" for what, host, port in node.listens)
         click.echo(f"  {node.name}: {addresses}")

@@ -24,8 +24,9 @@ if TYPE_CHECKING:
 CLUSTER_NAME_DEFAULT: Final = "holdfast"
 CERTIFICATE_DAYS_DEFAULT: Final = 365
 CERTIFICATE_DAYS_MAX: Final = 3650
-"""The lifetime of a new authority."""
+"""The longest lifetime of a certificate: ten years, like that of a new authority."""
 _WHEEL_NAME: Final = re.compile(r"holdfast_locks-[\w.+!-]+\.whl")
+_WHEEL_STEP: Final = "   A machine without /opt/holdfast needs the wheel in that folder (from a clone): pip wheel --no-deps ."
 
 
 @click.command(short_help="Write the bundles that set up a secured cluster.")
@@ -110,7 +111,7 @@ def init(
     if as_json:
         print_json(_summarize(written))
         return
-    steps = _list_update_steps(written) if adds or renews else _list_first_steps(written, wheel)
+    steps = (_list_update_steps if adds or renews else _list_first_steps)(written, wheel)
     for line in (*_list_node_bundles(written), *steps):
         print_line(line)
 
@@ -156,21 +157,24 @@ def _list_node_bundles(written: Written) -> list[str]:
 
 
 def _list_first_steps(written: Written, wheel: Path | None) -> list[str]:
-    without_wheel = [
-        "   A machine without /opt/holdfast also needs the wheel in that folder: pip wheel --no-deps ."
-    ]
     return [
         "  workers/   for programs that take locks; after `. workers/env.sh`, holdfast.connect() needs no argument",
         "  operator/  for you alone: it has the authority's key. Back it up",
         "Next:",
         _format_install_step(written),
-        *(without_wheel if wheel is None else ()),
+        *([_WHEEL_STEP] if wheel is None else ()),
         f"2. {_format_source_command(written)} && holdfast doctor",
     ]
 
 
-def _list_update_steps(written: Written) -> list[str]:
+def _list_update_steps(written: Written, wheel: Path | None) -> list[str]:
     steps = ["Next:", _format_install_step(written)]
+    if wheel is not None:
+        steps.append(
+            "   The wheel is installed only where /opt/holdfast is missing; to upgrade a node, see docs/operations/upgrading.md"
+        )
+    elif written.added:
+        steps.append(_WHEEL_STEP)
     if not written.added:
         return [
             *steps,
