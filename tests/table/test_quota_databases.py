@@ -15,6 +15,7 @@ from holdfast.table import (
     Origin,
     Queued,
     Quota,
+    Release,
     check_invariants,
 )
 from holdfast.table.operations import RedisTransaction, RedisWrite
@@ -68,3 +69,12 @@ def test_client_and_redis_port_count_alike_from_level_8_and_as_before_below_it(
     client.acquire("redis-db/2/pay/1", "a")
     port.apply(RedisTransaction((RedisWrite("redis-db/2/pay/1", b"me", 5_000),)))
     assert (client.holds, port.holds) == (of_client, of_port)
+
+
+def test_rise_to_level_8_recounts_the_locks_that_are_held():
+    tenant = Tenant("pay/", level=7)
+    granted = tenant.acquire("redis-db/2/pay/1", "a")
+    tenant.level = 8
+    assert tenant.acquire("pay/2", "b").limit == "quota.holds:pay/"
+    tenant.apply(Release("a", granted.token))
+    assert tenant.holds == 0

@@ -356,7 +356,7 @@ def _check_certificates(poll: ClusterPoll, now_ms: int) -> list[Finding]:
             if days < CERTIFICATE_DAYS_WARNING:
                 detail = "has expired" if days < 0 else f"expires in {days:.1f} days"
                 severity: Severity = "bad" if days < CERTIFICATE_DAYS_BAD else "warning"
-                advice = "replace the certificate file; new connections use it without a restart"
+                advice = "replace the certificate file (holdfast init --renew); new connections use it without a restart"
                 findings.append(
                     Finding("certificates", severity, (report.node,), f"{what} {detail}", advice)
                 )

@@ -43,6 +43,7 @@ from holdfast.table import (
     limit_rules,
     operations,
     operator_rules,
+    quotas,
     redis_migration,
     redis_rules,
     rules,
@@ -158,6 +159,7 @@ class Machine:
                 yield from doubts.add_details_to_closed_keys(state)
                 transfer_rules.start_period_after_restore(state)
             state.level = entry.level
+            yield from quotas.rebuild_usage(state)  # which keys a quota counts depends on the level
         before_ms = state.cluster_time_ms
         self._advance_time(entry)
         rest, newer_boots = self._deduplicate_and_renew_sessions(entry, out)
