@@ -1,5 +1,6 @@
 """The store's files survive crashes, travel with their snapshot, and stop the node when they are damaged."""
 
+import hashlib
 import json
 import os
 import random
@@ -179,6 +180,47 @@ def test_damaged_database_files_are_found_by_a_snapshot_and_at_the_start(node, d
         node.build_snapshot()
     with pytest.raises(SnapshotError, match=r"its store file .*/store-.*empty data directory"):
         restart(node)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "harm"),
+    [
+        ("records/OPTIONS-*", lambda path: flip_bit(path, 5)),
+        ("records/IDENTITY", lambda path: flip_bit(path, 5)),
+        ("order/*.sst", lambda path: flip_bit(path, 5)),
+        ("order/CURRENT", os.unlink),
+    ],
+    ids=["options", "identity", "small table", "missing"],
+)
+def test_damage_between_verifying_and_cloning_a_store_fails_the_snapshot(
+    node, monkeypatch, pattern, harm
+):
+    path, clone = max(node.store_path.glob(pattern)), attachments.clone_directory
+
+    def harm_then_clone(*arguments):
+        harm(path)
+        clone(*arguments)
+
+    monkeypatch.setattr(attachments, "clone_directory", harm_then_clone)
+    node.complete("more")
+    with pytest.raises(AttachmentsDamaged, match=str(path)):
+        node.build_snapshot()
+
+
+def test_sealing_keeps_the_digest_only_of_table_files_with_the_same_name_and_size(tmp_path):
+    folder = tmp_path / "store" / "records"
+    folder.mkdir(parents=True)
+    for name in ("1.sst", "2.sst", "3.sst", "CURRENT"):
+        (folder / name).write_bytes(b"old")
+    cloned = attachments.seal_directory(folder.parent, ())
+    (folder / "3.sst").unlink()
+    written = {"1.sst": b"bad", "2.sst": b"longer", "4.sst": b"new", "CURRENT": b"new"}
+    for name, content in written.items():
+        (folder / name).write_bytes(content)
+    assert attachments.seal_directory(folder.parent, cloned) == tuple(
+        (f"records/{name}", len(content), hashlib.sha256(content).digest())
+        for name, content in (written | {"1.sst": b"old"}).items()
+    )
 
 
 def test_a_read_of_a_corrupt_block_reports_damage_and_gives_no_answer(node):

@@ -30,7 +30,11 @@ from typing import TYPE_CHECKING, Annotated, Final, NamedTuple, Protocol
 
 import msgspec
 
-from holdfast_coordinator.raft.errors import AttachedFileError, SnapshotFileError
+from holdfast_coordinator.raft.errors import (
+    AttachedFileError,
+    AttachmentsDamaged,
+    SnapshotFileError,
+)
 from holdfast_coordinator.raft.storage import disk
 
 if TYPE_CHECKING:
@@ -187,13 +191,14 @@ def _raise_for_damage(directory: Path, damage: Mapping[str, str]) -> None:
 def clone_directory(source: Path, manifest: Manifest, target: Path) -> None:
     """Create `target` with the attached files of `source`. Large files are hard links, which must not be modified.
 
-    If an expendable file is damaged, or `source` is marked so, all of them are hashed and `target` gets a `DAMAGE_FILE`.
+    The copies are verified, because `seal_directory` would give a damaged one a new, matching digest. If an expendable file is
+    damaged, or `source` is marked so, all expendable files are hashed and `target` gets a `DAMAGE_FILE`.
+
+    Raises:
+        AttachmentsDamaged: A file that is not expendable is damaged.
+        OSError: A disk operation failed for another reason.
     """
-    expendable = [each for each in manifest if each.is_expendable]
-    is_suspect = (source / DAMAGE_FILE).exists() or find_damage(
-        source, expendable, thoroughly=False
-    )
-    damage = find_damage(source, expendable, thoroughly=True) if is_suspect else {}
+    damage = {}
     target.mkdir(disk.DIRECTORY_MODE)
     for each in manifest:
         old, new = source / each.path, target / each.path
@@ -201,11 +206,16 @@ def clone_directory(source: Path, manifest: Manifest, target: Path) -> None:
         try:
             link_or_copy(old, new)
         except OSError as error:
-            if not each.is_expendable:
-                raise
+            if not (each.is_expendable or find_damage(source, [each], thoroughly=True)):
+                raise  # the write has failed, not the read
             damage[each.path] = _describe_unreadable_file(error)
-    if is_suspect or damage:
-        mark_damage(target, damage)
+    damage = find_damage(target, manifest, thoroughly=False) | damage
+    for path, reason in damage.items():
+        if not is_expendable(path):
+            raise AttachmentsDamaged.because(f"{source / path} {reason}")
+    if damage or (source / DAMAGE_FILE).exists():
+        expendable = [each for each in manifest if each.is_expendable]
+        mark_damage(target, find_damage(target, expendable, thoroughly=True) | damage)
 
 
 def mark_damage(directory: Path, damage: Mapping[str, str]) -> None:
@@ -237,12 +247,12 @@ def _try_to_link(old: Path, new: Path) -> bool:
 
 
 def seal_directory(directory: Path, cloned: Manifest) -> Manifest:
-    """Sync a directory's files and return their manifest. Large table files that are still those of `cloned` keep their digest."""
-    known = {
-        (each.path, each.size): each
-        for each in cloned
-        if each.size > SMALL_FILE_BYTES and each.path.endswith(TABLE_SUFFIX)
-    }
+    """Sync a directory's files and return their manifest.
+
+    A table file with the path and size of one in `cloned` keeps that digest. It is not read again, and damage to it stays
+    detectable. Every other file is hashed.
+    """
+    known = {(each.path, each.size): each for each in cloned if each.path.endswith(TABLE_SUFFIX)}
     manifest = []
     for folder in sorted(directory.iterdir()):
         files = disk.OsDirectory(folder)
