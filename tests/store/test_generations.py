@@ -170,8 +170,10 @@ def test_every_file_and_directory_is_synced_before_the_commit(node, tmp_path, mo
         lambda node: table_file(node).unlink(),
         lambda node: os.truncate(table_file(node), 30_000),
         lambda node: flip_bit(next(node.store_path.glob("records/MANIFEST-*")), -1),
+        lambda node: shutil.rmtree(node.store_path / "order"),
+        lambda node: os.truncate(node.store_path / "records" / "CURRENT", 0),
     ],
-    ids=["no store", "no table", "short table", "wrong manifest"],
+    ids=["no store", "no table", "short table", "wrong manifest", "no folder", "empty file"],
 )
 def test_damaged_database_files_are_found_by_a_snapshot_and_at_the_start(node, damage):
     node.complete("more")
@@ -180,6 +182,25 @@ def test_damaged_database_files_are_found_by_a_snapshot_and_at_the_start(node, d
         node.build_snapshot()
     with pytest.raises(SnapshotError, match=r"its store file .*/store-.*empty data directory"):
         restart(node)
+    found = recovery.find_repairable_damage(node.journal, node.snapshots)
+    assert (found.index, found.payload is None) == (node.snapshots.newest.index, False)
+
+
+def test_store_of_a_missing_snapshot_file_is_kept_until_a_later_snapshot_replaces_it(node):
+    orphan, path = node.store_path, node.snapshots.path(node.snapshots.newest.index)
+    node.complete("more")
+    name, info = node.build_snapshot()
+    path.unlink()
+    with pytest.raises(AttachmentsDamaged, match=f"{path}: the snapshot cannot be read"):
+        node.build_snapshot()
+    store = snapshots.SnapshotStore(node.directory.files, cluster="c", life=2)
+    store.commit_temporary(name, info)
+    store.remove_temporary_files()
+    assert orphan.exists()
+    store.remove_older_snapshots()
+    assert store.list_attachment_directories() == [
+        store.attachments_path(store.path(info.index).name)
+    ]
 
 
 @pytest.mark.parametrize(

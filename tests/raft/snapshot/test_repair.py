@@ -12,6 +12,7 @@ from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, Compactor
 from holdfast_coordinator.raft.snapshot.repair import WAITING_AFTER_SECONDS
 from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES, file_name
+from holdfast_coordinator.raft.storage.disk import replace_file
 
 
 class RepairableListHost(ListHost):
@@ -177,6 +178,39 @@ def test_node_with_a_corrupt_snapshot_starts_in_repair_with_its_log(nodes, offse
     nodes.cluster.start(nodes.second)
     nodes.assert_healed(11)
     assert nodes.lives[nodes.second].kernel.stats.repairs == 0
+
+
+@pytest.mark.parametrize("keeps_older", [False, True])
+def test_node_whose_snapshot_file_is_missing_starts_in_repair_with_its_log_and_vote(
+    nodes, keeps_older
+):
+    life = nodes.lives[nodes.second]
+    files, (older,) = life.directory.files, life.names
+    content = life.disk.file_contents(PATH, older)
+    files.remove(file_name(life.take_snapshot().index))
+    if keeps_older:
+        replace_file(files, older, content)
+    files.sync()
+    before = life.journal[:], life.kernel.term, life.journal.getVotedForNodeId()
+    nodes.crash(nodes.second)
+    nodes.cluster.start(nodes.second)
+    life = nodes.lives[nodes.second]
+    assert "the snapshot of the earlier entries is missing" in life.kernel.damage
+    assert (life.journal[:], life.kernel.term, life.journal.getVotedForNodeId()) == before
+    nodes.crash(nodes.third)
+    nodes.commit(1)
+    nodes.assert_healed(11)
+    assert life.names == [file_name(life.store.newest.index)]
+
+
+def test_node_whose_journal_ends_before_its_damaged_snapshot_does_not_start(nodes):
+    life = nodes.lives[nodes.second]
+    (name,) = life.names
+    life.directory.files.rename(name, file_name(life.kernel.last_index + 1))
+    life.directory.files.sync()
+    nodes.crash(nodes.second)
+    with pytest.raises(SnapshotError, match="ready majority"):
+        nodes.cluster.start(nodes.second)
 
 
 def test_leader_whose_snapshot_a_peer_refuses_is_repaired_too(nodes, caplog):

@@ -421,6 +421,7 @@ class SnapshotStore:
         self._cluster = cluster
         self._boot = life
         self._temporary_count = 0
+        self._may_have_orphans = True
 
     @property
     def is_suspect(self) -> bool:
@@ -471,15 +472,17 @@ class SnapshotStore:
         Of large attachments only the size is checked; the scrub reads them.
 
         Raises:
-            SnapshotFileError: The file or an attachment is damaged, or the file is misnamed or from another cluster.
-            SnapshotError: The file cannot be read.
+            SnapshotFileError: The file or an attachment is missing or damaged, or the file is misnamed or from another cluster.
+            SnapshotError: The file cannot be read for lack of resources or rights.
         """
         try:
             with closing(self._files.open(file_name(index))) as file:
                 header = verify_snapshot_file(file)
                 payload, manifest = _read_payload(file, header.info), _read_manifest(file)
         except OSError as error:
-            raise SnapshotError(f"{self.path(index)} cannot be read: {error}") from error
+            if error.errno in attachments.ERRNOS_WITHOUT_DAMAGE:
+                raise SnapshotError(f"{self.path(index)} cannot be read: {error}") from error
+            raise SnapshotFileError(f"the snapshot cannot be read: {error.strerror}") from error
         if header.cluster != self._cluster:
             raise SnapshotFileError(
                 f"the snapshot belongs to cluster {header.cluster}, not to {self._cluster}"
@@ -563,19 +566,27 @@ class SnapshotStore:
     def remove_older_snapshots(self) -> None:
         """Remove all snapshots older than the current one, with their attachments; trim or reset the journal first."""
         if (newest := self.newest) is not None:
+            if self._may_have_orphans:  # the node has started in repair
+                self._remove_directories(self._take_orphans())
             older = [file_name(index) for index in self.snapshot_indices() if index < newest.index]
             self._remove_matching({*older, *map(attachments_name, older)}.__contains__)
 
     def remove_temporary_files(self) -> None:
-        """Remove temporary files and orphaned attachments; safe only at startup, before any writer exists."""
+        """Remove unfinished snapshots and attachments; safe only at startup, before any writer exists."""
+        self._remove_matching(is_temporary, in_background=False)
+
+    def remove_orphaned_attachments(self) -> None:
+        """Remove the attachments that have no snapshot file, once the node has found a state to start from.
+
+        Without such a state, they may be the store of a lost snapshot file, which an operator can still put back.
+        """
+        self._remove_matching(self._take_orphans().__contains__, in_background=False)
+
+    def _take_orphans(self) -> list[str]:
+        """Return the names of the attachment directories that have no snapshot file. The caller removes them."""
+        self._may_have_orphans = False
         needed = {attachments_name(file_name(index)) for index in self.snapshot_indices()}
-        self._remove_matching(
-            lambda name: (
-                is_temporary(name)
-                or (_ATTACHMENTS_PATTERN.fullmatch(name) is not None and name not in needed)
-            ),
-            in_background=False,
-        )
+        return [path.name for path in self.list_attachment_directories() if path.name not in needed]
 
     def set_aside(self, name: str) -> Path | None:
         """Give the directory `name`, if it exists, a temporary name that the next start removes, and return its new path."""
@@ -588,8 +599,12 @@ class SnapshotStore:
 
     def remove_all_attachments(self) -> None:
         """Remove the attachments of every snapshot, after which only a peer's snapshot can restore the state."""
+        self._remove_directories([path.name for path in self.list_attachment_directories()])
+
+    def _remove_directories(self, names: list[str]) -> None:
+        """Free the names of some directories at once, and their space in the background."""
         try:
-            aside = [self.set_aside(path.name) for path in self.list_attachment_directories()]
+            aside = [self.set_aside(name) for name in names]
         except OSError as error:
             raise SnapshotError(
                 f"the store in {self._files.path} cannot be removed: {error}; check the disk"

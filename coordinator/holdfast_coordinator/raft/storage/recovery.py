@@ -15,8 +15,8 @@ Each point at which a crash can occur, and how startup handles it (D1, D8 and D1
 The last entry of a locally taken snapshot is therefore always in the journal. That of a leader's snapshot may be
 missing, in which case the snapshot determines what is committed. Any other state means data loss, and stops startup.
 
-If only the snapshot is damaged, the journal is still this node's whole Raft state, and the node may start in repair
-(snapshot/repair.py).
+If only the snapshot is damaged or missing, the journal and the vote are still this node's whole Raft state, and the node may
+start in repair (snapshot/repair.py).
 """
 
 from __future__ import annotations
@@ -53,19 +53,30 @@ class RestoredSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class DamagedSnapshot:
-    """A newest snapshot that cannot be used, although the journal continues from it."""
+    """The damaged or missing snapshot from which an intact journal continues."""
 
     index: int
+    """The snapshot's last entry or, if its file is missing, the journal's first."""
     reason: str
     payload: bytes | None
     """The payload, if only attachments are damaged."""
 
 
 def find_repairable_damage(journal: Any, store: SnapshotStore) -> DamagedSnapshot | None:
-    """Return the newest snapshot's damage if the journal has that snapshot's last entry; change no file."""
+    """Return what is wrong with the snapshot from which the journal continues; change no file.
+
+    Returns:
+        None if that snapshot is intact, or if the journal has lost entries, which no peer's snapshot can make up for.
+    """
     index = next(iter(store.snapshot_indices()), 0)
-    if not len(journal) or not journal[0][1] <= index <= message_filter.last_index(journal):
+    if not len(journal) or index > message_filter.last_index(journal):
         return None
+    if index < (first := journal[0][1]):
+        return (
+            DamagedSnapshot(first, _describe_missing_snapshot(store, first), None)
+            if first > 1
+            else None
+        )
     payload = None
     try:
         payload = store.load(index, checks_attachments=False)[1]
@@ -86,6 +97,7 @@ def recover_from_snapshot(journal: Any, store: SnapshotStore) -> RestoredSnapsho
             reset_log_to_snapshot(journal, restored.info)
         store.set_newest(restored.info)
     store.remove_temporary_files()
+    store.remove_orphaned_attachments()
     store.remove_older_snapshots()
     return restored
 
@@ -117,8 +129,7 @@ def select_snapshot(journal: Any, store: SnapshotStore) -> RestoredSnapshot | No
         )
     if len(journal) and journal[0][1] > 1:
         raise SnapshotError(
-            f"the journal in {store.path(1).parent} begins at entry {journal[0][1]}, and the snapshot of the earlier"
-            f" entries is missing. {_RECOVERY_ADVICE}"
+            f"{_describe_missing_snapshot(store, journal[0][1])}. {_RECOVERY_ADVICE}"
         )
     _log_damaged_snapshots(damaged)
     return None
@@ -160,6 +171,13 @@ def _is_continued_by_journal(
             f"snapshot {where} was taken from this journal, which now {found}{because}. {_RECOVERY_ADVICE}"
         )
     return False
+
+
+def _describe_missing_snapshot(store: SnapshotStore, first_index: int) -> str:
+    return (
+        f"the journal in {store.path(1).parent} begins at entry {first_index}, and the snapshot of the earlier entries is "
+        "missing"
+    )
 
 
 def _log_damaged_snapshots(damaged: list[str]) -> None:
