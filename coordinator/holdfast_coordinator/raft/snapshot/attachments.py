@@ -167,11 +167,11 @@ def find_damage(
             elif (thoroughly or size <= SMALL_FILE_BYTES) and _hash_file(path) != each.digest:
                 damage[each.path] = "is corrupt: wrong SHA-256"
         except OSError as error:
-            damage[each.path] = _describe_unreadable_file(error)
+            damage[each.path] = describe_unreadable_file(error)
     return damage
 
 
-def _describe_unreadable_file(error: OSError) -> str:
+def describe_unreadable_file(error: OSError) -> str:
     """Describe a failed read as damage, or raise it again if it has another cause."""
     if error.errno in ERRNOS_WITHOUT_DAMAGE:
         raise error
@@ -208,7 +208,7 @@ def clone_directory(source: Path, manifest: Manifest, target: Path) -> None:
         except OSError as error:
             if not (each.is_expendable or find_damage(source, [each], thoroughly=True)):
                 raise  # the write has failed, not the read
-            damage[each.path] = _describe_unreadable_file(error)
+            damage[each.path] = describe_unreadable_file(error)
     damage = find_damage(target, manifest, thoroughly=False) | damage
     for path, reason in damage.items():
         if not is_expendable(path):
@@ -487,4 +487,4 @@ def _read_pieces(
                 length -= len(piece)
                 yield piece
     except OSError as error:
-        damage[attached.path] = _describe_unreadable_file(error)
+        damage[attached.path] = describe_unreadable_file(error)

@@ -1,29 +1,37 @@
-"""The scrub: a paced background pass that compares the newest snapshot and its attachments with their SHA-256.
+"""The scrub: a paced background pass that verifies the files of a data directory.
 
-Without it, damage in data that nobody reads would be found only when another node needs a copy. Files are read in a thread,
-from the disk rather than the page cache. A pass follows each file into later snapshots, which share it; a file written during
-a pass has just been hashed, and is left to the next one.
+Without it, damage in data that nobody reads would be found only when another node needs a copy, or at the next start. Large files
+are read in a thread, and all come from the disk rather than the page cache.
+
+* The newest snapshot and its attachments are compared with their SHA-256. Damage starts a repair from a peer (repair.py). A pass
+  follows each file into later snapshots, which share it; a file written during a pass has just been hashed, and is skipped.
+* The journal, the vote and the other small files are compared with what the node has written. It still has their contents in
+  memory, so it rewrites a damaged one by itself. This part also runs during a repair, and after each failed snapshot, because
+  snapshots read the journal from the disk.
 """
 
 from __future__ import annotations
 
 import asyncio
-import errno
 import hashlib
 import logging
 import os
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
+
+from crc32c import crc32c
 
 from holdfast_coordinator.raft.errors import SnapshotFileError
 from holdfast_coordinator.raft.ports import RepairableHost
 from holdfast_coordinator.raft.snapshot import attachments, snapshots
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
     from pathlib import Path
 
     from holdfast_coordinator.raft.core.kernel import Kernel
+    from holdfast_coordinator.raft.storage.disk import RewritableFile
+    from holdfast_coordinator.raft.storage.journal import Journal, WrittenSegment
 
 log = logging.getLogger("holdfast_coordinator.raft.scrub")
 
@@ -34,9 +42,31 @@ BYTES_PER_SECOND_MIN: Final = 4 << 20
 FIRST_PASS_SECONDS: Final = 60.0
 """The time from the start of a node, or from a pass that could not finish, to the next pass."""
 
-_ERRNOS_OF_DAMAGE: Final = frozenset(
-    getattr(errno, name, errno.EIO) for name in ("EIO", "ENOENT", "ENOTDIR", "EBADMSG", "EUCLEAN")
-)
+_DIFFERS: Final = "differs from what the node has written"
+
+
+class FileOwner(Protocol):
+    """A component that has the contents of its small files in memory."""
+
+    def list_rewritable_files(self) -> list[RewritableFile]:
+        """Return those files. The result is valid until the event loop runs again."""
+
+
+@dataclass(frozen=True, slots=True)
+class RewritableState:
+    """The files of a data directory that a running node can write again from memory.
+
+    Attributes:
+        path: The data directory.
+        journal: The log.
+        owners: The owners of the small files.
+        count_failed_snapshots: Returns how many snapshots have failed since the start.
+    """
+
+    path: Path
+    journal: Journal
+    owners: Sequence[FileOwner]
+    count_failed_snapshots: Callable[[], int]
 
 
 @dataclass(slots=True)
@@ -50,7 +80,10 @@ class ScrubStats:
 
 
 class Scrubber:
-    """The scheduler of a node's scrub. A pass begins every `interval_seconds`, and at full speed if the store is suspect."""
+    """The scheduler of a node's scrub. A pass begins every `interval_seconds`, and at full speed if the store is suspect.
+
+    Without `rewritable`, only the snapshot and its attachments are verified.
+    """
 
     def __init__(
         self,
@@ -60,6 +93,7 @@ class Scrubber:
         *,
         clock: Callable[[], float],
         fail: Callable[[Exception], None],
+        rewritable: RewritableState | None = None,
     ) -> None:
         self.stats = ScrubStats(clock())
         self._store = store
@@ -67,15 +101,18 @@ class Scrubber:
         self._interval_seconds = interval_seconds
         self._clock = clock
         self._fail = fail
-        self._due_at = clock() + min(interval_seconds, FIRST_PASS_SECONDS)
+        self._rewritable = rewritable
+        self._store_due_at = clock() + min(interval_seconds, FIRST_PASS_SECONDS)
+        self._rewritable_due_at = self._store_due_at
+        self._failed_snapshots = 0
+        self._is_store_verified = self._has_rewritable_failed = False
+        """A pass counts once the store is verified and the last scrub of the rewritable files has succeeded."""
         self._retry_at = float("-inf")
         self._task: asyncio.Task[None] | None = None
 
     def start_if_due(self) -> None:
         """Start a pass if one is due; called about once a second."""
-        now = self._clock()
-        is_due = now >= self._retry_at and (now >= self._due_at or self._store.is_suspect)
-        if is_due and self._task is None and self._kernel.damage is None:
+        if self._task is None and (self._is_store_due() or self._is_rewritable_due()):
             self._task = asyncio.get_running_loop().create_task(self._run_pass(), name="scrub")
             self._task.add_done_callback(self._on_task_done)
 
@@ -90,28 +127,56 @@ class Scrubber:
         if not task.cancelled() and isinstance(error := task.exception(), Exception):
             self._fail(error)
 
+    def _is_store_due(self) -> bool:
+        now = self._clock()
+        is_due = now >= self._retry_at and (now >= self._store_due_at or self._store.is_suspect)
+        return is_due and self._kernel.damage is None
+
+    def _is_rewritable_due(self) -> bool:
+        return self._rewritable is not None and (
+            self._clock() >= self._rewritable_due_at
+            or self._rewritable.count_failed_snapshots() > self._failed_snapshots
+        )
+
     async def _run_pass(self) -> None:
-        store, began_at, suspicions = self._store, self._clock(), self._store.suspicions
-        manifest, repairs = store.manifest, self._kernel.stats.repairs
-        size = attachments.total_size(manifest)
+        began_at, rewritable = self._clock(), self._rewritable
+        size = attachments.total_size(self._store.manifest)
+        size += 0 if rewritable is None else rewritable.journal.disk_bytes
         pace = max(BYTES_PER_SECOND_MIN, 2 * size / self._interval_seconds)
+        await self._scrub_rewritable_if_due(pace)
         try:
-            await self._verify_snapshot_file()
-            for file in manifest:
-                reason = await self._find_damage(file, pace)
-                if self._kernel.damage is not None or self._kernel.stats.repairs != repairs:
-                    return
-                if reason is not None:
-                    self._report_attachment(file.path, reason)
+            if self._is_store_due() and await self._scrub_store(pace):
+                self._is_store_verified = True
+                self._store_due_at = began_at + self._interval_seconds
         except OSError as error:
-            self._retry_at = self._clock() + FIRST_PASS_SECONDS
-            log.warning("scrub_failed", extra={"reason": str(error)})
-            return
-        if self._kernel.damage is None:
-            store.verified_suspicions = suspicions
-            self._due_at = began_at + self._interval_seconds
+            self._retry_at = self._log_failure(error)
+        if self._is_store_verified and not self._has_rewritable_failed:
+            self._is_store_verified = False
             self.stats.finished_at = self._clock()
             self.stats.passes += 1
+
+    def _log_failure(self, error: OSError) -> float:
+        """Log an error that is not damage, such as a lack of descriptors or space, and return the time of the retry."""
+        log.warning("scrub_failed", extra={"reason": str(error)})
+        return self._clock() + FIRST_PASS_SECONDS
+
+    # The snapshot and its attachments.
+
+    async def _scrub_store(self, pace: float) -> bool:
+        """Verify the snapshot and its attachments at `pace` bytes a second; return False if a repair has interrupted that."""
+        store, kernel = self._store, self._kernel
+        manifest, suspicions, repairs = store.manifest, store.suspicions, kernel.stats.repairs
+        await self._verify_snapshot_file()
+        for file in manifest:
+            await self._scrub_rewritable_if_due(pace)  # a large store takes hours
+            reason = await self._find_damage(file, pace)
+            if kernel.damage is not None or kernel.stats.repairs != repairs:
+                return False
+            if reason is not None:
+                self._report_attachment(file.path, reason)
+        if kernel.damage is None:
+            store.verified_suspicions = suspicions
+        return kernel.damage is None
 
     async def _verify_snapshot_file(self) -> None:
         if (info := self._store.newest) is None:
@@ -122,7 +187,7 @@ class Scrubber:
         except (SnapshotFileError, OSError) as error:
             if self._store.newest is not info:
                 return
-            if isinstance(error, OSError) and error.errno not in _ERRNOS_OF_DAMAGE:
+            if isinstance(error, OSError) and error.errno in attachments.ERRNOS_WITHOUT_DAMAGE:
                 raise
             self.stats.damaged_files += 1
             self._kernel.report_damage(f"{path}: {error}")
@@ -137,9 +202,7 @@ class Scrubber:
             except OSError as error:
                 if store.newest is not info:
                     continue  # a later snapshot has replaced the directory
-                if error.errno not in _ERRNOS_OF_DAMAGE:
-                    raise
-                return f"{path} cannot be read: {error.strerror}"
+                return f"{path} {attachments.describe_unreadable_file(error)}"
             if not piece or offset > file.size:
                 if store.newest is not info:
                     continue  # a replaced file shrinks while it is removed
@@ -158,6 +221,67 @@ class Scrubber:
         else:
             self._kernel.report_damage(reason)
 
+    # The files that can be rewritten from memory.
+
+    async def _scrub_rewritable_if_due(self, pace: float) -> None:
+        if (state := self._rewritable) is None or not self._is_rewritable_due():
+            return
+        self._rewritable_due_at = self._clock() + self._interval_seconds
+        self._failed_snapshots = state.count_failed_snapshots()
+        try:
+            self._scrub_small_files(state)
+            await self._scrub_journal(state.journal, pace)
+        except OSError as error:
+            self._rewritable_due_at, self._has_rewritable_failed = self._log_failure(error), True
+        else:
+            self._has_rewritable_failed = False
+
+    def _scrub_small_files(self, state: RewritableState) -> None:
+        """Verify the small files and rewrite the damaged ones, without yielding, so that none changes meanwhile."""
+        for file in [each for owner in state.owners for each in owner.list_rewritable_files()]:
+            path = state.path / file.name
+            try:
+                reason = None if file.is_intact(_read_whole_file(path)) else _DIFFERS
+            except OSError as error:
+                reason = attachments.describe_unreadable_file(error)
+            if reason is not None:
+                self._rewrite(path, reason, file.rewrite)
+
+    async def _scrub_journal(self, journal: Journal, pace: float) -> None:
+        """Verify each segment that the journal has now, unless a snapshot removes it, and rewrite the journal at any damage."""
+        for path in list(journal.describe_segments()):
+            if (segment := journal.describe_segments().get(path)) is None:
+                continue
+            try:
+                reason = None if await _verify_segment(segment, pace) else _DIFFERS
+            except OSError as error:
+                reason = attachments.describe_unreadable_file(error)
+            if reason is not None and path in journal.describe_segments():
+                self._rewrite(path, reason, journal.rewrite)
+
+    def _rewrite(self, path: Path, reason: str, rewrite: Callable[[], None]) -> None:
+        self.stats.damaged_files += 1
+        log.error("file_damaged", extra={"reason": f"{path} {reason}"})
+        rewrite()
+        log.info("file_rewritten", extra={"file": str(path)})
+
+
+async def _verify_segment(segment: WrittenSegment, pace: float) -> bool:
+    """Return whether a journal segment has the size and the bytes that were written, or raise `OSError`."""
+    if segment.path.stat().st_size != segment.size:
+        return False
+    length = segment.size if segment.is_closed else segment.end
+    checksum = offset = 0
+    while offset < length:
+        piece = (await asyncio.to_thread(_read_from_disk, segment.path, offset))[: length - offset]
+        written = max(0, segment.end - offset)
+        if not piece or piece[written:].strip(b"\0"):
+            return False
+        checksum = crc32c(piece[:written], checksum)
+        offset += len(piece)
+        await asyncio.sleep(len(piece) / pace)
+    return checksum == segment.checksum
+
 
 def _verify_snapshot_on_disk(path: Path) -> None:
     with path.open("rb", buffering=0) as file:
@@ -169,6 +293,12 @@ def _read_from_disk(path: Path, offset: int) -> bytes:
     with path.open("rb", buffering=0) as file:
         _drop_cached_pages(file.fileno(), offset, PIECE_BYTES)
         return os.pread(file.fileno(), PIECE_BYTES, offset)
+
+
+def _read_whole_file(path: Path) -> bytes:
+    with path.open("rb") as file:
+        _drop_cached_pages(file.fileno(), 0, 0)
+        return file.read()
 
 
 def _drop_cached_pages(descriptor: int, offset: int, length: int) -> None:

@@ -30,6 +30,7 @@ from holdfast_coordinator.raft.storage.disk import (
     DirectoryLocked,
     Disk,
     OsDisk,
+    RewritableFile,
     read_file,
     replace_file,
 )
@@ -97,6 +98,14 @@ class DataDirectory:
         except EngineFailure:
             files.close()
             raise
+
+    def list_rewritable_files(self) -> list[RewritableFile]:
+        """Return the identity file and the boot counter, for the scrub."""
+        contents = {
+            IDENTITY_FILE: _encode_identity(self.cluster, self.node, self.id),
+            BOOT_COUNTER_FILE: _encode_boot_counter(self.boot),
+        }
+        return [RewritableFile.with_contents(self.files, *each) for each in contents.items()]
 
     def close(self) -> None:
         """Release the directory lock; close all files in the directory first."""
@@ -182,8 +191,12 @@ def _initialize_directory(
 
 def write_identity(files: Directory, *, cluster: str, node: str, identity: str) -> None:
     """Write `identity.json`, which marks a new data directory as complete and so must come last."""
+    replace_file(files, IDENTITY_FILE, _encode_identity(cluster, node, identity))
+
+
+def _encode_identity(cluster: str, node: str, identity: str) -> bytes:
     fields = {"format": FORMAT_VERSION, "cluster": cluster, "node": node, "id": identity}
-    replace_file(files, IDENTITY_FILE, (json.dumps(fields, indent=2) + "\n").encode())
+    return (json.dumps(fields, indent=2) + "\n").encode()
 
 
 def _make_room_and_count_boot(files: Directory, cluster: str) -> int:
@@ -216,8 +229,12 @@ def _increment_boot_counter(files: Directory) -> int:
 
 def write_boot_counter(files: Directory, boots: int) -> None:
     """Write the boot counter file, with its checksum, atomically."""
+    replace_file(files, BOOT_COUNTER_FILE, _encode_boot_counter(boots))
+
+
+def _encode_boot_counter(boots: int) -> bytes:
     number = b"%d" % boots
-    replace_file(files, BOOT_COUNTER_FILE, b"%s %08x\n" % (number, crc32c(number)))
+    return b"%s %08x\n" % (number, crc32c(number))
 
 
 def parse_boot_counter(text: bytes) -> int | None:

@@ -17,7 +17,8 @@ import sys
 import threading
 import time
 from contextlib import closing
-from typing import TYPE_CHECKING, Protocol
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -119,14 +120,39 @@ class Disk(Protocol):
         """Open the directory at `path`, creating it durably with owner-only access if it is missing."""
 
 
+class RewritableFile(NamedTuple):
+    """A small file of a data directory that its running node can write again from memory, if the scrub finds it damaged."""
+
+    name: str
+    is_intact: Callable[[bytes], bool]
+    """Checks the contents that were just read from the disk."""
+    rewrite: Callable[[], None]
+    """Replaces the file atomically. After an `OSError` the node may go on; after an `EngineFailure` it must stop."""
+
+    @classmethod
+    def with_contents(cls, directory: Directory, name: str, data: bytes) -> RewritableFile:
+        """Describe a file that must contain exactly `data`."""
+        return cls(name, data.__eq__, partial(replace_file, directory, name, data))
+
+
 def replace_file(directory: Directory, name: str, data: bytes) -> None:
     """Replace a file's contents atomically, so that a crash leaves either the old or the new file.
 
     The data is synced under a temporary name and then renamed.
     """
+    write_temporary_file(directory, name, data)
+    commit_temporary_file(directory, name)
+
+
+def write_temporary_file(directory: Directory, name: str, data: bytes) -> None:
+    """Write and sync the future contents of the file `name` under a temporary name."""
     with closing(directory.create(name + TEMPORARY_SUFFIX)) as file:
         file.write(0, data)
         file.sync()
+
+
+def commit_temporary_file(directory: Directory, name: str) -> None:
+    """Durably replace the file `name` by its temporary file, which must be synced."""
     directory.rename(name + TEMPORARY_SUFFIX, name)
     directory.sync()
 

@@ -16,21 +16,37 @@ A deletion is also an append (segments.py), so it is never partial and a deleted
 
 Startup discards a torn tail: a group whose sync never returned. To distinguish that from corruption, an idle or
 stopping node seals the last group by appending an empty one. Damage before a complete group is never a torn tail.
+
+A running node has the whole log in memory. If its scrub finds a segment damaged, `rewrite` replaces all segments by one copy.
 """
 
 from __future__ import annotations
 
+import errno
 import time
-from typing import TYPE_CHECKING, NoReturn
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, NamedTuple, NoReturn
+
+from crc32c import crc32c
 
 from holdfast_coordinator.raft.errors import REPLACEMENT_ADVICE, JournalError
 from holdfast_coordinator.raft.storage import segments
-from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX, File, read_file, replace_file
+from holdfast_coordinator.raft.storage.disk import (
+    SPARE_BYTES,
+    TEMPORARY_SUFFIX,
+    File,
+    RewritableFile,
+    commit_temporary_file,
+    read_file,
+    replace_file,
+    write_temporary_file,
+)
 from holdfast_coordinator.raft.storage.segments import Entry, GroupHeader, SegmentHeader
 from holdfast_coordinator.raft.storage.vote import VOTE_FILE, VoteFile
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from pathlib import Path
 
     from holdfast_coordinator.raft.storage.datadir import DataDirectory
 
@@ -60,6 +76,17 @@ _RECOVERY_ADVICE = (
     "Nothing was changed. Restore the file from a copy of this node's disk made after it last ran. Or, "
     + REPLACEMENT_ADVICE
 )
+
+
+class WrittenSegment(NamedTuple):
+    """What a segment file must contain: `end` bytes with the CRC-32C `checksum`, in a file of `size` bytes."""
+
+    path: Path
+    size: int
+    end: int
+    checksum: int
+    is_closed: bool = False
+    """Whether a later segment follows, so that the rest of the file must stay zero."""
 
 
 class Journal(list[Entry]):
@@ -111,8 +138,8 @@ class Journal(list[Entry]):
         self._written_bytes = 0  # the end of the written part of the segment, zeros included
         # Pairs of segment number and the lowest index whose current entry is in that segment or a later one.
         self._segment_starts: list[tuple[int, int]] = []
-        # Bytes of each segment but the newest, whose size is `_reserved_bytes`.
-        self._closed_bytes: dict[int, int] = {}
+        self._checksum = 0  # of the segment's bytes before `_offset`
+        self._closed_segments: dict[int, WrittenSegment] = {}  # all but the newest, by number
         self._is_torn = False
         self._last_group = (segments.GROUPS_OFFSET, b"")
         """The offset and bytes of the last group of journal records found at startup."""
@@ -142,7 +169,7 @@ class Journal(list[Entry]):
     @property
     def disk_bytes(self) -> int:
         """The total size of the segment files, including preallocated space."""
-        return sum(self._closed_bytes.values()) + self._reserved_bytes
+        return sum(each.size for each in self._closed_segments.values()) + self._reserved_bytes
 
     # -- pysyncobj's protocol ------------------------------------------------------------------
 
@@ -284,17 +311,21 @@ class Journal(list[Entry]):
             if len(self._segment_starts) > 1:
                 self._remove_unused_segments()
         except BaseException as error:
-            self._failure = f"{self._files.path}: a write of the journal failed ({error})"
-            self._is_changed = True
-            if not isinstance(error, OSError):
-                raise
+            self._record_failure(error)
+            raise
+        self.sync_count += 1
+        if self.sync_observer is not None:
+            self.sync_observer(self._clock() - started_at)
+
+    def _record_failure(self, error: BaseException) -> None:
+        """Make the journal refuse all further changes, and raise `JournalError` if `error` is an `OSError`."""
+        self._failure = f"{self._files.path}: a write of the journal failed ({error})"
+        self._is_changed = True
+        if isinstance(error, OSError):
             raise JournalError(
                 f"{self._failure}; the node is stopping, and unacknowledged writes may be lost. Free disk space or "
                 "repair the disk, then start the node again"
             ) from error
-        self.sync_count += 1
-        if self.sync_observer is not None:
-            self.sync_observer(self._clock() - started_at)
 
     def _raise_if_failed(self) -> None:
         if self._failure is not None:
@@ -336,7 +367,7 @@ class Journal(list[Entry]):
         data, chain = segments.encode_group(header, entries, self._chain_crc, self._directory_id)
         if segments.GROUPS_OFFSET < self._offset > self._segment_bytes - len(data):
             self._begin_segment()
-        end = self._offset + len(data)
+        end, checksum = self._offset + len(data), crc32c(data, self._checksum)
         if end > self._reserved_bytes:
             steps = -(-end // self._reserve_bytes)
             self._reserved_bytes = steps * self._reserve_bytes
@@ -357,6 +388,7 @@ class Journal(list[Entry]):
             self._clamp_segment_start_indexes(keep_to)
         self._sealed = is_seal and not reset
         self._offset, self._chain_crc, self._next_group = end, chain, self._next_group + 1
+        self._checksum = checksum
         self._was_cleared = False
         self.durable_index = max(self._next_index - 1, 0)
 
@@ -383,14 +415,23 @@ class Journal(list[Entry]):
         header = SegmentHeader(
             self._segment_number + 1, self._next_group, self._disk_next_index, self._chain_crc
         )
-        name = _segment_name(header.number)
-        replace_file(self._files, name, segments.encode_segment_header(header, self._directory_id))
+        data = segments.encode_segment_header(header, self._directory_id)
+        path = self._files.path / _segment_name(header.number)
+        replace_file(self._files, path.name, data)
+        self._switch_to_segment(header, WrittenSegment(path, len(data), len(data), crc32c(data)))
+
+    def _switch_to_segment(self, header: SegmentHeader, written: WrittenSegment) -> None:
+        """Direct writes to a new segment file, which is durable, and record its number in the vote file."""
         if self._file is not None:
             self._file.close()
-            self._closed_bytes[self._segment_number] = self._reserved_bytes
-        self._file = self._files.open(name)
-        self._segment_number, self._offset = header.number, segments.GROUPS_OFFSET
-        self._reserved_bytes = self._written_bytes = segments.GROUPS_OFFSET
+            self._file = None
+            self._closed_segments[self._segment_number] = self._describe_newest_segment(
+                is_closed=True
+            )
+        self._file = self._files.open(written.path.name)
+        self._segment_number, self._checksum = header.number, written.checksum
+        self._reserved_bytes = written.size
+        self._offset = self._written_bytes = written.end
         self._segment_starts.append((header.number, max(header.first_index, 1)))
         self._write_vote()
 
@@ -399,10 +440,86 @@ class Journal(list[Entry]):
         while len(self._segment_starts) > 1 and self._segment_starts[1][1] <= max(
             self._disk_first_index, 1
         ):
-            self._files.remove(_segment_name(self._segment_starts[0][0]))
+            with suppress(FileNotFoundError):  # a lost segment that is not needed does no harm
+                self._files.remove(_segment_name(self._segment_starts[0][0]))
             self._files.sync()
-            self._closed_bytes.pop(self._segment_starts[0][0], None)
+            self._closed_segments.pop(self._segment_starts[0][0], None)
             del self._segment_starts[0]
+
+    # -- for the scrub -------------------------------------------------------------------------
+
+    def describe_segments(self) -> dict[Path, WrittenSegment]:
+        """Return what each segment file must contain now, oldest first."""
+        newest = self._describe_newest_segment(is_closed=False)
+        return {each.path: each for each in (*self._closed_segments.values(), newest)}
+
+    def list_rewritable_files(self) -> list[RewritableFile]:
+        """Return the file with the term and the vote."""
+        return [RewritableFile(VOTE_FILE, self._opened_vote_file.is_intact, self._rewrite_vote)]
+
+    def rewrite(self) -> None:
+        """Sync, and replace all segment files by one that is written from memory. This blocks for the whole write.
+
+        The copy gets its name before any older segment is removed, so no crash loses an entry.
+
+        Raises:
+            OSError: The copy could not be written. The journal is unchanged, and still usable.
+            JournalError: A later step failed, which is permanent.
+        """
+        self.sync()
+        size = sum(len(entry[0]) for entry in self) + len(self) * segments.RECORD_HEADER_BYTES
+        if self._files.free_bytes() < size + self._reserve_bytes + SPARE_BYTES:
+            raise OSError(errno.ENOSPC, f"no room for a copy of the journal ({size:,} bytes)")
+        first = self._first_index()
+        header = SegmentHeader(self._segment_number + 1, self._next_group, first, self._chain_crc)
+        name = _segment_name(header.number)
+        temporary = name + TEMPORARY_SUFFIX
+        file = self._files.create(temporary)
+        try:
+            with closing(file):
+                written, next_group, chain = self._write_copy(file, header)
+        except OSError:
+            self._files.remove(temporary)
+            raise
+        try:
+            commit_temporary_file(self._files, name)
+            self._next_group, self._chain_crc, self._sealed = next_group, chain, False
+            self._switch_to_segment(header, written)
+            self._clamp_segment_start_indexes(max(first - 1, 0))
+            self._remove_unused_segments()
+        except BaseException as error:
+            self._record_failure(error)
+            raise
+
+    def _write_copy(self, file: File, header: SegmentHeader) -> tuple[WrittenSegment, int, int]:
+        """Write and sync a segment with the whole log; return it, with the number and the checksum chain of its next group."""
+        data = segments.encode_segment_header(header, self._directory_id)
+        file.write(0, data)
+        end, checksum = len(data), crc32c(data)
+        next_group, chain = header.first_group, header.chain
+        commit_index = self.getRaftCommitIndex()
+        for group in segments.encode_log_copy(header, self, commit_index, self._directory_id):
+            data, chain = group
+            file.write(end, data)
+            end, checksum, next_group = end + len(data), crc32c(data, checksum), next_group + 1
+        size = -(-end // self._reserve_bytes) * self._reserve_bytes
+        file.preallocate(size)
+        file.sync()
+        path = self._files.path / _segment_name(header.number)
+        return WrittenSegment(path, size, end, checksum), next_group, chain
+
+    def _rewrite_vote(self) -> None:
+        self._raise_if_failed()
+        write_temporary_file(self._files, VOTE_FILE, self._opened_vote_file.encode())
+        try:
+            commit_temporary_file(self._files, VOTE_FILE)
+            self._opened_vote_file.reopen(self._files)
+        except OSError as error:  # later votes might go to a file that has lost its name
+            self._record_failure(error)
+
+    def _describe_newest_segment(self, *, is_closed: bool) -> WrittenSegment:
+        path = self._files.path / _segment_name(self._segment_number)
+        return WrittenSegment(path, self._reserved_bytes, self._offset, self._checksum, is_closed)
 
     # -- opening -------------------------------------------------------------------------------
 
@@ -511,12 +628,13 @@ class Journal(list[Entry]):
         self._segment_number = number
         self._next_group, self._chain_crc = contents.next_group, contents.chain
         self._offset, self._reserved_bytes = contents.end, len(data)
+        self._checksum = crc32c(memoryview(data)[: contents.end])
         if contents.damage is not None:
             self._raise_unless_torn_tail(name, data, contents.damage, is_last=is_last)
         if len(data) != segments.GROUPS_OFFSET and len(data) % self._reserve_bytes:
             self._raise_corruption(name, len(data), "the journal segment has been truncated")
         if not is_last:
-            self._closed_bytes[number] = len(data)
+            self._closed_segments[number] = self._describe_newest_segment(is_closed=True)
         else:
             self._last_group = (contents.last, data[contents.last : contents.end])
             self._file = self._files.open(name)

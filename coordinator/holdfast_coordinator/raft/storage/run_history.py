@@ -56,6 +56,11 @@ class RunHistory(msgspec.Struct, array_like=True, frozen=True):
         """The run of this process."""
         return self.runs[-1]
 
+    def encode(self) -> bytes:
+        """Return the contents of the `runs` file."""
+        body = msgspec.msgpack.encode(self)
+        return body + _checksum(body)
+
     def lacks(self, boot: int, run_id: bytes) -> bool:
         """Return whether this directory has certainly not had the given run."""
         return boot >= self.complete_from and not any(
@@ -73,8 +78,7 @@ def record_run(files: Directory, current: Run) -> RunHistory:
     runs = [*earlier.runs, current][-RUNS_MAX:]
     is_trimmed = len(runs) <= len(earlier.runs)
     history = RunHistory(runs[0].boot if is_trimmed else earlier.complete_from, runs)
-    body = msgspec.msgpack.encode(history)
-    replace_file(files, RUNS_FILE, body + _checksum(body))
+    replace_file(files, RUNS_FILE, history.encode())
     return history
 
 

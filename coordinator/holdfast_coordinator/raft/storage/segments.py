@@ -29,13 +29,14 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import TYPE_CHECKING, TypeAlias
 
 import msgspec
 from crc32c import crc32c
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
 Entry: TypeAlias = "tuple[bytes, int, int]"
 """A log entry as pysyncobj represents it: `(command, index, term)`."""
@@ -55,6 +56,9 @@ RECORD_HEADER_BYTES = _RECORD_WITH_CRC.size
 
 SECTOR_BYTES = 512
 """The smallest unit that a drive writes atomically."""
+
+COPY_GROUP_BYTES = 1 << 20
+"""The size from which a copy of a whole log begins another group, which bounds the memory for encoding it."""
 
 _FLAG_RESET = 1
 
@@ -183,6 +187,28 @@ def encode_group(
         parts.append(_CRC.pack(crc))
         parts.append(record)
     return b"".join(parts), crc
+
+
+def encode_log_copy(
+    header: SegmentHeader, entries: Sequence[Entry], commit_index: int, directory_id: bytes
+) -> Iterator[tuple[bytes, int]]:
+    """Encode a whole log, which begins at `header.first_index`, as groups; yield what `encode_group` returns for each.
+
+    The first group deletes all earlier entries, so the segment must get its name only after the last one is durable.
+    """
+    sequence, chain, first = header.first_group, header.chain, header.first_index
+    ends, size = [], 0
+    for end, (command, _, _) in enumerate(entries, 1):
+        size += RECORD_HEADER_BYTES + len(command)
+        if size >= COPY_GROUP_BYTES:
+            ends.append(end)
+            size = 0
+    for start, end in pairwise([0, *ends, len(entries)]):
+        keep_to = max(first - 1, 0) + start
+        group = GroupHeader(sequence, first, keep_to, commit_index, reset=start == 0)
+        data, chain = encode_group(group, entries[start:end], chain, directory_id)
+        yield data, chain
+        sequence += 1
 
 
 def decode_segment(data: bytes, header: SegmentHeader, directory_id: bytes) -> Segment:

@@ -59,8 +59,7 @@ class VoteFile:
     @classmethod
     def create(cls, files: Directory, directory_id: bytes) -> None:
         """Create the vote file of a new node, with term 0 and no vote."""
-        slot = _encode_slot(_VoteRecord(1, 0, None, 0, 0), directory_id)
-        replace_file(files, VOTE_FILE, slot.ljust(SLOT_OFFSETS[1], b"\0") + slot)
+        replace_file(files, VOTE_FILE, _encode_file(_VoteRecord(1, 0, None, 0, 0), directory_id))
 
     @classmethod
     def open(cls, files: Directory, directory_id: bytes) -> Self:
@@ -105,6 +104,20 @@ class VoteFile:
         for offset in SLOT_OFFSETS:
             self._write_slot(offset)
 
+    def is_intact(self, data: bytes) -> bool:
+        """Return whether the file's contents, `data`, have the current term and vote in both slots."""
+        slot = _encode_slot(self._state, self._directory_id)
+        return all(data.startswith(slot, offset) for offset in SLOT_OFFSETS)
+
+    def encode(self) -> bytes:
+        """Return the contents of a new file with the current term and vote."""
+        return _encode_file(self._state, self._directory_id)
+
+    def reopen(self, files: Directory) -> None:
+        """Direct later writes to the file that has replaced this one."""
+        old, self._file = self._file, files.open(VOTE_FILE)
+        old.close()
+
     def close(self) -> None:
         """Close the vote file."""
         self._file.close()
@@ -137,6 +150,11 @@ class VoteFile:
         # the node acts.
         for offset in SLOT_OFFSETS if first == self._state else reversed(SLOT_OFFSETS):
             self._write_slot(offset)
+
+
+def _encode_file(state: _VoteRecord, directory_id: bytes) -> bytes:
+    slot = _encode_slot(state, directory_id)
+    return slot.ljust(SLOT_OFFSETS[1], b"\0") + slot
 
 
 def _encode_slot(state: _VoteRecord, directory_id: bytes) -> bytes:
