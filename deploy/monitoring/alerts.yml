@@ -211,6 +211,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has found damage in its store."
           runbook: docs/operations/runbook.md#holdfaststoredamaged
+      - alert: HoldfastHistoryDamaged
+        # A gap stays for the whole retention, so only a new one alerts.
+        expr: >-
+          max_over_time(holdfast_history_damaged[1h]) == 1
+          or holdfast_history_gaps > min_over_time(holdfast_history_gaps[1d])
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found damage in its history."
+          runbook: docs/operations/runbook.md#holdfasthistorydamaged
       - alert: HoldfastScrubOverdue
         expr: holdfast_scrub_age_seconds > 86400
         labels: {severity: warning}
