@@ -181,7 +181,9 @@ async def _download_backup(endpoints: str, file: Path, out: IO[bytes]) -> dict[s
     def report_failure(url: str, reason: str) -> None:
         if (url, reason) not in noticed:
             noticed.add((url, reason))
-            print_notice(f"no backup from {url}: {reason}")
+            print_notice(
+                f"no backup: {reason}" if url in reason else f"no backup from {url}: {reason}"
+            )
 
     request = admin_api.AdminRequest(
         "POST", "/cluster/backup", is_idempotent=True, failover_codes=frozenset(Code)

@@ -27,8 +27,8 @@ def flip_last_bit(content):
 
 
 async def back_up(file, *responses):
-    """Run the command against one server for each response, and return its result and their URLs."""
-    urls = []
+    """Run the command against one server for each response, stopped if that is None; return its result and their URLs."""
+    urls, stopped = [], []
     async with contextlib.AsyncExitStack() as stack:
         for response in responses:
 
@@ -41,6 +41,10 @@ async def back_up(file, *responses):
             app.router.add_post("/v1/cluster/backup", respond)
             server = await stack.enter_async_context(TestServer(app, host="127.0.0.1"))
             urls.append(f"http://127.0.0.1:{server.port}")
+            if response is None:
+                stopped.append(server)
+        for server in stopped:
+            await server.close()
         return await asyncio.to_thread(run, "backup", file, "--endpoints", ",".join(urls)), urls
 
 
@@ -60,3 +64,10 @@ async def test_previous_backup_is_kept_if_every_node_is_damaged(tmp_path, intact
     assert (result.exit_code, file.read_bytes()) == (1, b"of last night")
     assert f"no node sent an intact backup; damaged: {', '.join(sorted(urls))}" in result.stderr
     assert not list(tmp_path.glob("*.partial"))
+
+
+async def test_backup_names_an_unreachable_node_once(tmp_path, intact):
+    result, urls = await back_up(tmp_path / "the.backup", None, intact)
+    assert result.exit_code == 0
+    assert f"{urls[0]} cannot be reached" in result.stderr
+    assert result.stderr.count(urls[0]) == 1
