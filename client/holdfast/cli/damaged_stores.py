@@ -14,19 +14,20 @@ SCRUB_AGE_SECONDS_MAX: Final = 86_400
 
 
 def find_damaged_nodes(poll: ClusterPoll) -> set[str]:
-    """Return the nodes that await a repair. Their reports describe an empty lock table."""
+    """Return the nodes that await a peer's copy of the store. Their reports describe an empty lock table."""
     return {each.node for each in poll.reports if each.raw["storage"].get("damage")}
 
 
 def check_stores(poll: ClusterPoll) -> list[Finding]:
-    """Report the nodes whose store is damaged, or has not been verified for a day."""
+    """Report the nodes whose store is damaged or was removed to make room, or has not been verified for a day."""
     return [finding for each in poll.reports if (finding := _check_store(each)) is not None]
 
 
 def _check_store(report: NodeReport) -> Finding | None:
     storage, nodes = report.raw["storage"], (report.node,)
     if damage := storage.get("damage"):
-        advice = "wait: the node votes, and is fetching a copy from the leader. Then check its disk"
+        cause = "enlarge its disk" if storage.get("removed_for_room") else "check its disk"
+        advice = f"wait: the node votes, and is fetching a copy from the leader. Then {cause}"
         if storage["waiting_for_copy"]:
             advice = (
                 "no healthy node sends it a copy: start, reconnect or upgrade the other nodes. Keep this node and its data "

@@ -2702,6 +2702,7 @@ components:
             used_bytes: {type: [integer, "null"], description: Used space on that file system.}
             store_bytes: {$ref: "#/components/schemas/Count", description: The size of the records and the history on disk.}
             damage: {type: [string, "null"], description: "What is damaged, while the node serves no clients and awaits a peer's snapshot. The report then describes an empty lock table."}
+            removed_for_room: {type: boolean, description: "Whether nothing is damaged, although `damage` is set: the node has removed its outdated store to make room for the leader's."}
             waiting_for_copy: {type: boolean, description: "Whether the node is damaged, and no peer is sending it a snapshot."}
             scrub_age_seconds: {$ref: "#/components/schemas/Count", description: "The time since all files of the store were last verified, or since the start."}
         certificates:
