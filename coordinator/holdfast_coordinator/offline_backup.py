@@ -27,7 +27,12 @@ from holdfast.table.limits import hash_limits, with_former_defaults
 from holdfast_coordinator.backups import BackupError, Progress
 from holdfast_coordinator.node.compaction import LockTableReplayer, serialize_limits
 from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION
-from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.errors import (
+    AttachedFileError,
+    AttachmentsDamaged,
+    EngineFailure,
+    JournalError,
+)
 from holdfast_coordinator.raft.membership import evidence, limits_agreement, rollback
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.snapshot import attachments, snapshots
@@ -43,6 +48,11 @@ BeginStep = Callable[[str], Progress]
 
 _KEEP_HISTORY: Final = {"history": {"keeps_all": True}}
 """The replay parameters that prune no history; a restore applies the settings of its cluster.yml."""
+
+_DAMAGED_STORE_ADVICE: Final = (
+    "A backup without some done records could repeat payments, so use another node's directory or an older backup. Keep this "
+    "directory: if its node starts while a healthy one runs, it repairs itself"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,8 +139,23 @@ def _replay_or_explain(
     try:
         with open_stopped_directory(source) as directory:
             return _replay(directory, work, configured_limits, begin_step)
-    except (EngineFailure, StoreDamaged, ValueError, OSError) as error:
+    except (AttachmentsDamaged, AttachedFileError, StoreDamaged) as error:
+        raise BackupError(f"cannot back up {source}: {error}. {_DAMAGED_STORE_ADVICE}") from error
+    except JournalError as error:
+        raise BackupError(f"cannot back up {source}: {error}{_suggest_snapshot(source)}") from error
+    except (EngineFailure, ValueError, OSError) as error:
         raise BackupError(f"cannot back up {source}: {error}") from error
+
+
+def _suggest_snapshot(source: Path) -> str:
+    """Return a sentence on what can be rescued from a data directory whose journal is unusable, or nothing."""
+    store = snapshots.SnapshotStore(OsDirectory(source), cluster="", life=0)
+    if not (indices := store.snapshot_indices()):
+        return ""
+    return (
+        f". If no other node survives, `holdfast restore {store.path(indices[0])}` rescues the snapshot, which lacks all "
+        "later entries"
+    )
 
 
 def _replay(
@@ -190,13 +215,14 @@ def _choose_initial_limits(source: Path, configured: Limits | None) -> tuple[Lim
     if limits_file.exists():
         with suppress(msgspec.DecodeError):  # another candidate may match the digest
             candidates.append(msgspec.json.decode(limits_file.read_bytes(), type=Limits))
-    digest = digest_file.read_text().strip()
+    digest = digest_file.read_text(errors="replace").strip()
     for limits in candidates:
         if hash_limits(limits).hex() == digest:
             return limits, None
     raise BackupError(
         f"the log in {source} was written under `limits` or `quotas` that the directory does not store; run "
-        "`holdfast backup --data-dir` with --config and the cluster.yml that the node ran with"
+        "`holdfast backup --data-dir` with --config and the cluster.yml that the node ran with. If that fails too, "
+        f"{digest_file} is damaged: repeat it on a copy of the directory without that file"
     )
 
 

@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure, SnapshotError
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.raft.storage import datadir, recovery, verification
 from holdfast_coordinator.raft.storage.disk import OsDirectory, OsFile
@@ -62,7 +62,8 @@ def open_stopped_directory(path: Path) -> Iterator[StoppedDirectory]:
     """Read the data directory at `path`, and keep a node from starting in it until the block ends.
 
     Raises:
-        EngineFailure: The directory is in use or damaged, or is not a data directory.
+        AttachmentsDamaged: Only the snapshot or its store is damaged, so a peer could repair the node.
+        EngineFailure: The directory is in use or otherwise damaged, or is not a data directory.
         OSError: A file cannot be read.
     """
     with ExitStack() as stack:
@@ -79,9 +80,14 @@ def open_stopped_directory(path: Path) -> Iterator[StoppedDirectory]:
 
 
 def _read_contents(files: ReadOnlyDirectory) -> StoppedDirectory:
-    journal = verification.read_verified_journal(files.path)
+    journal = verification.read_verified_journal(files.path, reads_boot_counter=False)
     store = SnapshotStore(files, cluster=journal.cluster, life=0)
-    snapshot = recovery.select_snapshot(journal.entries, store)
+    try:
+        snapshot = recovery.select_snapshot(journal.entries, store)
+    except SnapshotError as error:
+        if (damaged := recovery.find_repairable_damage(journal.entries, store)) is None:
+            raise
+        raise AttachmentsDamaged(damaged.reason) from error
     index, term = (0, 0) if snapshot is None else (snapshot.info.index, snapshot.info.term)
     commit_index = index
     entries: list[Entry] = []

@@ -45,12 +45,17 @@ class JournalContents:
     entries: tuple[Entry, ...]
 
 
-def read_verified_journal(path: Path) -> JournalContents:
-    """Verify and read the journal in the data directory `path`, raising `JournalError` as startup would."""
+def read_verified_journal(path: Path, *, reads_boot_counter: bool = True) -> JournalContents:
+    """Verify and read the journal in the data directory `path`, raising `JournalError` as startup would.
+
+    Without `reads_boot_counter`, that file may be damaged, and `boots` is 0.
+    """
     try:
         identity = json.loads((path / datadir.IDENTITY_FILE).read_bytes())
         cluster, node, directory_id = (str(identity[key]) for key in ("cluster", "node", "id"))
-        boots = datadir.parse_boot_counter((path / datadir.BOOT_COUNTER_FILE).read_bytes())
+        boots: int | None = 0
+        if reads_boot_counter:
+            boots = datadir.parse_boot_counter((path / datadir.BOOT_COUNTER_FILE).read_bytes())
         if boots is None:
             raise ValueError("the boot counter file is damaged")
         files = _InMemoryDirectoryCopy(path)

@@ -109,6 +109,25 @@ def test_offline_backup_of_an_unusable_data_directory_fails_and_creates_no_files
     assert [each.name for each in tmp_path.iterdir()] == ["old"]
 
 
+def test_damaged_boot_counter_does_not_block_an_offline_backup(source, tmp_path):
+    (source / "boot").write_bytes(b"")
+    assert run_for_json("backup", "--data-dir", source, tmp_path / "file")["done"] == 1
+
+
+def test_offline_backup_of_a_damaged_directory_says_what_can_still_be_done(source, tmp_path):
+    with closing(DataDirectory.open(source, cluster="test", node="n1")) as directory:
+        journal = Journal(directory)
+        journal.deleteEntriesTo(2)
+        journal._destroy()
+    snapshot = source / f"snapshot-{3:020}"
+    snapshot.write_bytes(b"")
+    said = run("backup", "--data-dir", source, tmp_path / "file").stderr
+    assert ("it repairs itself" in said, "replace the node" in said) == (True, False)
+    (source / "vote").unlink()
+    said = run("backup", "--data-dir", source, tmp_path / "file").stderr
+    assert f"`holdfast restore {snapshot}` rescues the snapshot" in said
+
+
 def test_backup_of_unreachable_cluster_suggests_data_dir_option(tmp_path: Path) -> None:
     (port,) = find_free_ports(1)
     result = run("backup", tmp_path / "file", "--endpoints", f"http://127.0.0.1:{port}")
