@@ -1,4 +1,4 @@
-"""The store's files survive crashes, travel with their snapshot, and stop the node when they are damaged."""
+"""The store's files survive crashes, travel with their snapshot, and give no answer when they are damaged."""
 
 import hashlib
 import json

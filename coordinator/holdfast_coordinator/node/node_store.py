@@ -1,4 +1,8 @@
-"""The node's side of the store: which generation its lock table reads, and when the next one is due."""
+"""A node's open store: the done records, unclean ends and history on disk that its lock table reads.
+
+Each snapshot has its own unchanging copy of the store, called a generation (docs/internals/storage.md). Damaged history is not
+fetched from a peer but salvaged: the next snapshot rebuilds it from the readable events (store/history_salvage.py).
+"""
 
 from __future__ import annotations
 
@@ -73,7 +77,7 @@ class NodeStore:
             self.mark_history_damage()
 
     def mark_history_damage(self) -> None:
-        """Log and mark damage that has been found in the history; called periodically, because a read only records it."""
+        """Log damage that a read has met in the history, and leave a marker file for the next snapshot; called periodically."""
         generation = self._generation
         if generation is None or generation.archive.damage is None or self.is_salvage_due:
             return
@@ -89,7 +93,7 @@ class NodeStore:
             log.error("history_damaged", reason=generation.archive.damage, **delay)
 
     def needs_entry_for_salvage(self, applied_index: int) -> bool:
-        """Return whether a salvage is due, but no entry follows the newest snapshot, so that no other can be taken."""
+        """Return whether a due salvage waits for a new log entry, because a snapshot is taken only after one."""
         generation = self._generation
         return (
             self.is_salvage_due
@@ -117,7 +121,7 @@ def _check_history_files(directory: Path) -> str | None:
 
 
 def _review_history(generation: StoreGeneration, base: StoreGeneration | None) -> None:
-    """Log a salvage and new gaps, and keep damage that was not salvaged. `base` is the generation that this one was made from."""
+    """Log a new generation's salvage and gaps, and carry over the damage of its predecessor `base` unless it was salvaged."""
     archive = generation.archive
     if base is None:
         if archive.damage is None and (generation.directory / attachments.DAMAGE_FILE).exists():

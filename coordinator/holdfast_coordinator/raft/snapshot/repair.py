@@ -70,7 +70,13 @@ class StoreRepair:
         knows_members: bool = True,
         is_voluntary: bool = False,
     ) -> None:
-        """Start a repair, unless one is in progress. The snapshot will be later than `after_index` and all applied entries.
+        """Suspend the host and start a repair, unless one is in progress.
+
+        Args:
+            reason: What is damaged, for the log and for operators.
+            after_index: An entry that the peer's snapshot must be later than, besides all applied entries.
+            knows_members: False if the membership was lost with the snapshot file, so that this node must not lead.
+            is_voluntary: True if the node removes an intact store to make room, which is not logged or counted as damage.
 
         Raises:
             SnapshotError: The host cannot be repaired, so the node must stop.

@@ -425,7 +425,7 @@ class SnapshotStore:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether a copy of the snapshot was wrong, and its files have not been verified since."""
+        """Whether a transfer or a backup has met damage in the snapshot, and no scrub has verified its files since."""
         return self.suspicions > self.verified_suspicions
 
     def suspect(self) -> None:
