@@ -220,6 +220,17 @@ async def test_node_with_a_rolled_back_data_directory_suggests_the_replace_node_
     assert "holdfast replace-node n1" in (why_not_ready(scene.node) or "")
 
 
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_node_without_a_store_calls_it_damaged_unless_it_has_removed_it(
+    monkeypatch, is_removed
+) -> None:
+    scene = Scene()
+    storage = StorageStatus(damage="a reason", is_store_removed=is_removed)
+    monkeypatch.setattr(type(scene.log.engines["n1"]), "storage_status", storage)
+    detail = scene.node.store_refusal.detail
+    assert ("to make room" in detail, "damaged" in detail) == (is_removed, not is_removed)
+
+
 async def test_starting_node_reports_catching_up() -> None:
     """And what it says in one line for `systemctl status`."""
     scene = Scene()

@@ -42,6 +42,7 @@ from holdfast_coordinator.node.report import NodeReport, ProcessHealth
 from holdfast_coordinator.node.submissions import (
     DAMAGED,
     NO_LEADER,
+    STORE_REMOVED,
     FutureSubmission,
     SubmissionTracker,
 )
@@ -515,6 +516,11 @@ class Node:
         # The failed read may be in progress, within an entry or a response.
         asyncio.get_running_loop().call_soon(self._end_service_if_damaged)
 
+    @property
+    def store_refusal(self) -> Refused:
+        """What clients are told while `is_damaged`."""
+        return STORE_REMOVED if self.engine.storage_status.is_store_removed else DAMAGED
+
     def _end_service_if_damaged(self) -> None:
         if self.is_damaged:
             self._store.close()
@@ -655,7 +661,7 @@ class Node:
         if not self._members.includes_this_node:
             return removed_node_refusal(self.name)
         if self._table.is_suspended:
-            return DAMAGED
+            return self.store_refusal
         if self._is_cut_off:
             return NO_LEADER
         if required_level(operation) > self._table.level:
@@ -769,7 +775,9 @@ class Node:
         self._is_cut_off = self._leader_loss.is_overdue(now_ns)
         is_out = self._is_cut_off or self.is_damaged or self._is_paused
         if is_out or not self._members.includes_this_node:
-            orphans = pending.give_up_all(is_damaged=self.is_damaged)
+            orphans = pending.give_up_all(
+                refusal=self.store_refusal if self.is_damaged else NO_LEADER
+            )
         else:  # requests get as much more time as the timeouts have backed off
             orphans = pending.time_out_overdue(now_ns - self.engine.timing.backoff_ms * 1_000_000)
         for orphan in orphans:

@@ -35,6 +35,10 @@ NO_LEADER: Final = Refused("no_leader", "the cluster has no leader that this nod
 DAMAGED: Final = Refused(
     "no_leader", "this node's store is damaged, and awaits a repair from a peer; use another node"
 )
+STORE_REMOVED: Final = Refused(
+    "no_leader",
+    "this node has removed its outdated store to make room, and awaits the leader's; use another node",
+)
 
 
 class FutureSubmission(Submission):
@@ -233,13 +237,13 @@ class SubmissionTracker:
                 orphans.append(OrphanedAcquire(submission, may_be_repeated=True))
         return orphans
 
-    def give_up_all(self, *, is_damaged: bool = False) -> list[OrphanedAcquire]:
-        """Respond to every caller, because this node is cut off or damaged, and return the waiters that it must withdraw."""
+    def give_up_all(self, *, refusal: Refused = NO_LEADER) -> list[OrphanedAcquire]:
+        """Respond to every caller, because this node is cut off or has no store, and return the waiters that it must withdraw."""
         while self.admitted:
-            self.admitted.popleft().respond_if_pending(DAMAGED if is_damaged else NO_LEADER)
+            self.admitted.popleft().respond_if_pending(refusal)
         reason = "this node has lost contact with the leader or the quorum"
-        if is_damaged:
-            reason = "this node's store is damaged"
+        if refusal is not NO_LEADER:
+            reason = "this node serves no clients until it has a peer's copy of the store"
         waiters = [each for each in self.waiting.values() if not each.abandoned]
         for submission in (*self.outstanding.values(), *waiters):
             _give_up(submission, reason)

@@ -189,7 +189,11 @@ class NodePort(Protocol):
 
     @property
     def is_damaged(self) -> bool:
-        """Whether this node serves no clients until a peer's snapshot has replaced its damaged store."""
+        """Whether this node serves no clients until a peer's snapshot has replaced its damaged or removed store."""
+
+    @property
+    def store_refusal(self) -> Refused:
+        """What clients are told while `is_damaged`."""
 
     @property
     def leader(self) -> str | None:

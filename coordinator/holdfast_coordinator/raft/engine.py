@@ -195,6 +195,7 @@ class Engine:
             snapshots_sent=kernel.stats.snapshots_sent,
             snapshots_installed=kernel.stats.snapshots_installed,
             damage=kernel.damage,
+            is_store_removed=kernel.is_store_removed,
             is_waiting_for_copy=kernel.is_waiting_for_copy,
             transfer=kernel.transfer_status,
             repairs=kernel.stats.repairs,

@@ -60,6 +60,7 @@ class StorageStatus:
         store_bytes: Size of the newest snapshot's attachments: done records, unclean ends and history.
         refused_directories: The members whose data directory is refused, each with the handshake verdict.
         damage: What is damaged, while the node needs a peer's snapshot; otherwise None.
+        is_store_removed: Whether `damage` only means that the node has removed its outdated store to make room.
         is_waiting_for_copy: Whether the node is damaged, and no peer is sending it a snapshot.
         transfer: The progress of a snapshot transfer to the node, or why it cannot start; otherwise None.
         repairs: Repairs finished since the start.
@@ -79,6 +80,7 @@ class StorageStatus:
     store_bytes: int = 0
     refused_directories: Mapping[str, str] = field(default_factory=dict)
     damage: str | None = None
+    is_store_removed: bool = False
     is_waiting_for_copy: bool = False
     transfer: str | None = None
     repairs: int = 0

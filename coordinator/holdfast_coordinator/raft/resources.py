@@ -19,7 +19,7 @@ from holdfast_coordinator.raft.membership.directory_gate import DirectoryIdPeerP
 from holdfast_coordinator.raft.membership.limits_agreement import LimitsAgreement
 from holdfast_coordinator.raft.membership.rollback import RollbackGuard
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
-from holdfast_coordinator.raft.snapshot.scrub import Scrubber
+from holdfast_coordinator.raft.snapshot.scrub import RewritableState, Scrubber
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
@@ -143,12 +143,19 @@ class EngineResources:
                 fail=self._fail,
             )
             stats.snapshots = self.compactor.stats
+            owners = (directory, self.journal, self.book, self.guard, self.limits)
             self.scrubber = Scrubber(
                 self.snapshots,
                 self.kernel,
                 config.compaction.scrub_seconds,
                 clock=self._clock,
                 fail=self._fail,
+                rewritable=RewritableState(
+                    directory.path,
+                    self.journal,
+                    [each for each in owners if each is not None],
+                    lambda: stats.snapshots.failed,
+                ),
             )
         return stats
 

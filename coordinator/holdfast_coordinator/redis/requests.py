@@ -26,7 +26,6 @@ from holdfast.table.levels import REDIS_KEYS_LEVEL
 from holdfast.table.operations import Barrier, Operation
 from holdfast.table.outcomes import Closed, Overloaded, Refused
 from holdfast.wire import Code
-from holdfast_coordinator.node.submissions import DAMAGED
 from holdfast_coordinator.node.types import Submission, Unknown
 from holdfast_coordinator.redis.errors import CommandError, RequestRefused
 from holdfast_coordinator.redis.legacy_writes import translate_transaction
@@ -150,7 +149,7 @@ class PendingCommands(Submission):
         if self.abandoned:
             return
         if self._services.node.is_damaged:
-            error = _describe_failure(DAMAGED, has_written=False)
+            error = _describe_failure(self._services.node.store_refusal, has_written=False)
             self._replies = [error if callable(each) else each for each in self._commands]
             self._log_lines = []
             self._finish_group()

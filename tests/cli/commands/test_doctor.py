@@ -176,6 +176,17 @@ def test_damaged_node_gets_one_finding_and_no_advice_to_replace_it(
     assert "replace" not in finding.advice
 
 
+def test_node_that_removed_its_store_to_make_room_is_not_suspected_of_a_failing_disk() -> None:
+    fields = {
+        "damage": "the store was removed",
+        "removed_for_room": True,
+        "waiting_for_copy": False,
+    }
+    removed = {"storage": raw("n2")["storage"] | fields, "ready": False}
+    (finding,) = wrong(look(10, n2=removed), look(15, n2=removed))
+    assert finding.advice.endswith("Then enlarge its disk")
+
+
 def test_doctor_warns_of_a_store_that_was_not_verified_for_a_day() -> None:
     overdue = {"storage": raw("n2")["storage"] | {"scrub_age_seconds": 90_000}}
     (finding,) = wrong(look(10, n2=overdue), look(15, n2=overdue))

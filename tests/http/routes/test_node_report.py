@@ -34,6 +34,7 @@ async def test_node_report_has_version_clock_peers_disk_and_counts(caller: Any) 
         "used_bytes": 1 << 20,
         "store_bytes": 0,
         "damage": None,
+        "removed_for_room": False,
         "waiting_for_copy": False,
         "scrub_age_seconds": 0,
     }

@@ -335,6 +335,7 @@ class TestRoom:
         joined.publish(20, "xyz")
         joined.run(bytes_max=1.5 * FILE)
         assert joined.host.is_suspended
+        assert joined.kernel.is_store_removed
         joined.restart()
         assert (joined.kernel.term, joined.kernel.last_index) == (1, 10)
         assert joined.run()

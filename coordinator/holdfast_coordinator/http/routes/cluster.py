@@ -27,7 +27,6 @@ from holdfast_coordinator.http.routes.report_views import (
     build_node_report_view,
 )
 from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
-from holdfast_coordinator.node.submissions import DAMAGED
 from holdfast_coordinator.raft.membership.peers import explain_refusal
 
 if TYPE_CHECKING:
@@ -70,7 +69,7 @@ class ClusterHandlers:
             require_rights_on_all_keys(get_identity(request), [Right.ADMIN], "the state's hash")
         machine = await self._context.node.table_for_diagnostics()
         if wants_hash and self._context.node.is_damaged:
-            raise Problem(Code.NO_LEADER, DAMAGED.detail)
+            raise Problem(Code.NO_LEADER, self._context.node.store_refusal.detail)
         state_hash = _compute_state_hash(machine) if wants_hash else None
         # Do not await here: the hash must match the reported applied index.
         return build_response(request, build_cluster_view(self._context.node.status(), state_hash))
@@ -130,7 +129,7 @@ class ClusterHandlers:
             code = Code.NO_LEADER if self._context.node.is_damaged else Code.OVERLOADED
             raise Problem(code, f"not ready: {status.storage.transfer}")
         if self._context.node.is_damaged:
-            raise Problem(Code.NO_LEADER, f"not ready: {DAMAGED.detail}")
+            raise Problem(Code.NO_LEADER, f"not ready: {self._context.node.store_refusal.detail}")
         if status.leader is None:
             raise Problem(Code.NO_LEADER, "not ready: this node knows no leader; try another node")
         raise Problem(

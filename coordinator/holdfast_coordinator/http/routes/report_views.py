@@ -45,6 +45,7 @@ class StorageView(msgspec.Struct, frozen=True):
     used_bytes: int | None
     store_bytes: int
     damage: str | None
+    removed_for_room: bool
     waiting_for_copy: bool
     scrub_age_seconds: int
 
@@ -177,6 +178,7 @@ def build_node_report_view(
             vitals.disk_used_bytes,
             storage.store_bytes,
             storage.damage,
+            storage.is_store_removed,
             storage.is_waiting_for_copy,
             int(storage.scrub_age_seconds),
         ),

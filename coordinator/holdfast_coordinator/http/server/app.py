@@ -46,7 +46,6 @@ from holdfast_coordinator.http.server.rate_limits import RateLimiter, tenant_lab
 from holdfast_coordinator.http.stream.connection import StreamContext
 from holdfast_coordinator.http.stream.endpoint import StreamEndpoint
 from holdfast_coordinator.http.stream.watchers import WatcherRegistry
-from holdfast_coordinator.node.submissions import DAMAGED
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -223,7 +222,7 @@ def _create_middleware(node: NodePort, metrics: Metrics, in_flight: InFlightCoun
                     f"this node has too many requests in progress (limit {in_flight.count_max}); retry later or on another node",
                 )
             if node.is_damaged and _needs_lock_table(_get_route_label(request)):
-                raise Problem(Code.NO_LEADER, DAMAGED.detail)
+                raise Problem(Code.NO_LEADER, node.store_refusal.detail)
             response = await handler(request)
             status = response.status
         except Exception as error:

@@ -273,7 +273,11 @@ class _NodeMetricsCollector(Collector):
             ("snapshot_index", "Log index of the newest snapshot, or 0.", storage.snapshot_index),
             ("snapshot_bytes", "Bytes of the newest snapshot.", storage.snapshot_bytes),
             ("store_bytes", "Size of the records and the history on disk.", storage.store_bytes),
-            ("store_damaged", "1 while the store awaits a repair.", int(self._node.is_damaged)),
+            (
+                "store_damaged",
+                "1 while the store awaits a repair.",
+                int(self._node.is_damaged and not storage.is_store_removed),
+            ),
             (
                 "scrub_age_seconds",
                 "Time since the store was last verified, or since the start.",

@@ -290,6 +290,11 @@ class Kernel:
         return None if damage is None else damage.reason
 
     @property
+    def is_store_removed(self) -> bool:
+        """Whether `damage` only means that this node has removed its outdated store to make room."""
+        return self._replica.damage is not None and self._replica.damage.is_voluntary
+
+    @property
     def is_waiting_for_copy(self) -> bool:
         """Whether this node is damaged, and no peer is sending it a snapshot."""
         return self._repair.is_waiting

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from holdfast_coordinator.raft.core.messages import Append, SnapshotOffer
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.peers import MEMBER
-from holdfast_coordinator.raft.storage.disk import read_file, replace_file
+from holdfast_coordinator.raft.storage.disk import RewritableFile, read_file, replace_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -123,6 +123,10 @@ class LimitsAgreement:
         self.has_log |= any(isinstance(each, Append | SnapshotOffer) for each in messages)
         return True
 
+    def list_rewritable_files(self) -> list[RewritableFile]:
+        """Return the files with the limits and their digest, for the scrub."""
+        return [RewritableFile.with_contents(self._files, *each) for each in self._stored]
+
     def _present(self, digest: bytes) -> None:
         self._registry.limits_digest = digest
         self._disconnect_all()
@@ -137,14 +141,15 @@ class LimitsAgreement:
         raise EngineFailure(
             f"the log in {self._files.path} was written under other `limits` or `quotas` than those now configured, and "
             f"the directory has no usable copy of them ({LIMITS_FILE}); put the old values back for one start, or copy that "
-            "file from another node. Then change them with `holdfast limits`"
+            f"file and `{DIGEST_FILE}` from another node. Then change them with `holdfast limits`"
         )
 
     def _store_and_use(self, encoded: bytes) -> None:
         digest = self._host.compute_digest(encoded)
         if digest is None:
             raise EngineFailure("internal error: the configured limits cannot be decoded")
-        for name, content in ((LIMITS_FILE, encoded), (DIGEST_FILE, _format_digest(digest))):
+        self._stored = ((LIMITS_FILE, encoded), (DIGEST_FILE, _format_digest(digest)))
+        for name, content in self._stored:
             if self._read(name) != content:
                 try:
                     replace_file(self._files, name, content)

@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, Any
 from crc32c import crc32c
 
 from holdfast_coordinator.raft.errors import REPLACEMENT_ADVICE, EngineFailure
-from holdfast_coordinator.raft.storage.disk import read_file, replace_file
+from holdfast_coordinator.raft.storage.disk import RewritableFile, read_file, replace_file
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -438,10 +438,18 @@ class PeerRegistry:
             else fields
         )
 
-    def _save(self) -> None:
+    def list_rewritable_files(self) -> list[RewritableFile]:
+        """Return the `peers` file, for the scrub. An older version may have written it, so only its checksum counts."""
+        file = RewritableFile.with_contents(self._files, PEERS_FILE_NAME, self._encode())
+        return [file._replace(is_intact=lambda data: _verify_line(data) is not None)]
+
+    def _encode(self) -> bytes:
         line = json.dumps(self._to_json_fields(), sort_keys=True).encode()
+        return b"%s %08x\n" % (line, crc32c(line))
+
+    def _save(self) -> None:
         try:
-            replace_file(self._files, PEERS_FILE_NAME, b"%s %08x\n" % (line, crc32c(line)))
+            replace_file(self._files, PEERS_FILE_NAME, self._encode())
         except OSError as error:
             raise EngineFailure(
                 f"{self._files.path / PEERS_FILE_NAME} cannot be written: {error}"
@@ -449,8 +457,7 @@ class PeerRegistry:
 
     def _load(self) -> None:
         where = self._files.path / PEERS_FILE_NAME
-        line, _, check = read_file(self._files, PEERS_FILE_NAME).rstrip(b"\n").rpartition(b" ")
-        if check != b"%08x" % crc32c(line):
+        if (line := _verify_line(read_file(self._files, PEERS_FILE_NAME))) is None:
             raise EngineFailure(
                 f"{where} has a wrong checksum, so this node cannot verify its peers. Restore the file "
                 f"from a copy of this same directory. Or, {REPLACEMENT_ADVICE}"
@@ -476,6 +483,12 @@ class PeerRegistry:
             self.founders = self.voters = self.members = frozenset(self.known)
         if self._are_initial_members_final:
             self._save()
+
+
+def _verify_line(data: bytes) -> bytes | None:
+    """Return the JSON of a `peers` file, or None if its checksum is wrong."""
+    line, _, check = data.rstrip(b"\n").rpartition(b" ")
+    return line if check == b"%08x" % crc32c(line) else None
 
 
 def is_bootstrapped(path: Path) -> bool:

@@ -28,8 +28,8 @@ from holdfast_coordinator.raft.core.messages import Ack, Append, TermNotice, Vot
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.evidence import Count, Evidence, EvidenceFile
 from holdfast_coordinator.raft.membership.peers import ROLLED_BACK, explain_refusal
-from holdfast_coordinator.raft.storage.disk import read_file, replace_file
-from holdfast_coordinator.raft.storage.run_history import Position, Run, record_run
+from holdfast_coordinator.raft.storage.disk import RewritableFile, read_file, replace_file
+from holdfast_coordinator.raft.storage.run_history import RUNS_FILE, Position, Run, record_run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -112,6 +112,10 @@ class RollbackGuard:
         evidence = self._find_evidence(peer, directory)
         has_lost_entries = self._registry.has_lost_entries(peer, directory)
         return has_lost_entries or (evidence is not None and evidence.is_refused)
+
+    def list_rewritable_files(self) -> list[RewritableFile]:
+        """Return the `runs` file, for the scrub."""
+        return [RewritableFile.with_contents(self._files, RUNS_FILE, self._runs.encode())]
 
     # Handshake.
 

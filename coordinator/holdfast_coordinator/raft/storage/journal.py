@@ -485,7 +485,7 @@ class Journal(list[Entry]):
             commit_temporary_file(self._files, name)
             self._next_group, self._chain_crc, self._sealed = next_group, chain, False
             self._switch_to_segment(header, written)
-            self._clamp_segment_start_indexes(max(first - 1, 0))
+            self._segment_starts = [(number, max(first, 1)) for number, _ in self._segment_starts]
             self._remove_unused_segments()
         except BaseException as error:
             self._record_failure(error)
