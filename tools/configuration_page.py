@@ -150,7 +150,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         "entries", _SNAPSHOTS_RANGE, "Log entries between snapshots. A restart replays them; 100,000 take some seconds."
     ),
     "snapshots.after_mib": SettingDoc("MiB", _SNAPSHOTS_RANGE, "Size of the journal between snapshots, if it is reached first. "
-        "The leader's may grow to four times both while a node catches up."),
+        "The leader's may grow to four times both while a node catches up, and to four times their defaults while one joins."),
     "snapshots.keep_entries": SettingDoc(
         "entries",
         _SNAPSHOTS_RANGE,

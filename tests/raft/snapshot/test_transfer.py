@@ -138,12 +138,10 @@ def test_transfer_completes_while_leader_takes_newer_snapshots() -> None:
     assert len(life.journal) < 10, "nobody needs the rest"
 
 
-def test_journal_outgrows_a_small_interval_only_while_a_transfer_makes_progress() -> None:
+@pytest.mark.parametrize("interval", [{"after_entries": 1}, {"after_bytes": 1}])
+def test_journal_outgrows_a_small_interval_only_while_a_transfer_makes_progress(interval) -> None:
     nodes, leader, away = behind(entries=200)
-    life, config = (
-        nodes.lives[leader],
-        compaction.CompactionConfig((), after_entries=1, keep_entries=0),
-    )
+    life, config = nodes.lives[leader], compaction.CompactionConfig((), keep_entries=0, **interval)
     nodes.cluster.heal_all()
     nodes.cluster.run_until(lambda: life.kernel.has_joiner_behind_index(100), within=5)
     nodes.cluster.isolate(away)

@@ -70,7 +70,8 @@ JOURNAL_GROWTH_FACTOR_MAX = 4
 With the defaults that is 256 MiB, both on disk and in memory.
 """
 JOIN_AFTER_ENTRIES_MIN = 100_000
-"""The least `after_entries` in that bound while a peer joins, since even a short transfer may outlast a few small intervals."""
+JOIN_AFTER_BYTES_MIN = 64 << 20
+"""The least thresholds in that bound while a peer joins, since even a short transfer may outlast a few small intervals."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,9 +147,10 @@ def trim_journal(kernel: Kernel, journal: Any, index: int, config: CompactionCon
     start = first_retained_index(journal, index, config)
     has_joiner = kernel.has_joiner_behind_index(start)
     entries = max(config.after_entries, JOIN_AFTER_ENTRIES_MIN if has_joiner else 0)
+    size = max(config.after_bytes, JOIN_AFTER_BYTES_MIN if has_joiner else 0)
     is_large = (
         len(journal) > JOURNAL_GROWTH_FACTOR_MAX * entries
-        or journal.disk_bytes > JOURNAL_GROWTH_FACTOR_MAX * config.after_bytes
+        or journal.disk_bytes > JOURNAL_GROWTH_FACTOR_MAX * size
     )
     if is_large or not (has_joiner or kernel.has_follower_behind_index(start)):
         kernel.compact_log(start)
