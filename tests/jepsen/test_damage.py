@@ -9,7 +9,7 @@ import pytest
 from holdfast_coordinator.raft.snapshot import attachments, snapshots
 from holdfast_coordinator.raft.storage.disk import OsDirectory
 from holdfast_jepsen.cli.live import DEFAULT_NEMESIS
-from holdfast_jepsen.live import store_files
+from holdfast_jepsen.live import journal_files, store_files
 from holdfast_jepsen.live.done_records import DoneRecords
 from holdfast_jepsen.live.verdict import DamageReport
 from holdfast_jepsen.mutation.scoreboard import repair_mutants
@@ -57,6 +57,17 @@ def test_flipped_file_stays_damaged_when_a_snapshot_lists_its_new_checksum(data_
     seal_snapshot(data_dir)
     assert store_files.find_damage(data_dir, ()) is None
     assert store_files.find_damage(data_dir, [flip]) == f"{flip.path} has a flipped bit"
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_flip_hits_the_written_part_of_a_segment_and_is_present_until_a_rewrite(tmp_path, seed):
+    path, contents = tmp_path / "journal-00000001.segment", b"entries" + bytes(1_000)
+    assert journal_files.flip_bit(tmp_path, journal_files.SEGMENTS, Rng(seed)) is None
+    path.write_bytes(contents)
+    flip = journal_files.flip_bit(tmp_path, journal_files.SEGMENTS, Rng(seed))
+    assert (flip.offset < len(b"entries"), flip.is_present()) == (True, True)
+    path.write_bytes(contents)
+    assert not flip.is_present()
 
 
 def test_run_without_a_flip_or_a_repair_is_inconclusive():

@@ -25,6 +25,7 @@ DAMAGE: Final = (
     "flip-follower",
     "flip-leader",
     "flip-stopped",
+    "flip-journal",
     "flip-leader-in-join",
     "flip-follower-in-join",
 )

@@ -2,7 +2,8 @@
 
 The faults never overlap with each other or with other faults, and each flip must be gone before the next, so that a healthy copy
 always exists. A flip is gone once the node is ready and its files verify: after a repair from a peer, after a salvage of the
-history, or because a later snapshot no longer has the file.
+history, or because a later snapshot no longer has the file. A flip in the journal or a small file is gone once the node has
+rewritten that file and has started from it.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import asyncio
 import functools
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.live import store_files
+from holdfast_jepsen.live import journal_files, store_files
 from holdfast_jepsen.live.done_records import DoneRecords
 from holdfast_jepsen.live.nemesis.outages import OutageNemesis
 from holdfast_jepsen.live.verdict import DamageReport
@@ -38,6 +39,7 @@ class DamageNemesis(OutageNemesis):
         super().__init__(*arguments)
         self._records = DoneRecords()
         self._flips: list[store_files.Flip] = []
+        self._journal_flips = 0
         self._has_flipped_history = False
         self._is_stuck = False
         """Whether a node has not healed, so that another flip could hit the last healthy copy."""
@@ -45,6 +47,7 @@ class DamageNemesis(OutageNemesis):
             "flip-follower": lambda f, r, _: self._flip_every_part(f, r, in_leader=False),
             "flip-leader": lambda f, r, _: self._flip_every_part(f, r, in_leader=True),
             "flip-stopped": self._flip_while_stopped,
+            "flip-journal": self._flip_journal_and_small_file,
             "flip-leader-in-join": lambda f, r, _: self._flip_in_joins(f, r, in_leader=True),
             "flip-follower-in-join": lambda f, r, _: self._flip_in_joins(f, r, in_leader=False),
         }
@@ -64,7 +67,7 @@ class DamageNemesis(OutageNemesis):
         failures += await self._records.find_losses(cluster, self._http)
         logs = "".join(map(cluster.log, cluster.names))
         return DamageReport(
-            flips=len(self._flips),
+            flips=len(self._flips) + self._journal_flips,
             repairs=logs.count(REPAIRED_LOG_TEXT),
             salvages=logs.count(SALVAGED_LOG_TEXT),
             records=len(self._records.results),
@@ -103,6 +106,18 @@ class DamageNemesis(OutageNemesis):
             restart = functools.partial(self._restart, [name])
             if not await self._flip_and_heal(fault, rng, name, part, restart):
                 return False
+        return True
+
+    async def _flip_journal_and_small_file(self, fault: Fault, rng: Rng, leader: str) -> bool:
+        """Damage the journal and a small file of the leader and of a follower, and kill each once it has rewritten them."""
+        for name in (leader, rng.choice(self._others(leader))):
+            for pattern in (journal_files.SEGMENTS, rng.choice(journal_files.SMALL_FILES)):
+                if not await self._flip_and_await_rewrite(fault, rng, name, pattern):
+                    return False
+            await self._send_sigkill([name], fault)
+            await self._restart([name])
+            if (wrong := await self._wait_until_intact(name)) is not None:
+                return self._give_up(f"{name} has not started from its rewritten files: {wrong}")
         return True
 
     async def _flip_in_joins(self, fault: Fault, rng: Rng, *, in_leader: bool) -> bool:
@@ -162,9 +177,7 @@ class DamageNemesis(OutageNemesis):
         if flip is None:
             return False
         if (wrong := await self._wait_until_intact(name)) is not None:
-            self.failures.append(f"{name} has not healed after a flip in {where}: {wrong}")
-            self._is_stuck = True
-            return False
+            return self._give_up(f"{name} has not healed after a flip in {where}: {wrong}")
         log, how = self._cluster.log(name)[logged:], "replaced by a later snapshot"
         if REPAIRED_LOG_TEXT in log or SALVAGED_LOG_TEXT in log:
             how = "repaired from a peer" if REPAIRED_LOG_TEXT in log else "salvaged"
@@ -172,6 +185,30 @@ class DamageNemesis(OutageNemesis):
         self.record_action(fault, summary)
         self._say(f"  {summary}")
         return True
+
+    async def _flip_and_await_rewrite(
+        self, fault: Fault, rng: Rng, name: str, pattern: str
+    ) -> bool:
+        """Flip a bit in a file that matches `pattern`, and return whether the node has removed it. If not, record a violation."""
+        data_dir = self._cluster.data_dir(name)
+        flip = await self._poll(
+            lambda: asyncio.to_thread(journal_files.flip_bit, data_dir, pattern, rng)
+        )
+        if flip is None:
+            return False
+        self._journal_flips += 1
+        where = f"{flip.path.name} of {name}"
+        self.record_action(fault, f"a bit flips at byte {flip.offset} in {where}")
+        if not await self._poll(lambda: asyncio.to_thread(lambda: not flip.is_present())):
+            return self._give_up(f"{where} was not rewritten after a flip")
+        self._say(f"  {where}: rewritten")
+        return True
+
+    def _give_up(self, violation: str) -> bool:
+        """Record that a node has not healed, prevent further flips, and return False."""
+        self.failures.append(violation)
+        self._is_stuck = True
+        return False
 
     async def _wait_until_intact(self, name: str) -> str | None:
         """Wait until a node's files verify and it is ready, and return None; or return what is still wrong."""
