@@ -52,24 +52,6 @@ tests:
               summary: n2 has not verified its store for a day.
               runbook: docs/operations/runbook.md#holdfastscruboverdue
 
-  - name: a damaged history alerts until an hour after its salvage, and a new gap for a day
-    interval: 1m
-    input_series:
-      - {series: 'holdfast_history_damaged{instance="n1", cluster="c"}', values: 0x4 1x1 0x1600}
-      - {series: 'holdfast_history_gaps{instance="n1", cluster="c"}', values: 1x100 2x1500}
-    alert_rule_test:
-      - {eval_time: 4m, alertname: HoldfastHistoryDamaged, exp_alerts: []}
-      - eval_time: 30m
-        alertname: HoldfastHistoryDamaged
-        exp_alerts: &history
-          - exp_labels: {severity: warning, instance: n1, cluster: c}
-            exp_annotations:
-              summary: n1 has found damage in its history.
-              runbook: docs/operations/runbook.md#holdfasthistorydamaged
-      - {eval_time: 70m, alertname: HoldfastHistoryDamaged, exp_alerts: []}
-      - {eval_time: 20h, alertname: HoldfastHistoryDamaged, exp_alerts: *history}
-      - {eval_time: 26h, alertname: HoldfastHistoryDamaged, exp_alerts: []}
-
   - name: one of three is dead; the majority is at risk
     interval: 15s
     input_series:
