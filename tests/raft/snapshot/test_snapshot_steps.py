@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import sys
@@ -64,6 +65,22 @@ async def test_snapshot_on_request_takes_steps_until_all_applied_entries_are_cov
     assert (info.index, compactor.backlog.size_bytes) == (life.kernel.applied_index, 0)
     assert [job.parameters["step"]["niceness"] for job in jobs] == [0, 0, 0, 19]
     assert life.store.load(info.index)[1] == life.host.snapshot()
+
+
+@pytest.mark.timeout(60)  # the fault is a loop that never yields
+async def test_request_in_the_turn_in_which_a_step_ends_waits_for_the_next_steps(life):
+    life.propose(*words(50))
+    compactor, _ = build_inline_compactor(life)
+    requests = []
+
+    def request_snapshot(seconds):
+        compactor.stats.observer = None
+        requests.append(asyncio.create_task(compactor.take_snapshot_now()))
+
+    compactor.stats.observer = request_snapshot
+    compactor.start_if_due()
+    await until(lambda: requests)
+    assert (await requests[0]).index == life.kernel.applied_index
 
 
 async def test_failed_step_keeps_the_earlier_ones_and_is_reported_until_an_early_retry(life):

@@ -227,7 +227,11 @@ class Compactor:
         while self._last_snapshot_index() < wanted:  # each step advances, or ends the loop
             if self._task is None and self._can_start():
                 self._start_snapshot()
-            if self._task is None or (info := await asyncio.shield(self._task)) is None:
+            if (task := self._task) is None:
+                return None
+            # Unlike `shield`, `wait` yields even if the task is done, so that `_on_task_done` runs before the next round.
+            await asyncio.wait([task])
+            if (info := task.result()) is None:
                 return None
         return info
 
