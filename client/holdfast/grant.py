@@ -126,14 +126,14 @@ class Grant:
         Raises:
             AttributeError: The grant belongs to an ordinary lock, whose key may serve many payments.
         """
-        from holdfast.fencing.idempotency import idempotency_uuid
+        from holdfast.protocol.idempotency import derive_attempt_key
 
         if not self._hold.is_attempt:
             raise AttributeError(
                 "only the grant of a `once` function has an idempotency_key; use holdfast.fencing.idempotency"
             )
-        generation = self._hold.response.generation
-        return idempotency_uuid(self.key, "once" if generation is None else f"once/{generation}")
+        # Equal to the field in a node's grant, which older nodes do not send.
+        return derive_attempt_key(self.key, self._hold.response.generation)
 
     def mark_failed(self) -> None:
         """Record the hold as failed when it is released, as if its block had raised an exception."""

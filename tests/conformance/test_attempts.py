@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from holdfast import wire
+from holdfast.fencing.idempotency import idempotency_uuid
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -68,6 +69,17 @@ async def list_closed(raw: Raw, prefix: str, by: str | None = None) -> Any:
 async def resolve(raw: Raw, key: str, token: int, **more: Any) -> bool:
     body = {"key": key, "token": token, "reason": "r", "operator": "o", **more}
     return bool((await raw.call("/locks/resolve", **body)).body["resolved"])
+
+
+async def test_attempt_that_has_waited_is_granted_with_the_idempotency_key(
+    raw: Raw, key: str, queue_is: QueueIs
+) -> None:
+    hold, first = await begin(raw, key, FIRST)
+    waiting = asyncio.create_task(begin(raw, key, RECOVER, wait_ms=20_000))
+    await queue_is(key, 1)
+    await send(raw, "release", hold, outcome="failed")
+    _, second = await waiting
+    assert first["idempotency_key"] == second["idempotency_key"] == idempotency_uuid(key, "once")
 
 
 async def test_repeated_acquire_and_complete_requests_of_a_once_call_are_idempotent(

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from structlog.testing import capture_logs
 
+from holdfast.fencing.idempotency import idempotency_uuid
 from holdfast.protocol import stream_wire as numbers
 from holdfast.protocol.stream_entries import AcquireEntry
 from holdfast.table import Limits
@@ -78,8 +79,8 @@ class Worker:
             return {}
         names = ("token", "remaining", "fence", "horizon", "previous", "checkpoints", "recovering")
         names += ("generation", "doubt_age_ms", "doubt_later_attempts", "doubt_check_after_ms")
-        names += ("verification",)
-        body = dict(zip(names, rest, strict=False))
+        names += ("verification", "idempotency_key")
+        body = {name: it for name, it in zip(names, rest, strict=False) if it is not None}
         ending = ("token", "ended", "floor", "resolved", "failed")
         previous = zip(ending, body["previous"][0] or (), strict=False)
         return body | {"previous": {name: value for name, value in previous if value}}
@@ -184,6 +185,16 @@ async def test_key_reopened_with_a_new_idempotency_key_is_granted_with_a_generat
     await worker.post("locks/resolve", RESOLVE | {"new_idempotency_key": True}, "chief")
     granted = await worker.acquire("pay", attempt=FIRST)
     assert (granted["generation"], granted.get("recovering")) == (1, None)
+    assert granted["idempotency_key"] == idempotency_uuid("pay", "once/1")
+
+
+async def test_first_repeated_and_recovering_grants_of_an_attempt_have_one_idempotency_key(worker):
+    request = {"keys": ("pay", "customer"), "request_id": 100, "attempt": FIRST}
+    grants = [await worker.call("acquire", **request) for _ in range(2)]
+    await worker.call("release", token=1)
+    grants.append(await worker.acquire("pay", attempt=RECOVER))
+    assert [each["idempotency_key"] for each in grants] == [idempotency_uuid("pay", "once")] * 3
+    assert "idempotency_key" not in await worker.acquire("customer")
 
 
 async def test_kept_arguments_are_in_no_grant_refusal_or_log_line(worker, node):

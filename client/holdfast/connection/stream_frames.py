@@ -151,7 +151,12 @@ def is_acknowledgement(response: object, request: Entry) -> bool:
 
 _BODY_BUILDERS: Final[dict[type[Entry], Callable[[Any, Any], Any]]] = {
     GrantEntry: lambda entry, request: GrantBody(
-        entry, tuple(request.keys or (request.key,)), request.mode, request.limit, request.session
+        entry,
+        tuple(request.keys or (request.key,)),
+        request.mode,
+        request.limit,
+        request.session,
+        request.attempt is not None,
     ),
     entries.ReleasedEntry: lambda entry, _: {"released": True},
     entries.CancelledEntry: lambda entry, _: {"released": entry.released},

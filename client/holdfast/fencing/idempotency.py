@@ -11,23 +11,20 @@ you send anything again.
 
 from __future__ import annotations
 
-import hashlib
-import hmac
 import uuid
 from typing import Final
 
+from holdfast.protocol import idempotency as derivation
+
 __all__ = ["NAMESPACE", "TEXT_CHARACTERS", "UUID_CHARACTERS", "idempotency_key", "idempotency_uuid"]
 
-_DIGEST_CHARACTERS: Final = 40
-"""Hex digits of the hash in an idempotency key; 160 bits make collisions negligible."""
-
-TEXT_CHARACTERS: Final = len("holdfast-") + _DIGEST_CHARACTERS
+TEXT_CHARACTERS: Final = len("holdfast-") + derivation.DIGEST_CHARACTERS
 """The length of an `idempotency_key` (49). Stripe accepts 255 characters, Adyen 64, and Plaid 50 for a refund."""
 
 UUID_CHARACTERS: Final = 36
 """The length of an `idempotency_uuid`, which fits providers with shorter limits (Square: 45, PayPal: 38)."""
 
-NAMESPACE: Final = uuid.UUID("8a9b6c3e-52f1-5d0a-9f27-3f6b1a7c4e55")
+NAMESPACE: Final = uuid.UUID(bytes=derivation.NAMESPACE_BYTES)
 """The namespace of `idempotency_uuid`. Never change it: another one would give every payment another key."""
 
 
@@ -49,9 +46,15 @@ def idempotency_key(payment: str | uuid.UUID, action: str, *, secret: bytes | No
         TypeError: The payment or the action is not text, for example a token.
         ValueError: The payment or the action is empty.
     """
-    name = _encode_hash_input(str(payment) if isinstance(payment, uuid.UUID) else payment, action)
-    digest = hashlib.sha256(name) if secret is None else hmac.new(secret, name, hashlib.sha256)
-    return f"holdfast-{digest.hexdigest()[:_DIGEST_CHARACTERS]}"
+    payment = str(payment) if isinstance(payment, uuid.UUID) else payment
+    for part in (action, payment):
+        if not isinstance(part, str):
+            raise TypeError(
+                f"an idempotency key is made from text, not from {part!r}: a token or a fence would pay once for each holder"
+            )
+        if not part:
+            raise ValueError("an idempotency key needs the payment and the action")
+    return derivation.derive_text_key(payment, action, secret)
 
 
 def idempotency_uuid(payment: str | uuid.UUID, action: str, *, secret: bytes | None = None) -> str:
@@ -71,19 +74,4 @@ def idempotency_uuid(payment: str | uuid.UUID, action: str, *, secret: bytes | N
         TypeError: The payment or the action is not text.
         ValueError: The payment or the action is empty.
     """
-    return str(uuid.uuid5(NAMESPACE, idempotency_key(payment, action, secret=secret)))
-
-
-def _encode_hash_input(payment: str, action: str) -> bytes:
-    """Encode the action and the payment with length prefixes, so that ("a", "bc") and ("ab", "c") differ."""
-    name = b""
-    for part in (action, payment):
-        if not isinstance(part, str):
-            raise TypeError(
-                f"an idempotency key is made from text, not from {part!r}: a token or a fence would pay once for each holder"
-            )
-        if not part:
-            raise ValueError("an idempotency key needs the payment and the action")
-        raw = part.encode()
-        name += len(raw).to_bytes(8, "big") + raw
-    return name
+    return derivation.convert_to_uuid(idempotency_key(payment, action, secret=secret))

@@ -113,6 +113,11 @@ def parse_close_session_request(body: bodies.SessionBody) -> operations.CloseSes
 # -- locks -----------------------------------------------------------------------------------------------------------------
 
 
+def is_attempt(operation: operations.Operation) -> bool:
+    """Return whether an operation is the acquire of an attempt."""
+    return type(operation) is Acquire and operation.terms.attempt is not None
+
+
 def parse_acquire_request(
     body: bodies.AcquireBody, new_session: Callable[[], str], limits: Limits
 ) -> Acquire:

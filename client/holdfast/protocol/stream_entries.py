@@ -270,6 +270,12 @@ class GrantEntry(RecoveringGrantEntry):
     verification: int | None = None
 
 
+class AttemptGrantEntry(GrantEntry):
+    """The grant of an attempt. The Python client decodes only `GrantEntry`, because it must derive the key for older nodes."""
+
+    idempotency_key: str | None = None
+
+
 class ReleasedEntry(Entry, tag=stream_wire.RELEASE):
     """The response to a release."""
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
+from holdfast.protocol.idempotency import derive_attempt_key
 from holdfast.table.outcomes import DoubtView
 from holdfast.table.redis_keys import SESSION_PREFIX as REDIS_SESSION_PREFIX
 
@@ -185,6 +186,7 @@ class GrantView(msgspec.Struct, frozen=True):
     doubt_later_attempts: int | msgspec.UnsetType = msgspec.UNSET
     doubt_check_after_ms: int | msgspec.UnsetType = msgspec.UNSET
     verification: int | msgspec.UnsetType = msgspec.UNSET
+    idempotency_key: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class ReleasedView(msgspec.Struct, frozen=True):
@@ -399,8 +401,8 @@ def holder_count_if_truncated(count: int, shown_max: int) -> int | msgspec.Unset
     return count if count > shown_max else msgspec.UNSET
 
 
-def grant_view(granted: outcomes.Granted) -> GrantView:
-    """Convert a grant to the response of an acquire."""
+def grant_view(granted: outcomes.Granted, *, is_attempt: bool = False) -> GrantView:
+    """Convert a grant to the response of an acquire. The grant of an attempt gets the provider's idempotency key."""
     keys = granted.keys
     fence = granted.fence
     # The table omits the checkpoints if no key has one.
@@ -417,9 +419,10 @@ def grant_view(granted: outcomes.Granted) -> GrantView:
         _one_value_or_by_key(keys, [checkpoint_view(each) for each in checkpoints]),
         msgspec.UNSET if granted.limit is None else granted.limit,
     )
-    if not (granted.recovering or granted.generation or granted.verification):
+    if not (is_attempt or granted.recovering or granted.generation or granted.verification):
         return view
     has_details = granted.doubt_age_ms is not None
+    provider_key = derive_attempt_key(keys[0], granted.generation) if is_attempt else None
     return msgspec.structs.replace(
         view,
         recovering=_omit_none(granted.recovering),
@@ -428,6 +431,7 @@ def grant_view(granted: outcomes.Granted) -> GrantView:
         doubt_later_attempts=granted.doubt_later_attempts if has_details else msgspec.UNSET,
         doubt_check_after_ms=_omit_none(granted.doubt_check_after_ms),
         verification=_omit_none(granted.verification),
+        idempotency_key=_omit_none(provider_key),
     )
 
 

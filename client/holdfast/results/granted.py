@@ -100,6 +100,7 @@ class GrantBody(Mapping[str, Any]):
     mode: str
     limit: int | None
     session: str
+    is_attempt: bool = False
 
     @cached_property
     def _http_body(self) -> dict[str, Any]:
@@ -115,7 +116,7 @@ class GrantBody(Mapping[str, Any]):
         }
         fields = msgspec.structs.asdict(self.grant) | request
         fields.pop("call", None)
-        return dict(msgspec.to_builtins(grant_view(Granted(**fields))))
+        return dict(msgspec.to_builtins(grant_view(Granted(**fields), is_attempt=self.is_attempt)))
 
     def __getitem__(self, name: str) -> Any:
         return self._http_body[name]

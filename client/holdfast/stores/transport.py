@@ -16,6 +16,7 @@ from holdfast.connection.transport import DirectExchange, NoResponse, Response
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol import bodies, operations, transfer
 from holdfast.protocol.calls import CALLS_BY_TYPE, WriteCallDefinition, check_field_types
+from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import ListPeriodsBody, StatusBody
 from holdfast.protocol.views import ClosedPage, LockPage, LockState, build_closed_key_view
@@ -95,7 +96,8 @@ class StoreTransport:
     async def _dispatch_request(self, request: Request) -> ResponseBody:
         if (call := CALLS_BY_TYPE.get(type(request))) is not None:
             operation = call.operation(request, raise_session_required, LIMITS)
-            return build_outcome_body(call, await self._run_operation(operation))
+            outcome = await self._run_operation(operation)
+            return build_outcome_body(call, outcome, is_attempt=is_attempt(operation))
         match request:
             case bodies.ReadLocksBody():
                 return await self._read_locks(request)
@@ -230,10 +232,14 @@ def convert_acquire(operation: table.Acquire) -> StoreAcquireRequest | None:
     )
 
 
-def build_outcome_body(call: WriteCallDefinition, outcome: table.Outcome) -> ResponseBody:
+def build_outcome_body(
+    call: WriteCallDefinition, outcome: table.Outcome, *, is_attempt: bool = False
+) -> ResponseBody:
     """Build the response body for a successful outcome. A grant reaches the session without conversion."""
     if type(outcome) is table.Granted:
-        return GrantBody(outcome, outcome.keys, outcome.mode, outcome.limit, outcome.session)
+        return GrantBody(
+            outcome, outcome.keys, outcome.mode, outcome.limit, outcome.session, is_attempt
+        )
     return call.answer(outcome)
 
 

@@ -2135,13 +2135,19 @@ components:
           description: Only if this attempt took over a key in doubt; the token of the earlier attempt. Find out what that did before doing the work.
         generation:
           $ref: "#/components/schemas/Token"
-          description: Only for an attempt at a key that was reopened with `new_idempotency_key`. Include it in the provider's idempotency key.
+          description: Only for an attempt at a key that was reopened with `new_idempotency_key`. It changes `idempotency_key`.
         doubt_age_ms: {$ref: "#/components/schemas/Milliseconds", description: "With `recovering`, from format level 8 on: `age_ms` of the `Doubt`."}
         doubt_later_attempts: {$ref: "#/components/schemas/Count", description: With `doubt_age_ms`.}
         doubt_check_after_ms: {$ref: "#/components/schemas/Milliseconds", description: Only if the key is pending; 0 if it is overdue.}
         verification:
           $ref: "#/components/schemas/Token"
           description: Only for an attempt that finds its key without a record in a verification period; its number. The work may have been done.
+        idempotency_key:
+          type: string
+          format: uuid
+          description: |
+            Only for an attempt. Send it to the payment provider. It is the same in every attempt at the first key, until the
+            `generation` changes. Nodes of release 0.1 omit it.
     Released:
       type: object
       required: [released]

@@ -33,6 +33,7 @@ from holdfast.protocol.history_views import (
     build_history_page,
     explanation_view,
 )
+from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.requests import ListPeriodsBody, StatusBody
 from holdfast.protocol.watching import validate_start_revision
@@ -130,13 +131,14 @@ class MemoryTransport:
     ) -> ResponseBody:
         """Submit a request that changes the table and await its result; may raise `Problem` or `TimeoutError`."""
         node = self._node
-        outcome = node.submit(call.operation(request, _new_session_id, node.limits))
+        operation = call.operation(request, _new_session_id, node.limits)
+        outcome = node.submit(operation)
         if isinstance(outcome, QueuedAcquire):
             async with self._clock.timeout(seconds):
                 with self._expiry_timer:
                     outcome = await node.wait_for_outcome(outcome)
         if isinstance(outcome, call.success):
-            return build_outcome_body(call, outcome)
+            return build_outcome_body(call, outcome, is_attempt=is_attempt(operation))
         raise problem_for_outcome(outcome, session_ref)
 
     async def _execute_read(self, request: Request) -> msgspec.Struct | dict[str, Any]:

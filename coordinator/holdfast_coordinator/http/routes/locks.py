@@ -105,7 +105,8 @@ class LockHandlers:
             raise
         finally:
             metrics.observe_acquire(outcome, metrics.now() - started)
-        return build_response(request, views.grant_view(granted))
+        view = views.grant_view(granted, is_attempt=operations.is_attempt(operation))
+        return build_response(request, view)
 
     async def report_late_write(self, request: web.Request) -> web.Response:
         """Record a client's report that a write was rejected for a stale fencing token."""

@@ -24,8 +24,11 @@ from holdfast import wire
 from holdfast.protocol.bodies import Decoder, OnceAttemptBody
 from holdfast.protocol.calls import CALLS
 from holdfast.protocol.calls import WriteCallDefinition as Definition
+from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem
+from holdfast.protocol.views import grant_view
 from holdfast.table.operations import Acquire
+from holdfast.table.outcomes import Granted
 from holdfast.wire import Code
 from holdfast_coordinator.access import UNRESTRICTED_IDENTITY, Identity
 from holdfast_coordinator.http.auth.authentication import find_identity
@@ -318,7 +321,11 @@ class FastPathRequest(Submission):
             )
         if self._identity is not UNRESTRICTED_IDENTITY:
             outcome = unscope_session_id(self._identity, self._client_operation, outcome)
-        body, status = definition.answer(outcome), definition.status
+        status = definition.status
+        if type(outcome) is Granted:
+            body: msgspec.Struct = grant_view(outcome, is_attempt=is_attempt(self.operation))
+        else:
+            body = definition.answer(outcome)
         headers = _MSGPACK_HEADERS if self._wants_msgpack else _JSON_HEADERS
         encoded = _encode_msgpack(body) if self._wants_msgpack else _encode_json(body)
         return "granted", status, encode_http_response(status, headers, encoded)

@@ -321,7 +321,8 @@ class StreamConnection:
         metrics = self._shared.context.metrics
         now, started_at, count = metrics.now(), 0.0, 0
         for call in requests:  # requests from one frame share a start time
-            self._outgoing_entries.append(frames.build_success_response(call.number, call.outcome))
+            response = frames.build_success_response(call.number, call.outcome, call.operation)
+            self._outgoing_entries.append(response)
             if type(call.outcome) is Granted:
                 if call.started_at != started_at:
                     if count:

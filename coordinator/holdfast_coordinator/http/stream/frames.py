@@ -16,6 +16,7 @@ from holdfast.protocol import stream_entries as entries
 from holdfast.protocol import stream_wire
 from holdfast.protocol.bodies import raise_validation_problem
 from holdfast.protocol.calls import CALLS_BY_TYPE
+from holdfast.protocol.idempotency import derive_attempt_key
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.routes import PATHS
 from holdfast.protocol.stream_entries import (
@@ -28,6 +29,7 @@ from holdfast.protocol.stream_entries import (
     ShortGrantEntry,
     ShortPreviousItem,
 )
+from holdfast.table.operations import Acquire
 from holdfast.table.outcomes import (
     Cancelled,
     Checkpointed,
@@ -215,8 +217,10 @@ _RESPONSE_BUILDERS: Final[dict[type, Callable[[int, Any], Entry]]] = {
 SUCCESS_OUTCOME_TYPES: Final = frozenset({Granted, Released, *_RESPONSE_BUILDERS})
 
 
-def build_success_response(call: int, outcome: Outcome | Unknown) -> Entry | None:
-    """Build the response entry for one outcome, or return None if the outcome is a failure."""
+def build_success_response(
+    call: int, outcome: Outcome | Unknown, operation: Operation | None = None
+) -> Entry | None:
+    """Build the response entry for the outcome of an operation, or return None if the outcome is a failure."""
     if type(outcome) is Released:
         return ReleasedEntry(call)
     if type(outcome) is not Granted:
@@ -239,7 +243,10 @@ def build_success_response(call: int, outcome: Outcome | Unknown) -> Entry | Non
     grant = ShortGrantEntry(
         call, outcome.token, outcome.remaining_ms, outcome.fence, outcome.previous_horizon, previous
     )
-    has_details = outcome.generation or outcome.verification or outcome.doubt_age_ms is not None
+    is_attempt = type(operation) is Acquire and operation.terms.attempt is not None
+    has_details = (
+        is_attempt or outcome.generation or outcome.verification or outcome.doubt_age_ms is not None
+    )
     if not (outcome.checkpoints or outcome.recovering or has_details):
         return grant
     checkpoints = tuple(
@@ -254,7 +261,10 @@ def build_success_response(call: int, outcome: Outcome | Unknown) -> Entry | Non
         return entries.RecoveringGrantEntry(*fields)
     fields += (outcome.generation, outcome.doubt_age_ms)
     fields += (outcome.doubt_later_attempts, outcome.doubt_check_after_ms, outcome.verification)
-    return entries.GrantEntry(*fields)
+    if not is_attempt:
+        return entries.GrantEntry(*fields)
+    fields += (derive_attempt_key(outcome.keys[0], outcome.generation),)
+    return entries.AttemptGrantEntry(*fields)
 
 
 def build_error_entry(call: int, problem: Problem) -> Entry:
