@@ -1,7 +1,7 @@
 """The digest of a call's arguments, by which `once` tells a duplicate from a different request under the same key.
 
 Invariant: digests are stored for weeks, so the encoding below never changes. It depends on values only: not on the process, the
-order of a dict or set, or the name of a class. `tests/client/test_serialization.py` pins it.
+order of a dict or set, or the name of a class. docs/reference/once-protocol.md specifies it, and its vectors pin it.
 """
 
 from __future__ import annotations
