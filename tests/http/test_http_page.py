@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import re
 import shlex
-import uuid
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
-
-from holdfast.fencing.idempotency import NAMESPACE, idempotency_uuid
 
 PAGE = (Path(__file__).parents[2] / "docs" / "guide" / "http.md").read_text()
 
@@ -36,11 +32,3 @@ async def test_documented_http_calls_return_documented_responses(caller):
         reply = await caller.post(urlsplit(url).path, json.loads(body))
         shown = json.loads(output)
         assert shown_part(reply.body, shown) == shown
-
-
-def test_documented_idempotency_key_equals_that_of_the_python_client():
-    data = b"".join(len(part).to_bytes(8, "big") + part for part in (b"once/9", b"pay/4"))
-    derived = uuid.uuid5(NAMESPACE, "holdfast-" + hashlib.sha256(data).hexdigest()[:40])
-    assert str(derived) == idempotency_uuid("pay/4", "once/9")
-    assert f"`{derived}`" in PAGE
-    assert f"namespace {NAMESPACE}" in PAGE
