@@ -54,7 +54,7 @@ def test_lock_conflict_message_escapes_holder_fields(capsys: pytest.CaptureFixtu
     """`holdfast lock -n` tells who holds the key; a checkpoint or a result is told in the same way."""
     holder = holdfast.Holder(1, "r", EVIL, "exclusive", 4.2)
     print_notice(
-        lock_runner._describe_conflict("k", holdfast.NotAcquired("held", holders=(holder,)))
+        lock_runner.describe_conflict("k", holdfast.NotAcquired("held", holders=(holder,)))
     )
     told = capsys.readouterr().err
     assert told.count("\n") == 1

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 RUN_SOMETHING = (
     *("", "up", "serve", "demo", "config init", "config check", "status", "lock", "doctor"),
-    *("step-down", "replace-node", "restore", "journal verify", "journal dump"),
+    *("once", "step-down", "replace-node", "restore", "journal verify", "journal dump"),
 )
 
 

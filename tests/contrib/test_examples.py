@@ -41,10 +41,12 @@ def programs(tmp_path: Path) -> Path:
         "holdfast": f'#!/bin/sh\nexec {sys.executable} -m holdfast "$@"\n',
         "nightly-report": work,
         "dispatcher": work,
-        "sleep": '#!/bin/sh\necho "sleeps $1"\n',
+        # Each test has its own day, which does not end during the test.
+        "date": f'#!/bin/sh\n[ "$*" = +%F ] && cat {tmp_path}/today\n',
     }.items():
         (folder / name).write_text(text)
         (folder / name).chmod((folder / name).stat().st_mode | stat.S_IXUSR)
+    (tmp_path / "today").write_text(tmp_path.name)
     return folder
 
 
@@ -66,16 +68,9 @@ class Run:
         assert self._process.stdout is not None
         return self._process.stdout.readline().strip()
 
-    def end_input(self) -> None:
-        """The program ends."""
-        assert self._process.stdin is not None
-        self._process.stdin.close()
-
     def ends(self) -> int:
         """Let the program end, and return the exit code."""
-        if self._process.stdin is not None and self._process.stdin.closed:
-            self._process.stdin = None
-        self._process.communicate()
+        self.rest = self._process.communicate()
         return self._process.returncode
 
     def terminate(self) -> int:
@@ -96,6 +91,8 @@ def of_unit(name: str, endpoints: str, programs: Path) -> Run:
     variable, _, value = service["Environment"].partition("=")
     assert value == PLACE
     line = service["ExecStart"].replace("/usr/local/bin/", f"{programs}/")
+    assert "%" not in line.replace("%%", ""), "systemd would expand a specifier"
+    line = line.replace("%%", "%").replace("$$", "$")
     environment = {variable: endpoints, "PATH": f"{programs}:/usr/bin:/bin"}
     return Run(shlex.split(line), environment)
 
@@ -109,31 +106,35 @@ def of_cron(endpoints: str, programs: Path) -> Run:
     environment |= {"HOLDFAST_ENDPOINTS": endpoints, "PATH": f"{programs}:/usr/bin:/bin"}
     minute, hour, _day, _month, _weekday, user, command = told[-1].split(None, 6)
     assert (minute, hour, user) == ("0", "3", "reports")
-    return Run([environment["SHELL"], "-c", command], environment)
+    assert "%" not in command.replace("\\%", ""), "cron would end the command there"
+    return Run([environment["SHELL"], "-c", command.replace("\\%", "%")], environment)
 
 
 def test_cron_example_runs_report_on_only_one_machine(endpoints: str, programs: Path) -> None:
-    """The second leaves it, in silence; the first keeps the lock a while after a quick report."""
+    """A concurrent machine and a late one leave it in silence, and the next day has its own report."""
     first = of_cron(endpoints, programs)
     assert first.said().startswith("nightly-report ")
     second = of_cron(endpoints, programs)
-    assert second.said() == ""
-    assert second.ends() == 0
-    first.end_input()
-    assert first.said() == "sleeps 60"
     assert first.ends() == 0
+    late = of_cron(endpoints, programs)
+    assert (second.ends(), late.ends()) == (0, 0)
+    assert first.rest == second.rest == late.rest == ("", "")
+    (programs.parent / "today").write_text("tomorrow")
+    next_day = of_cron(endpoints, programs)
+    assert next_day.said().startswith("nightly-report ")
+    assert next_day.ends() == 0
 
 
 def test_systemd_timer_example_runs_report_on_only_one_machine(
     endpoints: str, programs: Path
 ) -> None:
-    """The second ends with the code that the unit calls a success."""
+    """The second succeeds, and tells the journal that the report is done."""
     first = of_unit("nightly-report.service", endpoints, programs)
     assert first.said().startswith("nightly-report ")
     second = of_unit("nightly-report.service", endpoints, programs)
-    assert second.said() == ""
-    assert str(second.ends()) == unit("nightly-report.service")["Service"]["SuccessExitStatus"]
-    assert first.ends() == 0
+    assert (first.ends(), second.ends()) == (0, 0)
+    assert second.rest[0] == ""
+    assert f"'reports/nightly/{programs.parent.name}' is done already" in second.rest[1]
     assert unit("nightly-report.timer")["Timer"]["OnCalendar"]
 
 

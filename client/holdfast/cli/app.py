@@ -33,6 +33,7 @@ _HELP = """Distributed locks you can trust: run commands under a lock, inspect l
   holdfast up                       start a cluster on this machine
   holdfast init HOST HOST HOST      set up a secured cluster
   holdfast lock -n KEY -- COMMAND   run COMMAND unless KEY is held
+  holdfast once KEY -- COMMAND      run COMMAND unless it has run for KEY
   holdfast ls payments/             list locks and their holders
   holdfast explain payments/1234    show what blocks each waiter
   holdfast ui                       open the web console
@@ -47,9 +48,9 @@ Exit codes:
   1      failure; see standard error. lock: the key is held (-E chooses another code)
   2      invalid arguments or configuration; nothing was started
   69     no node responded or could serve the request
-  75     lock: the lock was lost and the command was stopped; retry
-  126    lock: the command cannot be executed
-  127    lock: there is no such command
+  75     lock, once: the lock was lost and the command was stopped
+  126    lock, once: the command cannot be executed
+  127    lock, once: there is no such command
   128+n  terminated by signal n (130: Ctrl-C); lock: also if it ended COMMAND or the wait
 
 HOLDFAST_ENDPOINTS sets the default for --endpoints, and HOLDFAST_CONFIG the default for --config.

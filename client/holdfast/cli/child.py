@@ -1,4 +1,4 @@
-"""Runs the child command of `holdfast lock` in its own process group and forwards signals to it.
+"""Runs the child command of `holdfast lock` or `holdfast once` in its own process group and forwards signals to it.
 
 No process of the group outlives `run_child`, whether the caller is cancelled, interrupted or killed, unless the command
 exited by itself and left that process behind. Cancel `run_child` to stop the command.
@@ -41,8 +41,8 @@ class SignalRelay:
         self._on_interrupt = interrupted
         self._group: int | None = None
         self._signals = signals_to_handle(FORWARDED_SIGNALS)
-        self.stop_forwarded = False
-        """Whether a stop signal was forwarded to the child command."""
+        self.forwarded_stop: signal.Signals | None = None
+        """The last stop signal that was forwarded to the child command."""
 
     def __enter__(self) -> SignalRelay:
         loop = asyncio.get_running_loop()
@@ -68,7 +68,8 @@ class SignalRelay:
         if self._group is None:
             self._on_interrupt(number)
         else:
-            self.stop_forwarded |= number in STOP_SIGNALS
+            if number in STOP_SIGNALS:
+                self.forwarded_stop = number
             signal_group(self._group, number)
 
 
@@ -85,15 +86,17 @@ async def run_child(
     *,
     grace: float,
     stopping: Callable[[], None] = lambda: None,
+    started: Callable[[], None] = lambda: None,
 ) -> int:
     """Run `command` to completion and return its exit status (negative if a signal killed it).
 
     On cancellation, calls `stopping`, sends SIGTERM to the group and SIGKILL after `grace` seconds, then re-raises.
-    Raises OSError if the command cannot be executed.
+    Raises OSError if the command cannot be executed; `started` has not been called then.
     """
     with Watchdog(grace) as watchdog:
         process = _start_process(command, environment, watchdog)
         group = process.pid
+        started()
         # Waiting in a thread is the only method that works on every platform and event loop.
         ended = asyncio.get_running_loop().run_in_executor(None, process.wait)
         with relay.forward_to_group(group), _give_terminal_to_group(group):

@@ -21,6 +21,7 @@ LOST: Final = 75
 """Exit code when the lock was lost and the child command was stopped (EX_TEMPFAIL)."""
 NOT_EXECUTABLE: Final = 126
 NOT_FOUND: Final = 127
+MAX: Final = 255
 
 
 def from_child_return_code(status: int) -> int:

@@ -1,4 +1,4 @@
-"""Runs a child command while holding a lock, for `holdfast lock` and `holdfast elect`.
+"""Runs a child command while holding a lock, for `holdfast lock` and `holdfast elect`. `holdfast once` shares its parts.
 
 The child never runs without the lock: it starts after the grant and is stopped if the lock is lost. Otherwise its own
 exit status is returned. Messages go to standard error, because standard output belongs to the child.
@@ -11,7 +11,7 @@ import os
 import shlex
 import signal
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -40,7 +40,7 @@ WAIT_NOTICE_SECONDS: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class LockCommandArguments:
-    """The parsed arguments of `holdfast lock` or `holdfast elect`.
+    """The parsed arguments of `holdfast lock`, `holdfast elect` or `holdfast once`.
 
     Durations are in seconds; a `wait` of None waits indefinitely.
     """
@@ -57,6 +57,37 @@ class LockCommandArguments:
     """Additional keyword arguments for `client.lock`."""
     quiet: bool = False
     """Whether to suppress the message that the lock is held by another owner."""
+
+
+def waiting_options(command: CommandFunction) -> CommandFunction:
+    """Add `-n`, `-w` and `-E`, which work as in flock(1)."""
+    nonblock = click.option(
+        "-n", "--nonblock", is_flag=True, help="Fail immediately if the lock is held."
+    )
+    wait = click.option(
+        "-w",
+        "--wait",
+        type=SecondsRange(min=0),
+        metavar="SEC",
+        help="Maximum time to wait for the lock (default: no limit).",
+    )
+    conflict_exit_code = click.option(
+        "-E",
+        "--conflict-exit-code",
+        type=click.IntRange(0, exit_codes.MAX),
+        default=exit_codes.CONFLICT,
+        show_default=True,
+        metavar="CODE",
+        help="Exit code to use if the lock is held or -w times out.",
+    )
+    return nonblock(wait(conflict_exit_code(command)))
+
+
+def parse_wait(nonblock: bool, wait: float | None) -> float | None:
+    """Return the seconds to wait for the lock, or raise a usage error."""
+    if nonblock and wait is not None:
+        raise click.UsageError("-n and -w cannot be combined: -n does not wait")
+    return 0.0 if nonblock else wait
 
 
 def ttl_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]:
@@ -98,15 +129,27 @@ def parse_child_command(command: tuple[str, ...]) -> tuple[str, ...]:
 
 async def run_under_lock(request: LockCommandArguments) -> int:
     """Run the requested command under its lock, handling signals, and return the exit code."""
+    return await run_with_signals(lambda relay, ended: _acquire_and_run(request, relay, ended))
+
+
+async def run_with_signals(
+    run: Callable[[SignalRelay, list[int]], Awaitable[int]], *, late_signals_ignored: int = 0
+) -> int:
+    """Return the exit code of `run`, which is cancelled by a signal that arrives while no child runs.
+
+    `run` appends the exit code to its list as soon as it is known. From then on a signal cannot change the code, and the first
+    `late_signals_ignored` of them cancel nothing.
+    """
     interrupted_by: list[signal.Signals] = []
     ended: list[int] = []
 
     def interrupted(number: signal.Signals) -> None:
         interrupted_by.append(number)
-        work.cancel()
+        if not ended or len(interrupted_by) > late_signals_ignored:
+            work.cancel()
 
     with SignalRelay(interrupted) as relay:
-        work = asyncio.ensure_future(_acquire_and_run(request, relay, ended))
+        work = asyncio.ensure_future(run(relay, ended))
         try:
             return await work
         except asyncio.CancelledError:
@@ -129,45 +172,51 @@ async def _acquire_and_run(
         ended.append(exit_codes.LOST)
 
     options: LockKeywords = {**request.options, "wait": request.wait}
-    notice_timer = asyncio.get_running_loop().call_later(
-        WAIT_NOTICE_SECONDS, _print_wait_notice, request
-    )
+    notice_timer = schedule_wait_notice(request)
     try:
         async with (
             connect(request.endpoints, ttl=request.ttl, owner=request.owner) as client,
             _untyped_lock_method(client)(request.key, **options) as grant,
         ):
             notice_timer.cancel()
-            environment = _build_child_environment(request.key, grant)
+            environment = build_child_environment(request.key, grant)
             status = await run_child(
                 request.command, environment, relay, grace=request.grace, stopping=stopping
             )
             # A command that is asked to stop may clean up and exit with 0 without having finished its work.
-            if status != 0 or relay.stop_forwarded:
+            if status != 0 or relay.forwarded_stop is not None:
                 grant.mark_failed()
             ended.append(exit_codes.from_child_return_code(status))
             return ended[-1]
     except OSError as error:
-        print_notice(
-            f"cannot run {request.command[0]!r} under {request.key!r}: {error.strerror}{_suggest_shell_wrapper(request.command)}"
-        )
-        return (
-            exit_codes.NOT_FOUND
-            if isinstance(error, FileNotFoundError)
-            else exit_codes.NOT_EXECUTABLE
-        )
+        return report_start_failure(request, error)
     except holdfast.NotAcquired as error:
         is_declined = _is_declined(error)
         if not request.quiet or is_declined or isinstance(error, holdfast.InDoubt):
-            print_notice(_describe_conflict(request.key, error))
+            print_notice(describe_conflict(request.key, error))
         # With -E 0, a script takes a conflict for work that another process does or has done.
         return exit_codes.FAILED if is_declined else request.conflict_exit_code
     except holdfast.HoldfastError as error:
-        code = _avoid_conflict_exit_code(error, print_error_and_get_exit_code(error))
+        code = report_error(error)
         # Only a lost lock replaces the command's own exit code. A release without response does not undo its work.
         return ended[-1] if ended and not isinstance(error, holdfast.LockLost) else code
     finally:
         notice_timer.cancel()
+
+
+def report_start_failure(request: LockCommandArguments, error: OSError) -> int:
+    """Print why the command could not be started, and return the exit code that a shell would."""
+    command = request.command
+    print_notice(
+        f"cannot run {command[0]!r} under {request.key!r}: {error.strerror}{_suggest_shell_wrapper(command)}"
+    )
+    is_missing = isinstance(error, FileNotFoundError)
+    return exit_codes.NOT_FOUND if is_missing else exit_codes.NOT_EXECUTABLE
+
+
+def schedule_wait_notice(request: LockCommandArguments) -> asyncio.TimerHandle:
+    """Start the timer that tells a terminal user about a long wait. Cancel it at the grant."""
+    return asyncio.get_running_loop().call_later(WAIT_NOTICE_SECONDS, _print_wait_notice, request)
 
 
 def _print_wait_notice(request: LockCommandArguments) -> None:
@@ -179,12 +228,13 @@ def _print_wait_notice(request: LockCommandArguments) -> None:
         )
 
 
-def _avoid_conflict_exit_code(error: holdfast.HoldfastError, code: int) -> int:
-    """Return an exit code for `error` that scripts cannot mistake for "the lock is held".
+def report_error(error: holdfast.HoldfastError) -> int:
+    """Print `error`, and return an exit code that scripts cannot mistake for "the lock is held".
 
     A script skips its work when another process holds the lock. If a bad credential looked the same, the work would
     never run.
     """
+    code = print_error_and_get_exit_code(error)
     if code != exit_codes.CONFLICT:
         return code
     return exit_codes.UNREACHABLE if isinstance(error, holdfast.LimitReached) else exit_codes.USAGE
@@ -201,7 +251,8 @@ def _untyped_lock_method(client: holdfast.AsyncClient) -> Callable[..., holdfast
     return client.lock
 
 
-def _build_child_environment(key: str, grant: holdfast.Grant) -> Mapping[str, str]:
+def build_child_environment(key: str, grant: holdfast.Grant) -> Mapping[str, str]:
+    """Return this process's environment with the variables that describe the grant."""
     deadline = boot_seconds() + grant.remaining()
     fence = {} if grant.fence is None else {"HOLDFAST_FENCE": str(grant.fence)}
     return {
@@ -218,7 +269,8 @@ def _is_declined(error: holdfast.NotAcquired) -> bool:
     return isinstance(error, holdfast.AlreadyDone) and error.closed.error is not None
 
 
-def _describe_conflict(key: str, error: holdfast.NotAcquired) -> str:
+def describe_conflict(key: str, error: holdfast.NotAcquired) -> str:
+    """Return why `key` was not granted, and the remedy if there is one."""
     if isinstance(error, holdfast.AlreadyDone) and _is_declined(error):
         return f"{error.closed.key!r} was declined with {error.closed.error}; its work was not done"
     if isinstance(error, holdfast.AlreadyDone):

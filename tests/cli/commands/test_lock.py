@@ -8,7 +8,6 @@ import os
 import signal
 import sys
 import time
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -20,8 +19,6 @@ from holdfast.cli.app import command
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
-
-ROOT = Path(__file__).parents[3]
 
 
 class FakeGrant:
@@ -173,15 +170,6 @@ def test_quiet_option_hides_the_lock_held_message_but_not_an_unknown_outcome_err
     assert (result.exit_code, result.output) == (0, "")
     client.outcome = holdfast.InDoubt("k is in doubt")
     assert "holdfast resolve" in holdfast_lock("-q", "-n", "k", "true").stderr
-
-
-def test_cron_example_is_silent_when_key_is_held(client: FakeClient) -> None:
-    """Cron sends whatever a job says as a mail."""
-    line = (ROOT / "examples" / "cron" / "nightly-report").read_text().splitlines()[-1]
-    options = line.partition(" holdfast lock ")[2].partition(" reports/nightly ")[0].split()
-    client.outcome = holdfast.NotAcquired("held", code="held")
-    result = holdfast_lock(*options, "k", "true")
-    assert (result.exit_code, result.output) == (0, "")
 
 
 @pytest.mark.parametrize(

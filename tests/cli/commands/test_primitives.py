@@ -439,9 +439,9 @@ def test_lock_error_shows_the_result_of_finished_work_and_a_fix_for_an_unknown_o
     """The result of work that is done; what to do about a key in doubt."""
     closed = holdfast.Closure("k", "done", 7, "completed", 60.0, "psp-77")
     done = holdfast.AlreadyDone("'k' is done already", keys=("k",), closed=closed)
-    assert lock_runner._describe_conflict("k", done) == "'k' is done already: psp-77"
+    assert lock_runner.describe_conflict("k", done) == "'k' is done already: psp-77"
     doubt = holdfast.InDoubt("it is in doubt", keys=("it's $5",), closed=closed)
     (typed,) = re.findall(
-        r"holdfast (resolve .*)$", lock_runner._describe_conflict("it's $5", doubt)
+        r"holdfast (resolve .*)$", lock_runner.describe_conflict("it's $5", doubt)
     )
     assert shlex.split(typed)[:4] == ["resolve", "it's $5", "--token", "7"]  # as a shell reads it

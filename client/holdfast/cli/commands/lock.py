@@ -3,41 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final, Literal
+from typing import Literal
 
 import click
 
 from holdfast import wire
-from holdfast.cli import exit_codes, lock_runner
+from holdfast.cli import lock_runner
 from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.connection import default_owner, endpoints_option
 from holdfast.cli.options import owner_option
 from holdfast.options import LockKeywords
-
-EXIT_CODE_MAX: Final = 255
 
 
 @click.command(
     short_help="Run a command while holding a lock.",
     context_settings={"allow_interspersed_args": False},
 )
-@click.option("-n", "--nonblock", is_flag=True, help="Fail immediately if the lock is held.")
-@click.option(
-    "-w",
-    "--wait",
-    type=SecondsRange(min=0),
-    metavar="SEC",
-    help="Maximum time to wait for the lock (default: no limit).",
-)
-@click.option(
-    "-E",
-    "--conflict-exit-code",
-    type=click.IntRange(0, EXIT_CODE_MAX),
-    default=exit_codes.CONFLICT,
-    show_default=True,
-    metavar="CODE",
-    help="Exit code to use if the lock is held or -w times out.",
-)
+@lock_runner.waiting_options
 @click.option("-q", "--quiet", is_flag=True, help="Print no message if the lock is held.")
 @lock_runner.ttl_option(
     "Lease duration: how long the lock outlives this process if it is killed. Renewed while COMMAND runs."
@@ -126,8 +108,7 @@ def lock(
       127        COMMAND does not exist
       128+n      signal n cancelled the wait; COMMAND was not run
     """
-    if nonblock and wait is not None:
-        raise click.UsageError("-n and -w cannot be combined: -n does not wait")
+    wait = lock_runner.parse_wait(nonblock, wait)
     if delay is not None and on_unclean not in (None, "delay"):
         raise click.UsageError("--delay can only be used with --on-unclean=delay")
     if on_unclean == "delay" and delay is None:
@@ -150,7 +131,7 @@ def lock(
         endpoints=endpoints,
         key=key,
         command=arguments,
-        wait=0.0 if nonblock else wait,
+        wait=wait,
         conflict_exit_code=conflict_exit_code,
         ttl=ttl,
         grace=grace,

@@ -1,0 +1,172 @@
+"""The `holdfast once` command, which runs a program at most once for a key, on any number of machines."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, Literal
+
+import click
+import msgspec
+
+from holdfast import wire
+from holdfast.cli import exit_codes, lock_runner, once_runner
+from holdfast.cli.arguments import DurationType
+from holdfast.cli.connection import default_owner, endpoints_option
+from holdfast.cli.options import owner_option
+from holdfast.keys import invalid_key_reason
+
+_VERIFY_CHOICES: Final[dict[str, bool | Literal["always"]]] = {
+    "period": True,
+    "always": "always",
+    "never": False,
+}
+
+
+def _parse_exit_codes(
+    context: click.Context, option: click.Parameter, lists: tuple[str, ...]
+) -> frozenset[int]:
+    code = click.IntRange(1, exit_codes.MAX)
+    return frozenset(code(each, option, context) for text in lists for each in text.split(","))
+
+
+def _check_result(context: click.Context, option: click.Parameter, text: str) -> str:
+    if (size := len(text.encode())) > wire.RESULT_BYTES_MAX:
+        raise click.BadParameter(f"it has {size} bytes, and the limit is {wire.RESULT_BYTES_MAX}")
+    try:
+        msgspec.json.decode(text)
+    except (msgspec.DecodeError, RecursionError):
+        raise click.BadParameter(f"{text!r} is not JSON; put text in double quotes") from None
+    if wire.stored_error_name(text) is not None:
+        raise click.BadParameter(f"{text!r} would mark the key as declined; give a plain value")
+    return text
+
+
+@click.command(
+    short_help="Run a command once for a key.",
+    context_settings={"allow_interspersed_args": False},
+)
+@click.option(
+    "--no-effect",
+    multiple=True,
+    callback=_parse_exit_codes,
+    metavar="CODES",
+    help="Comma-separated exit codes by which COMMAND says that it changed nothing, so that it may run again.",
+)
+@click.option(
+    "--recover",
+    type=click.UNPROCESSED,
+    metavar="LINE",
+    help="A shell command line that looks up the work if KEY is in doubt; see above.",
+)
+@click.option(
+    "--verify",
+    type=click.Choice(list(_VERIFY_CHOICES)),
+    help="When --recover also looks before a first run: in a verification period, after the store may have lost records "
+    "(default), always, or never.",
+)
+@click.option(
+    "--retain",
+    type=DurationType(wire.RETAIN_MS_MIN // 1000, wire.RETAIN_MS_MAX // 1000),
+    default=f"{wire.RETAIN_MS_MAX // 1000}",
+    metavar="DURATION",
+    help="How long a success is remembered, such as 12h (default and maximum: 30d). After that, COMMAND can run again.",
+)
+@click.option(
+    "--result",
+    default="null",
+    show_default=True,
+    callback=_check_result,
+    metavar="JSON",
+    help="The result to store, which a `once` function with the same key returns.",
+)
+@lock_runner.waiting_options
+@click.option(
+    "-q",
+    "--quiet",
+    is_flag=True,
+    help="Print no message if KEY is done or held, or COMMAND had no effect.",
+)
+@lock_runner.ttl_option(
+    "Lease duration: how long the lock outlives this process if it is killed. Renewed while COMMAND runs."
+)
+@lock_runner.grace_option("Time between SIGTERM and SIGKILL for COMMAND if the lock is lost.")
+@owner_option
+@endpoints_option
+@click.argument("key")
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
+def once(
+    no_effect: frozenset[int],
+    recover: str | None,
+    verify: str | None,
+    retain: float,
+    result: str,
+    nonblock: bool,
+    wait: float | None,
+    conflict_exit_code: int,
+    quiet: bool,
+    ttl: float,
+    grace: float,
+    owner: str | None,
+    endpoints: str,
+    key: str,
+    command: tuple[str, ...],
+) -> None:
+    """Run COMMAND unless it has already run for KEY, on this machine or another, and record its success.
+
+    \b
+      holdfast once "reports/$(date +%F)" -- ./report.sh
+      holdfast once --no-effect 75 --recover ./find-payout.sh payouts/1234 -- ./pay.sh
+
+    KEY alone names the work; command lines are not compared. A duplicate waits for a running COMMAND, and then reports
+    its outcome. If COMMAND fails, is signalled to stop or is killed, or this process is, KEY is in doubt: nothing runs
+    for it until `holdfast resolve` or --recover settles it. A COMMAND that cannot be started leaves no doubt.
+
+    \b
+    The exit code of --recover decides what follows:
+      0      the work is done: that is recorded, and COMMAND does not run
+      199    the work was not done: COMMAND runs
+      other  unknown: KEY stays as it is, and COMMAND does not run
+
+    Both get the signals, the terminal and the environment variables of `holdfast lock`, such as HOLDFAST_FENCE, and
+    HOLDFAST_IDEMPOTENCY_KEY: a UUID for the provider, the same in every run for KEY. Redis cannot be the store.
+
+    \b
+    Exit codes: that of COMMAND (128+n if signal n killed or stopped it), or:
+      0          the work is done, by this run or an earlier one; also if this run's success could not be recorded
+      1 (or -E)  KEY is held (-n, or -w timed out); COMMAND was not run
+      1          KEY is in doubt, pending or declined, or --recover failed, whatever -E says; COMMAND was not run
+      2          invalid arguments, an unsuitable store, or no permission for KEY; COMMAND was not run
+      69         the cluster is unavailable, or a limit is reached; COMMAND was not run
+      75         the lock was lost; a running COMMAND was stopped, and KEY is then in doubt
+      126        COMMAND cannot be executed
+      127        COMMAND does not exist
+      128+n      signal n cancelled the wait or --recover; COMMAND was not run
+    """
+    if not key:
+        raise click.UsageError("the key is empty; give one that names the work")
+    if (reason := invalid_key_reason(key)) is not None:
+        raise click.UsageError(f"the key {key!r} {reason}")
+    if recover is not None and not recover.strip():
+        raise click.UsageError("--recover is empty, which would report all work as done")
+    if recover is None and verify not in (None, "never"):
+        raise click.UsageError("--verify needs a --recover that looks the work up")
+    lock = lock_runner.LockCommandArguments(
+        endpoints=endpoints,
+        key=key,
+        command=lock_runner.parse_child_command(command),
+        wait=lock_runner.parse_wait(nonblock, wait),
+        conflict_exit_code=conflict_exit_code,
+        ttl=ttl,
+        grace=grace,
+        owner=owner if owner is not None else default_owner(),
+        quiet=quiet,
+    )
+    request = once_runner.OnceCommandArguments(
+        lock=lock,
+        retain=retain,
+        result=result,
+        no_effect=no_effect,
+        recover=recover,
+        verify=recover is not None and _VERIFY_CHOICES[verify or "period"],
+    )
+    raise click.exceptions.Exit(asyncio.run(once_runner.run_once(request)))
