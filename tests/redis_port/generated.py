@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from .conftest import UNIX_MS
 
-KEYS = (b"a", b"b", b"c:1", b"c:2")
+KEYS = (b"a", b"b", b"c:1", b"c:2", b"redisson_unlock_latch:{a}:1")
 HOUR = 3_600
 
 

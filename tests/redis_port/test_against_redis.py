@@ -19,6 +19,7 @@ from holdfast_coordinator.redis.protocol import encode_reply
 from . import generated
 from .conftest import UNIX_MS, OneNode, Port, encode_words
 from .lua_snippets import SNIPPETS
+from .test_redisson import REDISSON_NAMES, build_lock, build_unlock, derive_name
 
 SCALE = int(os.environ.get("HOLDFAST_TEST_REDIS_SCALE", "1"))
 """A factor for the number of examples, which also selects the seed."""
@@ -151,6 +152,21 @@ async def run_scenario(real, scenario):
 @given(scenario=generated.scenario)
 def test_commands_transactions_and_scripts_match_real_redis(real, scenario):
     asyncio.run(run_scenario(real, scenario))
+
+
+@pytest.mark.parametrize("name", REDISSON_NAMES)
+async def test_redisson_lock_with_resent_unlocks_matches_real_redis(pair, name):
+    pair.real.pipeline(["FLUSHALL"])
+    mine, yours = build_lock(name), build_lock(name, "you")
+    await pair.compare(mine, mine)
+    for request in ("inner", "outer", "surplus"):
+        unlock = build_unlock(name, request)
+        latch = unlock[5]
+        for each in (unlock, unlock, ["HGET", name, "me"], yours, ["GET", latch], ["TYPE", latch]):
+            await pair.compare(each)
+        await pair.compare(["HGET", latch, "me"], ["PERSIST", latch], ["DEL", latch])
+    channel = derive_name("redisson_lock__channel", name)
+    await pair.compare(["DEL", name], ["PUBLISH", channel, 0], ["EXPIRE", "lock-signal:k", 1])
 
 
 async def test_lua_snippets_match_real_redis(pair):

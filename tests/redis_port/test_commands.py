@@ -301,7 +301,7 @@ async def test_redisson_reentry_count_is_tracked(say: Speaker) -> None:
     assert said(await say("HEXISTS", "text", "me")).startswith("WRONGTYPE")
     latch = "redisson_unlock_latch:{k}:1"
     assert await say("SET", latch, 1, "PX", 5_000) == OK
-    assert (await say("GET", latch), await say("DEL", latch)) == (None, 0)
+    assert (await say("GET", latch), await say("DEL", latch)) == (b"1", 1)
 
 
 async def test_subscriber_is_notified_when_lock_is_freed(say: Speaker) -> None:

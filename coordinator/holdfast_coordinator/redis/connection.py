@@ -35,10 +35,15 @@ from holdfast_coordinator.redis.requests import (
     SharedRequestServices,
     convert_to_error_reply,
 )
-from holdfast_coordinator.redis.signals import LockName, ReleaseNotifier, lock_name_from_signal_key
+from holdfast_coordinator.redis.signals import (
+    SIGNAL,
+    LockName,
+    ReleaseNotifier,
+    lock_name_from_signal_key,
+)
 from holdfast_coordinator.redis.subscriptions import Subscriptions
 from holdfast_coordinator.redis.transactions import TransactionState
-from holdfast_coordinator.redis.view import KeyspaceView, WatchedKey, decode_name, require_right
+from holdfast_coordinator.redis.view import KeyspaceView, WatchedKey, select_readable_names
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -218,14 +223,14 @@ class CommandDispatcher:
                 "ERR this port serves locks, not lists; BLPOP is supported only for the signals of python-redis-lock"
             )
         self._blpop_task = asyncio.create_task(
-            self._respond_when_free(signal, self._authorize_wait(lock), _parse_timeout(seconds))
+            self._respond_when_free(signal, self._authorize_wait([lock]), _parse_timeout(seconds))
         )
 
     async def _respond_when_free(
         self, signal: bytes, lock: LockName, seconds: float | None
     ) -> None:
         is_free = await self._notifier.wait(lock, seconds, self._disconnected)
-        self._respond([[signal, b"1"] if is_free else NULL_ARRAY])
+        self._respond([[signal, SIGNAL] if is_free else NULL_ARRAY])
 
     def _subscribe(self, request: list[bytes]) -> None:
         confirmations = self._subscriptions.add(_require_arguments(request), self._authorize_wait)
@@ -235,10 +240,9 @@ class CommandDispatcher:
     def _unsubscribe(self, request: list[bytes]) -> None:
         self._respond([PushSequence(self._subscriptions.remove(request[1:]))])
 
-    def _authorize_wait(self, name: bytes) -> LockName:
-        caller, text = self.handshake.caller, decode_name(name)
-        require_right(caller.identity, text, is_write=False)
-        return caller.database, text
+    def _authorize_wait(self, names: list[bytes]) -> LockName:
+        caller = self.handshake.caller
+        return caller.database, select_readable_names(caller.identity, names)
 
 
 def _wait_for_barrier(view: KeyspaceView) -> None:

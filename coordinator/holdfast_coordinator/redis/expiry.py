@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.redis.arguments import INTEGER_MAX, parse_integer, quote_argument
 from holdfast_coordinator.redis.errors import CommandError
-from holdfast_coordinator.redis.signals import SIGNAL_PREFIX, find_stored_key
+from holdfast_coordinator.redis.signals import SIGNAL_PREFIX, find_stored_key, has_pushed_signal
 
 if TYPE_CHECKING:
     from holdfast_coordinator.redis.protocol import Reply
@@ -50,7 +50,7 @@ def expire_key(view: KeyspaceView, arguments: list[bytes], *, option: bytes) -> 
         raise CommandError("ERR NX and XX, GT or LT options at the same time are not compatible")
     ttl_ms = _convert_to_ttl_ms(view, option, parse_integer(time), b"expire")
     if name.startswith(SIGNAL_PREFIX):
-        return 1
+        return int(has_pushed_signal(view, name))
     lock = find_stored_key(view, name)
     if lock is None or not all(_is_condition_met(view, lock, each, ttl_ms) for each in conditions):
         return 0

@@ -1,11 +1,7 @@
 """Support for Redisson's reentrant locks: a hash whose single field maps a thread to its hold count.
 
-    HINCRBY, HEXISTS, HGET                    operate on a lock with the value "thread (1)"
-    PUBLISH redisson_lock__channel:{lock} 0   is discarded; `signals` wakes the waiters
-    redisson_unlock_latch:{lock}:request      is not stored
-
-Redisson uses the latch key to recognize a retried unlock whose first response was lost. Without it, such a retry reports
-that the client does not hold the lock.
+HINCRBY, HEXISTS, HGET                    operate on a lock with the value "thread (1)"
+PUBLISH redisson_lock__channel:{lock} 0   announces a release; `signals` wakes the waiters
 """
 
 from __future__ import annotations
@@ -16,24 +12,14 @@ from typing import TYPE_CHECKING, Final
 from holdfast.table.operations import KEEP_TTL
 from holdfast_coordinator.redis.arguments import INTEGER_MAX, parse_integer
 from holdfast_coordinator.redis.errors import CommandError, RequestRefused, wrong_type_error
+from holdfast_coordinator.redis.redisson_names import list_channel_locks
 from holdfast_coordinator.redis.signals import is_stored
 
 if TYPE_CHECKING:
     from holdfast_coordinator.redis.protocol import Reply
     from holdfast_coordinator.redis.view import KeyspaceView, KeyState
 
-CHANNEL_PREFIX: Final = b"redisson_lock__channel:"
-
 _OWNER_AND_COUNT: Final = re.compile(rb"(.*) \((-?[0-9]{1,19})\)", re.DOTALL)
-
-
-def lock_name_from_channel(channel: bytes) -> bytes | None:
-    """Return the lock name for a Redisson channel, or None for any other channel."""
-    if not channel.startswith(CHANNEL_PREFIX):
-        return None
-    name = channel[len(CHANNEL_PREFIX) :]
-    # Redisson wraps a name in braces unless it already contains some.
-    return name[1:-1] if name[:1] == b"{" and name.find(b"}") == len(name) - 1 else name
 
 
 def increment_hold_count(view: KeyspaceView, arguments: list[bytes]) -> Reply:
@@ -64,12 +50,14 @@ def check_lock_owner(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     return int(get_hold_count(view, arguments) is not None)
 
 
-def ignore_unlock_message(_view: KeyspaceView, arguments: list[bytes]) -> Reply:
-    """Handle PUBLISH by discarding Redisson's unlock message; subscribers are notified from the lock table instead."""
-    if lock_name_from_channel(arguments[0]) is None:
+def publish_release(view: KeyspaceView, arguments: list[bytes]) -> Reply:
+    """Handle PUBLISH of Redisson's unlock message, which subscribers get when the lock is free."""
+    locks = list_channel_locks(arguments[0])
+    if not locks:
         raise RequestRefused(
             "ERR this port serves locks, not messages; PUBLISH is supported only for the channels of Redisson's locks"
         )
+    view.announced_releases.append(locks)
     return 0
 
 

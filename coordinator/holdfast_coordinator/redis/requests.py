@@ -262,6 +262,8 @@ class PendingCommands(Submission):
     def _run_commands(self, view: KeyspaceView, count: int) -> None:
         for index, command in enumerate(self._commands[:count]):
             reply = run_command(command, view) if callable(command) else command
+            if view.announced_releases:
+                view.check_announced_releases()
             if view.acquired:
                 self._acquires += 1
                 if self._services.rates and index >= self._rate_checked:

@@ -2,6 +2,7 @@
 
 No list is stored. A waiter is woken when the lock is free in the local table, whether it was released, expired or was
 forced. Waiters are woken one at a time in arrival order; the next one follows if the lock is still free shortly afterwards.
+A request may therefore send a signal only if it frees the lock or finds it free.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ if TYPE_CHECKING:
 
 SIGNAL_PREFIX: Final = b"lock-signal:"
 LOCK_PREFIX: Final = b"lock:"
-LATCH_PREFIX: Final = b"redisson_unlock_latch:"
+SIGNAL: Final = b"1"
 
-LockName = tuple[int, str]
-"""A database number and a name in it."""
+LockName = tuple[int, tuple[str, ...]]
+"""A database number and the names in it that a waiter may mean. Redisson's channel does not tell `k` from `{k}`."""
 
 CHECK_INTERVAL_SECONDS: Final = 0.005
 """Minimum interval between checks of the awaited keys, however many entries are applied."""
@@ -39,8 +40,8 @@ def lock_name_from_signal_key(signal: bytes) -> bytes | None:
 
 
 def is_stored(name: bytes) -> bool:
-    """Return whether a name is an ordinary key, and not the signal or latch key of a lock library."""
-    return not name.startswith((SIGNAL_PREFIX, LATCH_PREFIX))
+    """Return whether a name is an ordinary key, and not the signal key of python-redis-lock."""
+    return not name.startswith(SIGNAL_PREFIX)
 
 
 def find_stored_key(view: KeyspaceView, name: bytes) -> KeyState | None:
@@ -48,13 +49,21 @@ def find_stored_key(view: KeyspaceView, name: bytes) -> KeyState | None:
     return view.get(name) if is_stored(name) else None
 
 
-def ignore_signal(_view: KeyspaceView, arguments: list[bytes]) -> Reply:
-    """Handle LPUSH by discarding a python-redis-lock signal; waiters are notified from the lock table instead."""
-    if len(arguments) > 2 or not arguments[0].startswith(SIGNAL_PREFIX):
+def push_signal(view: KeyspaceView, arguments: list[bytes]) -> Reply:
+    """Handle LPUSH of a python-redis-lock signal, which BLPOP returns when the lock is free."""
+    lock = lock_name_from_signal_key(arguments[0])
+    if lock is None or arguments[1:] != [SIGNAL]:
         raise RequestRefused(
             "ERR this port serves locks, not lists; LPUSH is supported only for the signals of python-redis-lock"
         )
+    view.announced_releases.append([lock])
     return 1
+
+
+def has_pushed_signal(view: KeyspaceView, signal: bytes) -> bool:
+    """Return whether the running script or transaction has pushed to this signal key."""
+    lock = lock_name_from_signal_key(signal)
+    return any(lock in names for names in reversed(view.announced_releases))
 
 
 class ReleaseNotifier:
@@ -65,6 +74,8 @@ class ReleaseNotifier:
         self._waiters: dict[LockName, deque[asyncio.Future[None]]] = {}
         self._woken_at: dict[LockName, float] = {}
         """The time of the latest wake-up of each key, kept for the grace period."""
+        self._seen_held: dict[LockName, set[str]] = {}
+        """The names that were held at some check since the latest wake-up."""
         self._applied = asyncio.Event()
         self._unsubscribe = node.on_applied(self._applied.set)
         self._watch_task: asyncio.Task[None] | None = None
@@ -91,6 +102,7 @@ class ReleaseNotifier:
                 queue.remove(free)
             if not queue and self._waiters.get(key) is queue:
                 del self._waiters[key]
+                self._seen_held.pop(key, None)
 
     def stop(self) -> None:
         """Stop watching the lock table."""
@@ -114,7 +126,12 @@ class ReleaseNotifier:
         self._woken_at = {key: at for key, at in self._woken_at.items() if at > cutoff}
         state = (await self._node.readable_table()).state
         for key, queue in self._waiters.items():
-            is_free = read_version(state, resolve_key(state, *key)) == FREE
+            database, names = key
+            held = {
+                n for n in names if read_version(state, resolve_key(state, database, n)) != FREE
+            }
+            seen = self._seen_held[key] = held.union(self._seen_held.get(key, ()))
+            is_free = not held or held != seen
             if queue and is_free and key not in self._woken_at:
                 queue.popleft().set_result(None)
-                self._woken_at[key] = now
+                self._woken_at[key], self._seen_held[key] = now, held

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.redis.errors import RequestRefused
 from holdfast_coordinator.redis.protocol import PushMessage
-from holdfast_coordinator.redis.redisson import lock_name_from_channel
+from holdfast_coordinator.redis.redisson_names import list_channel_locks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -41,26 +41,28 @@ class Subscriptions:
     def __bool__(self) -> bool:
         return bool(self._keys)
 
-    def add(self, channels: list[bytes], key_of: Callable[[bytes], LockName]) -> list[PushMessage]:
+    def add(
+        self, channels: list[bytes], key_of: Callable[[list[bytes]], LockName]
+    ) -> list[PushMessage]:
         """Subscribe to `channels` and return one confirmation for each.
 
-        `key_of` adds the database to a lock name, and raises `RequestRefused` if the caller may not read it.
+        `key_of` adds the database to the names of a lock, and raises `RequestRefused` if the caller may read none.
         """
         keys = {}
         for channel in channels:
-            lock = lock_name_from_channel(channel)
-            if lock is None:
+            locks = list_channel_locks(channel)
+            if not locks:
                 raise RequestRefused(
                     "ERR this port serves locks, not messages; SUBSCRIBE is supported only for the channels of Redisson's locks"
                 )
-            keys[channel] = key_of(lock)
+            keys[channel] = key_of(locks)
         if len(self._keys | keys) > CHANNELS_MAX:
             raise RequestRefused(
                 f"ERR a connection may subscribe to at most {CHANNELS_MAX} channels"
             )
         confirmations = []
-        for channel, key in keys.items():
-            self._keys[channel] = key
+        for channel in channels:
+            self._keys[channel] = keys[channel]
             confirmations.append(PushMessage([b"subscribe", channel, len(self._keys)]))
         return confirmations
 

@@ -1,6 +1,6 @@
 """The commands that read, write and delete the value of a key.
 
-The signal keys of python-redis-lock and the latch keys of Redisson are not stored; `signals` and `redisson` explain why.
+The signal keys of python-redis-lock are not stored; `signals` explains why.
 """
 
 from __future__ import annotations
@@ -73,8 +73,7 @@ def _write_string(view: KeyspaceView, name: bytes, value: bytes, ttl_ms: int | N
         raise RequestRefused(
             f"ERR names that start with {SIGNAL_PREFIX.decode()} are reserved for the signals of python-redis-lock"
         )
-    if is_stored(name):
-        view.set(name, value, ttl_ms)
+    view.set(name, value, ttl_ms)
 
 
 def set_value(view: KeyspaceView, arguments: list[bytes]) -> Reply:

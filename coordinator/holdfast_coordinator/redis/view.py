@@ -28,6 +28,7 @@ from holdfast.table.redis_migration import convert_legacy_hold, is_legacy_hold
 from holdfast.table.values import ImmutableRecord
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.redis.errors import RequestRefused
+from holdfast_coordinator.redis.redisson_names import LATCH_PREFIX, has_prefix, shorten_derived_key
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -100,6 +101,7 @@ class KeyspaceView:
         unix_ms: The wall time at which the commands arrived, for converting an absolute expiry time into a TTL.
         needs_fresh_table: Whether a result depends on something that a transaction cannot check, such as the cluster time.
         acquired: The names of the locks that the commands begin.
+        announced_releases: For each signal or unlock message of the running command, the names that its lock may have.
         script_usage: What the Lua scripts have used and logged, or None if none has run.
         script_operation: The operation of a SCRIPT command, which runs alone.
     """
@@ -113,6 +115,7 @@ class KeyspaceView:
         "_work",
         "_written",
         "acquired",
+        "announced_releases",
         "database",
         "needs_fresh_table",
         "script_operation",
@@ -127,6 +130,7 @@ class KeyspaceView:
         self.unix_ms: Final = unix_ms
         self.needs_fresh_table = False
         self.acquired: Final[list[str]] = []
+        self.announced_releases: Final[list[list[bytes]]] = []
         self.script_usage: ScriptUsage | None = None
         self.script_operation: Operation | None = None
         self._caller = caller
@@ -234,9 +238,9 @@ class KeyspaceView:
         if before is not None and (before.value == value or kind == "hash"):
             lock = replace(before, value=value, kind=kind)
         else:
-            self.acquired.append(
-                self._check_new_name(name, key) if before is None else name.decode()
-            )
+            text = self._check_new_name(name, key) if before is None else name.decode()
+            if not (text.startswith(LATCH_PREFIX) and self._written):  # an unlock is no acquire
+                self.acquired.append(text)
             kept = before or _NEW_KEY
             lock = KeyState(value, kind, kept.deadline_ms, None, kept.ttl_ms, key in self._written)
         self._keys[key] = lock if ttl_ms == KEEP_TTL else self._with_ttl(lock, ttl_ms)
@@ -259,6 +263,18 @@ class KeyspaceView:
             return False
         self._keys[key] = self._written[key] = None
         return True
+
+    def check_announced_releases(self) -> None:
+        """Raise `RequestRefused` if the last command has signalled a lock that stays held, since no waiter would be told."""
+        for names in self.announced_releases:
+            readable = [n.encode() for n in select_readable_names(self._caller.identity, names)]
+            keys = [self._resolved.get((self.database, name), "") for name in readable]
+            is_released = any(key in self._written and self._keys[key] is None for key in keys)
+            if not is_released and any(self.get(name) is not None for name in readable):
+                raise RequestRefused(
+                    "ERR this port wakes waiters only when their lock is free; send the signal with the release, or after it"
+                )
+        self.announced_releases.clear()
 
     def build_transaction(self) -> RedisTransaction | None:
         """Return the buffered writes with their conditions, or None without writes. Raise `RequestRefused` if too large."""
@@ -296,7 +312,7 @@ class KeyspaceView:
     def _check_new_name(self, name: bytes, key: str) -> str:
         """Return the decoded name of a new lock, or raise `RequestRefused` if no lock may have it."""
         try:
-            text = fields.validate_key_to_acquire("key", name.decode())
+            text = fields.validate_key_to_acquire("key", shorten_derived_key(name.decode()))
             if text != key:
                 fields.validate_key(f"key with the prefix of database {self.database}", key)
         except Problem as problem:
@@ -369,7 +385,7 @@ _NEW_KEY: Final = KeyState(b"", "string", None, ttl_ms=None)
 def decode_name(name: bytes) -> str:
     """Return a key name as text, or raise `RequestRefused` if no lock can have it."""
     try:
-        return fields.validate_key("key", name.decode())
+        return fields.validate_key("key", shorten_derived_key(name.decode()))
     except UnicodeDecodeError:
         raise RequestRefused("ERR the name of a lock has to be UTF-8") from None
     except Problem as problem:
@@ -382,6 +398,22 @@ def require_right(identity: Identity, name: str, *, is_write: bool) -> None:
         raise _build_denial(identity, f"the key {name!r}", is_write=is_write)
 
 
+def select_readable_names(identity: Identity, names: list[bytes]) -> tuple[str, ...]:
+    """Return those names that are valid and that `identity` may read, or raise the first one's `RequestRefused` if none is."""
+    readable, refusals = [], []
+    for name in names:
+        try:
+            text = decode_name(name)
+            require_right(identity, text, is_write=False)
+        except RequestRefused as refusal:
+            refusals.append(refusal)
+        else:
+            readable.append(text)
+    if not readable:
+        raise refusals[0]
+    return tuple(readable)
+
+
 def _build_denial(identity: Identity, keys: str, *, is_write: bool) -> RequestRefused:
     right = "'acquire'" if is_write else "'read' or 'acquire'"
     return RequestRefused(
@@ -392,8 +424,8 @@ def _build_denial(identity: Identity, keys: str, *, is_write: bool) -> RequestRe
 
 def _can_write(identity: Identity, name: str) -> bool:
     # Not `can_access`, which takes a lock key: a name that begins with `redis-db/` is in no other database.
-    return name.startswith(identity.rights.get(Right.ACQUIRE, ()))
+    return has_prefix(name, identity.rights.get(Right.ACQUIRE, ()))
 
 
 def _can_read(identity: Identity, name: str) -> bool:
-    return name.startswith(identity.rights.get(Right.READ, ())) or _can_write(identity, name)
+    return has_prefix(name, identity.rights.get(Right.READ, ())) or _can_write(identity, name)

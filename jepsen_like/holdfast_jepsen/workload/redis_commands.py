@@ -12,10 +12,12 @@ if TYPE_CHECKING:
     from holdfast_jepsen.history.redis_requests import Words
     from holdfast_jepsen.rng import Rng
 
-NAMES: Final = ("a1", "a2", "b")
+LATCH: Final = "redisson_unlock_latch:{a1}:1"
+"""A name that Redisson derives from a lock's name, and that must behave like any other."""
+NAMES: Final = ("a1", "a2", LATCH)
 VALUES: Final = ("x", "x", "y")
 TTLS_MS: Final = ("10", "20", "20", "20", "100", "500", "1500")
-PATTERNS: Final = ("a*", "a*", "b", "b", "a2", "a1", "?1")
+PATTERNS: Final = ("a*", "a*", "red*", "red*", "a2", "a1", "?1")
 KINDS: Final = (
     *("SET",) * 6, *("DEL", "PEXPIRE", "GET", "PTTL", "KEYS", "EVAL") * 2, "SETNX", "MSET", "MSETNX", "GETDEL", "DELIFEQ", "GETEX",
     "PEXPIREAT", "PERSIST", "HINCRBY", "MGET", "EXISTS", "TYPE", "TTL", "FENCE", "FENCE", "SCAN",
