@@ -322,3 +322,26 @@ async def test_subscriber_is_notified_when_lock_is_freed(say: Speaker) -> None:
         assert b"unsubscribe" in encode_reply(await say("UNSUBSCRIBE"), 2)
     assert await say("PING") == StatusReply("PONG")
     assert "not messages" in said(await say("SUBSCRIBE", "news"))
+
+
+@pytest.mark.parametrize(
+    ("words", "code"),
+    [
+        (("SET", "k ", "v"), "REFUSED"),
+        (("SET", "k", "v", "PX", 2**60), "REFUSED"),
+        (("SADD", "k", "v"), "REFUSED"),
+        (("EVAL", "return pcall(redis.call, 'sadd', 'k', 'v')", 0), "REFUSED"),
+        (("EVAL", "return bit.bor(1)", 0), "REFUSED"),
+        (("BLPOP", "lock-signal:a", "lock-signal:b", 1), "REFUSED"),
+        (("CLIENT", "LIST"), "REFUSED"),
+        (("CLIENT", "SETNAME", "n" * 200), "REFUSED"),
+        (("CONFIG", "SET", "save", ""), "REFUSED"),
+        (("SET", "k", "v", "PX", 0), "ERR"),
+        (("NOSUCH",), "ERR"),
+        (("BLPOP", "lock-signal:a"), "ERR"),
+        (("CLIENT", "NOSUCH"), "ERR"),
+        (("CLUSTER", "SLOTS"), "ERR"),
+    ],
+)
+async def test_only_errors_that_redis_reports_too_have_the_code_err(say, words, code):
+    assert said(await say(*words)).split()[0] == code

@@ -91,7 +91,7 @@ class Port:
         self.node.apply(LoadRedisScript(RELEASE.encode()))
         self._notifier = ReleaseNotifier(node)
 
-    def connect(self) -> tuple[RedisConnectionProtocol, Socket]:
+    def create_stream(self) -> RedisConnectionProtocol:
         def begin(stream: RedisConnectionProtocol) -> CommandDispatcher:
             handshake = ClientConnectionState(None, None, "127.0.0.1", 1, 3)
             return CommandDispatcher(
@@ -103,8 +103,12 @@ class Port:
                 stream.send,
             )
 
-        stream, socket = RedisConnectionProtocol(begin), Socket()
+        stream = RedisConnectionProtocol(begin)
         stream.release_slot = lambda: None
+        return stream
+
+    def connect(self) -> tuple[RedisConnectionProtocol, Socket]:
+        stream, socket = self.create_stream(), Socket()
         stream.connection_made(cast("Any", socket))
         return stream, socket
 
@@ -193,7 +197,7 @@ async def test_request_waits_until_a_partly_applied_raft_entry_is_fully_applied(
 async def test_an_invalid_key_is_refused_without_waiting_for_a_batch(gathering: Port) -> None:
     stream, socket = gathering.connect()
     stream.data_received(packed("SET", "k" * 600, "v", "NX", "PX", 10_000))
-    assert socket.answer.startswith(b"-ERR")
+    assert socket.answer.startswith(b"-REFUSED")
 
 
 async def test_pipelined_requests_are_answered_in_order(port: Port) -> None:
@@ -280,7 +284,7 @@ async def test_unknown_outcome_is_reported_and_not_retried(port: Port) -> None:
     port.node.is_slow = True
     stream.data_received(SET)
     port.node.waiting.pop().respond(Unknown("this node is stopping"))
-    assert socket.answer.startswith(b"-ERR the outcome is unknown, it may have taken effect")
+    assert socket.answer.startswith(b"-UNKNOWN the outcome is unknown, it may have taken effect")
     assert port.node.waiting == []
     stream.data_received(FREE)
     port.node.go_on()

@@ -82,7 +82,7 @@ async def test_pipelined_writes_that_time_out_return_an_outcome_unknown_error(sa
     node.failure = Unknown("timed out")
     first, second, not_run = await say.pipeline(*take(2), ["FENCE", "k0"])
     assert said(first) == said(second)
-    assert said(first).startswith("ERR the outcome is unknown")
+    assert said(first).startswith("UNKNOWN the outcome is unknown")
     assert said(not_run).startswith("LOADING")
 
 

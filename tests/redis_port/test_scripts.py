@@ -98,7 +98,7 @@ LIMITS = [
     ("local s = ('x'):rep(3e5) while true do s:upper() end", LONG),
     ("local t = {} for i = 1, 1e4 do t[i] = -i end while true do table.sort(t) end", LONG),
     ("while true do string.find(('a'):rep(800), '.-b') end", LONG),
-    ("while true do redis.call('get', 'k') end", "ERR the "),
+    ("while true do redis.call('get', 'k') end", "REFUSED the "),
     ("local s = 'x' while true do s = s .. s end", "too much memory"),
     (
         "pcall(function() local s = 'x' while true do s = s .. s .. s .. s end end)",
@@ -114,7 +114,7 @@ LIMITS = [
     ("table.insert({}, -2e9, 1)", "a range of more than"),
     ("return unpack({}, -2^31, 2^31 - 1)", "a range of more than"),
     ("local t = {} t[1] = t return t", "nested too deeply"),
-    ("local t = {1} for i = 1, 30 do t = {t, t} end return t", "ERR the script"),
+    ("local t = {1} for i = 1, 30 do t = {t, t} end return t", "REFUSED the script"),
     ("return 1e300", "outside the 64-bit integer range"),
     ("return " + "(" * 500 + "1" + ")" * 500, "too many syntax levels"),
     ("-" * 20_000, "at most 16384 bytes"),

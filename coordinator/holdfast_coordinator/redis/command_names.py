@@ -26,3 +26,8 @@ REDIS_COMMANDS: Final = frozenset(
     ZUNIONSTORE
     """.split()
 )
+
+CLIENT_SUBCOMMANDS: Final = frozenset(
+    b"CACHING GETREDIR HELP INFO KILL LIST PAUSE REPLY TRACKING TRACKINGINFO UNBLOCK UNPAUSE".split()
+)
+"""The subcommands of CLIENT that Redis has and the port does not serve."""

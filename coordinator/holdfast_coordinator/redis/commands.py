@@ -43,13 +43,16 @@ def unknown_command_error(name: bytes) -> Exception:
     """Build the error for a command that the port does not serve: a refusal if Redis has it."""
     if name in (b"CLUSTER", b"SENTINEL"):
         # The rueidis client falls back to single-server mode if the reply contains the word `cluster`.
-        return RequestRefused(
+        return RequestRefused(  # a single Redis server answers ERR too
             "ERR this port acts as a single server: use one address, without Redis Cluster or Sentinel mode"
         )
-    return (RequestRefused if name in REDIS_COMMANDS else CommandError)(
-        f"ERR unknown command '{quote_argument(name)}': this port serves locks (SET NX PX, GET, PEXPIRE, DEL, scripts over "
+    detail = (
+        f"unknown command '{quote_argument(name)}': this port serves locks (SET NX PX, GET, PEXPIRE, DEL, scripts over "
         "them), not other data; docs/guide/redis-port.md lists the supported commands"
     )
+    if name in REDIS_COMMANDS:
+        return RequestRefused(f"REFUSED {detail}")
+    return CommandError(f"ERR {detail}")
 
 
 def answer_ping(arguments: list[bytes]) -> Reply:

@@ -9,10 +9,12 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.limits import Limits
+from holdfast.table.state import State
 from holdfast_coordinator.redis import commands
 from holdfast_coordinator.redis.arguments import (
     quote_argument,
-    require_argument_count,
     wrong_argument_count,
 )
 from holdfast_coordinator.redis.errors import CommandError, RequestRefused
@@ -34,6 +36,7 @@ from holdfast_coordinator.redis.requests import (
     PendingCommands,
     SharedRequestServices,
     convert_to_error_reply,
+    run_command,
 )
 from holdfast_coordinator.redis.signals import (
     SIGNAL,
@@ -47,6 +50,12 @@ from holdfast_coordinator.redis.view import KeyspaceView, WatchedKey, select_rea
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+
+_UNCHECKED_BEFORE_EXEC: Final = frozenset({b"EVAL", b"EVALSHA", b"KEYS", b"SCAN"})
+"""The commands that are too costly, or depend too much on the table, for a trial run when they are queued."""
+
+_EMPTY_TABLE: Final = State(Limits())
+_EMPTY_TABLE.level = HIGHEST_LEVEL
 
 
 class CommandDispatcher:
@@ -141,6 +150,8 @@ class CommandDispatcher:
             if name == b"UNWATCH" and len(request) == 1 and not transaction.is_open:
                 return transaction.unwatch()
             command = self._parse_command(name, request)
+            if transaction.is_open and name not in _UNCHECKED_BEFORE_EXEC:
+                self._refuse_early(command)
             return transaction.enqueue(command, request) if transaction.is_open else command
         except (CommandError, RequestRefused) as error:
             transaction.fail()
@@ -148,6 +159,14 @@ class CommandDispatcher:
                 transaction.reset()
                 return ErrorReply(f"EXECABORT Transaction discarded because of: {error}")
             return convert_to_error_reply(error)
+
+    def _refuse_early(self, command: Command) -> None:
+        """Raise `RequestRefused` for a name, size or right that fails even on an empty table.
+
+        phpredis raises an error in place of QUEUED, but cannot read one in response to EXEC.
+        """
+        services = self._services
+        run_command(command, KeyspaceView(_EMPTY_TABLE, self.handshake.caller, services.unix_ms()))
 
     def _parse_command(self, name: bytes, request: list[bytes]) -> Command:
         if name in commands.COMMANDS and name != b"SELECT":
@@ -161,7 +180,7 @@ class CommandDispatcher:
             raise wrong_argument_count(name)
         if name in _SERIAL_COMMANDS:
             raise RequestRefused(
-                f"ERR '{quote_argument(name)}' cannot be used in a transaction here"
+                f"REFUSED '{quote_argument(name)}' cannot be used in a transaction here"
             )
         raise commands.unknown_command_error(name)
 
@@ -216,11 +235,13 @@ class CommandDispatcher:
 
     def _handle_blpop(self, request: list[bytes]) -> None:
         """Handle `BLPOP lock-signal:NAME seconds` by waiting for the lock to be free; 0 means no timeout."""
-        signal, seconds = require_argument_count(request[1:], 2, b"blpop")
+        if len(request) < 3:
+            raise wrong_argument_count(b"blpop")
+        _, signal, *others, seconds = request
         lock = lock_name_from_signal_key(signal)
-        if lock is None:
+        if lock is None or others:
             raise RequestRefused(
-                "ERR this port serves locks, not lists; BLPOP is supported only for the signals of python-redis-lock"
+                "REFUSED this port serves locks, not lists; BLPOP is supported only for the signals of python-redis-lock"
             )
         self._blpop_task = asyncio.create_task(
             self._respond_when_free(signal, self._authorize_wait([lock]), _parse_timeout(seconds))

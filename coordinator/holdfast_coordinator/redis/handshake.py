@@ -23,7 +23,8 @@ from holdfast_coordinator.redis.arguments import (
     quote_argument,
     require_argument_count,
 )
-from holdfast_coordinator.redis.errors import CommandError
+from holdfast_coordinator.redis.command_names import CLIENT_SUBCOMMANDS
+from holdfast_coordinator.redis.errors import CommandError, RequestRefused
 from holdfast_coordinator.redis.protocol import OK
 from holdfast_coordinator.redis.view import Caller
 
@@ -68,7 +69,7 @@ class ClientConnectionState:
         """The cached `caller`, or None after a command that may have changed it."""
 
     def handle_command(self, name: bytes, arguments: list[bytes]) -> Reply:
-        """Run one of the `HANDSHAKE_COMMANDS` and return its reply, or raise `CommandError`."""
+        """Run one of the `HANDSHAKE_COMMANDS` and return its reply, or raise `CommandError` or `RequestRefused`."""
         self._cached_caller = None
         return HANDSHAKE_COMMANDS[name](self, arguments)
 
@@ -171,7 +172,10 @@ class ClientConnectionState:
                 return OK
             case b"NO-EVICT" | b"NO-TOUCH", [_]:
                 return OK
-        raise CommandError(f"ERR CLIENT {quote_argument(option)} is not supported here")
+        detail = f"CLIENT {quote_argument(option)} is not supported here"
+        if option in CLIENT_SUBCOMMANDS:
+            raise RequestRefused(f"REFUSED {detail}")
+        raise CommandError(f"ERR {detail}")
 
     def _describe_commands(self, arguments: list[bytes]) -> Reply:
         option = arguments[0].upper() if arguments else b""
@@ -182,7 +186,7 @@ class ClientConnectionState:
     def _handle_config(self, arguments: list[bytes]) -> Reply:
         if arguments and arguments[0].upper() == b"GET":
             return {}
-        raise CommandError("ERR CONFIG cannot change settings; edit cluster.yml instead")
+        raise RequestRefused("REFUSED CONFIG cannot change settings; edit cluster.yml instead")
 
     def _handle_wait(self, arguments: list[bytes]) -> Reply:
         """Handle WAIT by returning the number of followers in a quorum, which every write has already reached."""
@@ -210,10 +214,11 @@ def describe_server(*, is_serving: bool) -> bytes:
 
 
 def _validate_client_name(text: bytes) -> bytes:
-    if len(text) > wire.CONTEXT_BYTES_MAX or not text.decode(errors="replace").isprintable():
-        raise CommandError(
-            f"ERR a client name must be at most {wire.CONTEXT_BYTES_MAX} printable characters"
-        )
+    detail = f"a client name must be at most {wire.CONTEXT_BYTES_MAX} printable characters"
+    if not text.decode(errors="replace").isprintable():
+        raise CommandError(f"ERR {detail}")
+    if len(text) > wire.CONTEXT_BYTES_MAX:
+        raise RequestRefused(f"REFUSED {detail}")
     return text
 
 

@@ -42,7 +42,7 @@ class GlobPattern:
 
     def __init__(self, pattern: bytes) -> None:
         if len(pattern) > PATTERN_BYTES_MAX:
-            raise RequestRefused(f"ERR a pattern is limited to {PATTERN_BYTES_MAX} bytes")
+            raise RequestRefused(f"REFUSED a pattern is limited to {PATTERN_BYTES_MAX} bytes")
         self.prefix: Final = re.split(rb"[*?\[\\]", pattern, maxsplit=1)[0]
         segments: list[list[bytes]] = [[]]
         for item in _GLOB_ITEM.findall(pattern):
@@ -81,7 +81,7 @@ class _Listing:
         if view.state.level < REDIS_KEYS_LEVEL:
             view.needs_fresh_table = True
             raise RequestRefused(
-                "ERR this operation is unavailable until every node of the cluster runs this version; see `holdfast doctor`"
+                "REFUSED this operation is unavailable until every node of the cluster runs this version; see `holdfast doctor`"
             )
         view.charge(WORK_PER_CANDIDATE * len(pattern) + 1_000 * pattern.count(b"["))
         self._view, self._glob = view, GlobPattern(pattern)

@@ -29,7 +29,7 @@ def increment_hold_count(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     count = 0 if lock is None else read_hold_count(lock, field)
     if count is None:
         raise RequestRefused(
-            "ERR this port serves locks: a hash has one field, the owner's integer hold count as in Redisson's RLock"
+            "REFUSED this port serves locks: a hash has one field, the owner's integer hold count as in Redisson's RLock"
         )
     count += increment
     if not -INTEGER_MAX - 1 <= count <= INTEGER_MAX:
@@ -55,7 +55,7 @@ def publish_release(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     locks = list_channel_locks(arguments[0])
     if not locks:
         raise RequestRefused(
-            "ERR this port serves locks, not messages; PUBLISH is supported only for the channels of Redisson's locks"
+            "REFUSED this port serves locks, not messages; PUBLISH is supported only for the channels of Redisson's locks"
         )
     view.announced_releases.append(locks)
     return 0
@@ -69,7 +69,9 @@ def read_hold_count(lock: KeyState, field: bytes) -> int | None:
 
 def _read_hash(view: KeyspaceView, name: bytes) -> KeyState | None:
     if not is_stored(name):
-        raise RequestRefused("ERR this name is reserved for a lock library and cannot be a hash")
+        raise RequestRefused(
+            "REFUSED this name is reserved for a lock library and cannot be a hash"
+        )
     lock = view.get(name)
     if lock is not None and lock.kind == "string":
         raise wrong_type_error()

@@ -102,7 +102,7 @@ def convert_to_error_reply(error: Exception) -> ErrorReply:
     lines = traceback.format_tb(error.__traceback__)
     _log.error("request_failed", error=type(error).__name__, traceback="".join(lines))
     return ErrorReply(
-        "ERR internal error (see the node's log); whether the request took effect is unknown"
+        "UNKNOWN internal error (see the node's log); whether the request took effect is unknown"
     )
 
 
@@ -294,7 +294,7 @@ class PendingCommands(Submission):
         except Problem as problem:
             if not self._replies:  # otherwise the command begins the next group
                 self._services.metrics.observe_acquire(str(problem.code), 0.0)
-            raise RequestRefused(f"ERR {problem.detail}") from None
+            raise RequestRefused(f"REFUSED {problem.detail}") from None
 
     def _record_acquire_latency(self, outcome: str) -> None:
         if self._acquires:
@@ -313,7 +313,9 @@ class PendingCommands(Submission):
 def _describe_failure(failure: Refused | Unknown, *, has_written: bool) -> ErrorReply:
     """Convert a failed outcome to a Redis error, using the code LOADING where clients may safely retry."""
     if isinstance(failure, Unknown) and has_written:
-        return ErrorReply(f"ERR the outcome is unknown, it may have taken effect: {failure.detail}")
+        return ErrorReply(
+            f"UNKNOWN the outcome is unknown, it may have taken effect: {failure.detail}"
+        )
     if isinstance(failure, Unknown | Overloaded) or failure.code == Code.NO_LEADER:
         return ErrorReply(f"LOADING {failure.detail}; nothing was done")
-    return ErrorReply(f"ERR {failure.detail}")
+    return ErrorReply(f"REFUSED {failure.detail}")

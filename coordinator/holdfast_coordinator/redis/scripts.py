@@ -90,7 +90,9 @@ class ScriptRunner:
                 self._cache.clear()
                 view.script_operation = FlushRedisScripts() if is_replicated else None
                 return OK
-        raise RequestRefused(f"ERR SCRIPT {quote_argument(option)} is not supported in this form")
+        raise RequestRefused(
+            f"REFUSED SCRIPT {quote_argument(option)} is not supported in this form"
+        )
 
     def _find(self, view: KeyspaceView, name: bytes) -> bytes | None:
         self._follow_flushes(view)
@@ -104,7 +106,7 @@ class ScriptRunner:
     def _compile(self, view: KeyspaceView, source: bytes) -> bytes:
         if len(source) > SCRIPT_BYTES_MAX:
             raise RequestRefused(
-                f"ERR the script has {len(source)} bytes; at most {SCRIPT_BYTES_MAX} bytes are allowed"
+                f"REFUSED the script has {len(source)} bytes; at most {SCRIPT_BYTES_MAX} bytes are allowed"
             )
         self._follow_flushes(view)
         digest = hash_script(source)

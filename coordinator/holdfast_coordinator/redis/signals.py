@@ -54,7 +54,7 @@ def push_signal(view: KeyspaceView, arguments: list[bytes]) -> Reply:
     lock = lock_name_from_signal_key(arguments[0])
     if lock is None or arguments[1:] != [SIGNAL]:
         raise RequestRefused(
-            "ERR this port serves locks, not lists; LPUSH is supported only for the signals of python-redis-lock"
+            "REFUSED this port serves locks, not lists; LPUSH is supported only for the signals of python-redis-lock"
         )
     view.announced_releases.append([lock])
     return 1

@@ -156,7 +156,7 @@ class RedisConnectionProtocol(asyncio.Protocol, SlotHoldingProtocol):
         if isinstance(error, protocol.RequestTooLarge):
             self._dispatcher.transaction.fail()
             detail = "the request is larger than the size limit of this port and was not run"
-            self.send(protocol.ErrorReply(f"ERR {detail}"))
+            self.send(protocol.ErrorReply(f"REFUSED {detail}"))
             return True
         if isinstance(error, protocol.UnexpectedHttpRequest):
             self.transport.write(wrong_port_response("clients of Redis"))

@@ -53,12 +53,12 @@ class Subscriptions:
             locks = list_channel_locks(channel)
             if not locks:
                 raise RequestRefused(
-                    "ERR this port serves locks, not messages; SUBSCRIBE is supported only for the channels of Redisson's locks"
+                    "REFUSED this port serves locks, not messages; SUBSCRIBE is supported only for the channels of Redisson's locks"
                 )
             keys[channel] = key_of(locks)
         if len(self._keys | keys) > CHANNELS_MAX:
             raise RequestRefused(
-                f"ERR a connection may subscribe to at most {CHANNELS_MAX} channels"
+                f"REFUSED a connection may subscribe to at most {CHANNELS_MAX} channels"
             )
         confirmations = []
         for channel in channels:

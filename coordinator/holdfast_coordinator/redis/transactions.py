@@ -43,7 +43,7 @@ class TransactionState:
         self._queued_bytes += sum(map(len, request)) + BYTES_PER_ARGUMENT * len(request)
         if len(self._queued) >= COMMANDS_MAX or self._queued_bytes > QUEUED_BYTES_MAX:
             raise RequestRefused(
-                f"ERR a transaction has at most {COMMANDS_MAX} commands and {QUEUED_BYTES_MAX} bytes; split it"
+                f"REFUSED a transaction has at most {COMMANDS_MAX} commands and {QUEUED_BYTES_MAX} bytes; split it"
             )
         self._queued.append(command)
         return _QUEUED
@@ -89,7 +89,7 @@ class TransactionState:
         """Watch further keys, or raise `RequestRefused` if there are too many. A key keeps its first version."""
         watched = {each.read.key: each for each in keys} | self._watched
         if len(watched) > WATCHED_KEYS_MAX:
-            raise RequestRefused(f"ERR at most {WATCHED_KEYS_MAX} keys can be watched")
+            raise RequestRefused(f"REFUSED at most {WATCHED_KEYS_MAX} keys can be watched")
         self._watched = watched
         return OK
 

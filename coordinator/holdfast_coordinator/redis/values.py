@@ -57,7 +57,7 @@ def _parse_options(words: list[bytes], groups: dict[bytes, str]) -> dict[str, tu
 
 
 def _digest_condition_refusal(option: bytes) -> RequestRefused:
-    return RequestRefused(f"ERR {quote_argument(option)} is not supported; use IFEQ or IFNE")
+    return RequestRefused(f"REFUSED {quote_argument(option)} is not supported; use IFEQ or IFNE")
 
 
 def read_string(view: KeyspaceView, name: bytes) -> bytes | None:
@@ -71,7 +71,7 @@ def read_string(view: KeyspaceView, name: bytes) -> bytes | None:
 def _write_string(view: KeyspaceView, name: bytes, value: bytes, ttl_ms: int | None) -> None:
     if name.startswith(SIGNAL_PREFIX):
         raise RequestRefused(
-            f"ERR names that start with {SIGNAL_PREFIX.decode()} are reserved for the signals of python-redis-lock"
+            f"REFUSED names that start with {SIGNAL_PREFIX.decode()} are reserved for the signals of python-redis-lock"
         )
     view.set(name, value, ttl_ms)
 
@@ -229,6 +229,6 @@ def get_fence(view: KeyspaceView, arguments: list[bytes]) -> Reply:
             return None
     if lock.token is None and not lock.is_foreign:
         raise RequestRefused(
-            "ERR a lock gets its fence when it is committed; send FENCE after the script or transaction that takes it"
+            "REFUSED a lock gets its fence when it is committed; send FENCE after the script or transaction that takes it"
         )
     return lock.token

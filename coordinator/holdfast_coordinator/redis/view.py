@@ -156,7 +156,7 @@ class KeyspaceView:
         self._work += work
         if self._work > WORK_MAX:
             raise RequestRefused(
-                "ERR the request examines too many keys; split it, or use SCAN instead of KEYS"
+                "REFUSED the request examines too many keys; split it, or use SCAN instead of KEYS"
             )
 
     def require_right_on_any_key(self, command: str, *, is_write: bool) -> None:
@@ -231,7 +231,7 @@ class KeyspaceView:
         """Set a key's value and TTL, replacing its Redis holder. With `KEEP_TTL`, the caller must have read the key."""
         if len(value) > redis_keys.VALUE_BYTES_MAX:
             raise RequestRefused(
-                f"ERR the value has {len(value)} bytes; that of a lock is limited to {redis_keys.VALUE_BYTES_MAX}"
+                f"REFUSED the value has {len(value)} bytes; that of a lock is limited to {redis_keys.VALUE_BYTES_MAX}"
             )
         key = self._load(name, is_write=True)
         before = self._keys[key]
@@ -272,7 +272,7 @@ class KeyspaceView:
             is_released = any(key in self._written and self._keys[key] is None for key in keys)
             if not is_released and any(self.get(name) is not None for name in readable):
                 raise RequestRefused(
-                    "ERR this port wakes waiters only when their lock is free; send the signal with the release, or after it"
+                    "REFUSED this port wakes waiters only when their lock is free; send the signal with the release, or after it"
                 )
         self.announced_releases.clear()
 
@@ -292,7 +292,7 @@ class KeyspaceView:
             size += len(key.encode()) + BYTES_PER_READ_OR_WRITE
         if size > TRANSACTION_BYTES_MAX:
             raise RequestRefused(
-                f"ERR the request's keys and values exceed {TRANSACTION_BYTES_MAX} bytes; split it"
+                f"REFUSED the request's keys and values exceed {TRANSACTION_BYTES_MAX} bytes; split it"
             )
         state, prefix = self.state, self._listed_prefix
         listing = None if prefix is None else RedisListing(prefix, state.event_log.last_revision)
@@ -304,7 +304,7 @@ class KeyspaceView:
     def _with_ttl(self, lock: KeyState, ttl_ms: int | None) -> KeyState:
         if ttl_ms is not None and ttl_ms > redis_keys.TTL_MS_MAX:
             raise RequestRefused(
-                f"ERR the TTL of {ttl_ms} ms exceeds the maximum of {redis_keys.TTL_MS_MAX} ms"
+                f"REFUSED the TTL of {ttl_ms} ms exceeds the maximum of {redis_keys.TTL_MS_MAX} ms"
             )
         deadline_ms = None if ttl_ms is None else self.state.cluster_time_ms + ttl_ms
         return KeyState(lock.value, lock.kind, deadline_ms, lock.token, ttl_ms, lock.is_new)
@@ -316,7 +316,7 @@ class KeyspaceView:
             if text != key:
                 fields.validate_key(f"key with the prefix of database {self.database}", key)
         except Problem as problem:
-            raise RequestRefused(f"ERR {problem.detail}") from None
+            raise RequestRefused(f"REFUSED {problem.detail}") from None
         return text
 
     # -- the table ---------------------------------------------------------------------------------------------------------
@@ -333,7 +333,7 @@ class KeyspaceView:
             self.charge(0)
         if is_write and lock is not None and lock.is_foreign:
             raise RequestRefused(
-                "ERR this lock was not taken through the Redis port, which changes and deletes only its own locks"
+                "REFUSED this lock was not taken through the Redis port, which changes and deletes only its own locks"
             )
         return key
 
@@ -342,7 +342,7 @@ class KeyspaceView:
         key = self._resolve(text)
         if key is None:
             raise RequestRefused(
-                f"ERR names that start with {redis_keys.DATABASE_PREFIX}NUMBER/ are reserved for other databases"
+                f"REFUSED names that start with {redis_keys.DATABASE_PREFIX}NUMBER/ are reserved for other databases"
             )
         self._resolved[self.database, name] = key
         self._work += WORK_PER_NEW_KEY
@@ -387,9 +387,9 @@ def decode_name(name: bytes) -> str:
     try:
         return fields.validate_key("key", shorten_derived_key(name.decode()))
     except UnicodeDecodeError:
-        raise RequestRefused("ERR the name of a lock has to be UTF-8") from None
+        raise RequestRefused("REFUSED the name of a lock has to be UTF-8") from None
     except Problem as problem:
-        raise RequestRefused(f"ERR {problem.detail}") from None
+        raise RequestRefused(f"REFUSED {problem.detail}") from None
 
 
 def require_right(identity: Identity, name: str, *, is_write: bool) -> None:

@@ -154,7 +154,7 @@ class _Checker:
             replies = [keyspace.run(words) for words in request.commands]
         except Refusal:
             keyspace.keys, keyspace.written = keys, written
-            return Failure("ERR" if request.watches is None else "EXECABORT")
+            return Failure("REFUSED" if request.watches is None else "EXECABORT")
         return replies[0] if request.watches is None else replies
 
     def _has_changed(self, watch: Request, keyspace: Keyspace, position: int) -> bool:

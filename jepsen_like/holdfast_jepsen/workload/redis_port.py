@@ -47,10 +47,10 @@ READ_SCRIPT: Final = 'return {redis.call("get", KEYS[1]), redis.call("fence", KE
 NO_EFFECT_ERRORS: Final = (
     "LOADING",
     "TRYAGAIN",
-    "ERR this operation is unavailable until every node",
+    "REFUSED this operation is unavailable until every node",
 )
 """The prefixes of the errors after which a request had no effect: no leader, a concurrent change, or an upgrade in progress."""
-UNKNOWN_OUTCOME_ERROR: Final = "ERR the outcome is unknown"
+UNKNOWN_OUTCOME_ERROR: Final = "UNKNOWN the outcome is unknown"
 LIBRARY_HOLDER_VALUE: Final = b"(held by a Holdfast client)"
 
 

@@ -110,7 +110,7 @@ class LuaSandbox:
             if self._failure is not None:
                 raise self._failure
             if refusal:
-                raise RequestRefused(f"ERR {refusal.decode()}; nothing was done")
+                raise RequestRefused(f"REFUSED {refusal.decode()}; nothing was done")
             return _convert_to_reply(result)
         finally:
             self._run_command = self._failure = None
@@ -141,7 +141,7 @@ class LuaSandbox:
         if not isinstance(reply, list):
             return _VALUE, False if reply is None else reply
         if _measure_reply(reply) > VALUE_BYTES_MAX:
-            raise RequestRefused(f"ERR a reply to the script exceeds {VALUE_BYTES_MAX} bytes")
+            raise RequestRefused(f"REFUSED a reply to the script exceeds {VALUE_BYTES_MAX} bytes")
         return _VALUE, self._lua.table_from([self._convert_to_lua(each)[1] for each in reply])
 
 

@@ -239,9 +239,9 @@ def _simplify(reply: Any) -> Any:
     text = str(reply)
     if text.startswith(UNKNOWN_OUTCOME_ERROR):
         return redis_requests.UNKNOWN
-    if text.startswith("ERR the limit"):
+    if text.startswith("REFUSED the limit"):
         return redis_requests.LIMIT_REACHED
-    return Failure(text if text.startswith("ERR internal") else text.split()[0])
+    return Failure(text if text.startswith("UNKNOWN internal") else text.split()[0])
 
 
 def _sort_listings(request: Request, reply: Any) -> Any:
