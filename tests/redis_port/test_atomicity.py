@@ -111,7 +111,7 @@ async def test_exec_aborts_when_history_of_watched_key_was_evicted():
         ["SELECT", 1],
         ["AUTH", "secret"],
         ["HELLO", 3],
-        ["SET", "big", "v" * 5_000],
+        ["SET", "big", "v" * 300_000],
         ["SET", " spaced", 1],
         ["EVAL", "redis.call('sadd', 's', 1)", 0],
     ],

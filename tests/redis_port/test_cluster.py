@@ -15,6 +15,7 @@ import pytest
 import redis
 import redis.asyncio
 
+from holdfast.table.redis_keys import VALUE_BYTES_MAX
 from holdfast_jepsen.checker import transactions
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.workload import redis_transactions
@@ -112,3 +113,16 @@ async def test_dbs_sharing_one_keyspace_raise_a_warning_and_quorum_loss_gives_lo
         ping, info = await asyncio.gather(ask(ports[0], "PING"), ask(ports[0], "INFO"))
         assert ping.startswith(b"-LOADING")
         assert (b"role:master" in info, b"loading:1" in info) == (False, True)
+
+
+def test_largest_values_from_concurrent_clients_reach_every_node(cluster):
+    def write(number):
+        with redis.Redis(port=cluster.ports[number % 3], db=8, socket_timeout=60) as client:
+            return client.set(f"large/{number}", bytes([number]) * VALUE_BYTES_MAX)
+
+    with ThreadPoolExecutor(6) as threads:
+        assert all(threads.map(write, range(6)))
+    names = [f"large/{number}" for number in range(6)]
+    for port in cluster.ports:
+        with redis.Redis(port=port, db=8, socket_timeout=60) as client:
+            assert client.mget(names) == [bytes([number]) * VALUE_BYTES_MAX for number in range(6)]

@@ -159,9 +159,10 @@ async def test_only_one_of_two_concurrent_releases_succeeds(say: Speaker, node: 
         "ë".encode() * 128,
         b"v" + "ë".encode() * 128,
         bytes(range(256)) * 16,
+        pytest.param(bytes(range(256)) * 1_024, id="largest"),
     ],
 )
-async def test_any_value_of_up_to_4_kib_round_trips(say: Speaker, value: bytes) -> None:
+async def test_any_value_of_up_to_256_kib_round_trips(say: Speaker, value: bytes) -> None:
     assert await say("SET", "k", value) == OK
     assert await say("GET", "k") == value
     assert await say("SET", "k", "me", "IFEQ", value) == OK
@@ -172,7 +173,7 @@ async def test_any_value_of_up_to_4_kib_round_trips(say: Speaker, value: bytes) 
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
-        (("SET", "k", "v" * 4_097), "limited to 4096"),
+        (("SET", "k", "v" * 262_145), "limited to 262144"),
         (("SET", "lock-signal:k", "v"), "reserved for the signals"),
         (("SET", "k", "v", "PX", 0), "invalid expire time"),
         (("SET", "k", "v", "PX", "1e3"), "not an integer"),

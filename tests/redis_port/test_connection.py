@@ -91,9 +91,9 @@ class Port:
         self.node.apply(LoadRedisScript(RELEASE.encode()))
         self._notifier = ReleaseNotifier(node)
 
-    def create_stream(self) -> RedisConnectionProtocol:
+    def create_stream(self, access=None) -> RedisConnectionProtocol:
         def begin(stream: RedisConnectionProtocol) -> CommandDispatcher:
-            handshake = ClientConnectionState(None, None, "127.0.0.1", 1, 3)
+            handshake = ClientConnectionState(access, None, "127.0.0.1", 1, 3)
             return CommandDispatcher(
                 self.requests,
                 self._notifier,
@@ -107,8 +107,8 @@ class Port:
         stream.release_slot = lambda: None
         return stream
 
-    def connect(self) -> tuple[RedisConnectionProtocol, Socket]:
-        stream, socket = self.create_stream(), Socket()
+    def connect(self, access=None) -> tuple[RedisConnectionProtocol, Socket]:
+        stream, socket = self.create_stream(access), Socket()
         stream.connection_made(cast("Any", socket))
         return stream, socket
 

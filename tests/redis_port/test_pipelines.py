@@ -40,10 +40,10 @@ async def test_pipeline_too_large_for_one_raft_entry_is_split_into_several(say, 
 
 
 async def test_rejected_command_does_not_fail_the_other_commands_of_its_pipeline(say):
-    refused = ["MSET", "x", 1, "y", "v" * 5_000]
+    refused = ["MSET", "x", 1, "y", "v" * 300_000]
     one, error, other = await say.pipeline(["SET", "a", 1], refused, ["SET", "b", 1])
     assert (one, other, await say("MGET", "a", "b", "x")) == (OK, OK, [b"1", b"1", None])
-    assert "limited to 4096" in said(error)
+    assert "limited to 262144" in said(error)
 
 
 async def test_fence_command_returns_the_token_of_a_lock_set_earlier_in_the_same_pipeline(say):

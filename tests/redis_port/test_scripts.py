@@ -179,7 +179,7 @@ async def test_the_scripts_of_a_transaction_share_one_time_limit(say: Speaker) -
     "rest",
     [
         "redis.pcall('incr', 'n')",
-        "pcall(redis.call, 'set', 'n', ('v'):rep(5000))",
+        "pcall(redis.call, 'set', 'n', ('v'):rep(300000))",
         "pcall(function() return bit end)",
         "while true do end",
     ],

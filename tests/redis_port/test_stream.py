@@ -167,7 +167,7 @@ async def test_only_consecutive_key_commands_are_dispatched_as_one_group(
 
 async def test_an_oversized_request_aborts_the_open_transaction(connected: Connected) -> None:
     connected.client.transaction.begin()
-    connected.stream.data_received(b"*1\r\n$70000\r\n" + b"v" * 70_000 + b"\r\n")
+    connected.stream.data_received(b"*1\r\n$700000\r\n" + b"v" * 700_000 + b"\r\n")
     with pytest.raises(CommandError, match="EXECABORT"):
         connected.client.transaction.commit()
 

@@ -86,3 +86,11 @@ def test_random_walks_with_redis_transactions_match_reference_model(limits):
     assert met["refused conflict"] > 50
     assert met["later Granted"] > 0
     assert met["limit redis_keys_max"] > 0 or limits is WIDE
+
+
+@pytest.mark.parametrize(("level", "size"), [(7, 4 * 1024), (8, 256 * 1024)])
+def test_value_size_limit_of_each_level_matches_reference_model(level, size):
+    pair = Pair(WIDE, level)
+    for value in (b"v" * (size + 1), b"v" * size):
+        pair.step([("n1", "next", RedisTransaction((RedisWrite(KEYS[0], value),)))], 0, 1)
+    assert (pair.met["refused bad_request"], pair.met["Applied"]) == (1, 1)

@@ -57,7 +57,7 @@ def test_redis_keys_and_native_locks_count_toward_separate_limits():
     [
         [("", b"1")],
         [("a", b"1"), ("a", None)],
-        [("a", b"v" * 4_097)],
+        [("a", b"v" * 262_145)],
         [("a", b"1", -1)],
         [("a", b"1", 2**62)],
     ],

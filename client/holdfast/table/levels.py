@@ -15,7 +15,8 @@ also in their snapshots; and a version that does not know a level never reads da
     7      done records and unclean ends are in a store (`stored_records.py`); the limits are state and change in the log
     8      a doubt has details and outlives later attempts (`doubts.py`); kept arguments, lookups, pending and declined keys,
            new idempotency keys (`generations.py`); the history has the results that an operator changes; verification periods
-           (`verification.py`) and imports (`transfer.py`); a quota counts every lock in a Redis database (`quotas.py`)
+           (`verification.py`) and imports (`transfer.py`); a quota counts every lock in a Redis database (`quotas.py`);
+           Redis values of up to 256 KiB
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
@@ -60,6 +61,9 @@ STORED_RECORDS_LEVEL: Final = 7
 
 DOUBT_DETAILS_LEVEL: Final = 8
 """The format level from which closed keys have details, and attempts can be marked."""
+
+LARGE_REDIS_VALUES_LEVEL: Final = 8
+"""The format level from which a Redis value may exceed 4 KiB."""
 
 OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.ForceReleaseWithin: 3,

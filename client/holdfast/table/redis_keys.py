@@ -16,6 +16,7 @@ from functools import lru_cache
 from typing import Final
 
 from holdfast import wire
+from holdfast.table.levels import LARGE_REDIS_VALUES_LEVEL
 from holdfast.table.operations import DEFAULT_TERMS
 from holdfast.table.records import Hold, RedisKey
 
@@ -30,7 +31,11 @@ DATABASE_PREFIX: Final = "redis-db/"
 BUCKETS: Final = 4_096
 """The number of hash buckets, which SCAN uses as its cursor. Snapshots depend on it."""
 
-VALUE_BYTES_MAX: Final = 4_096
+VALUE_BYTES_MAX: Final = 256 * 1024
+"""The maximum size of a value. Idempotency libraries store a handler's result, after the handler has had its effect."""
+
+SMALL_VALUE_BYTES_MAX: Final = 4_096
+"""The maximum size of a value below `LARGE_REDIS_VALUES_LEVEL`."""
 
 TTL_MS_MAX: Final = 2**50
 """The longest TTL (35,000 years), which keeps deadlines exact in JSON."""
@@ -99,6 +104,11 @@ class RedisKeyspace:
             self.prefixed -= has_database_prefix(record.key)
 
 
+def get_value_bytes_max(level: int) -> int:
+    """Return the maximum size of a value at a format level."""
+    return VALUE_BYTES_MAX if level >= LARGE_REDIS_VALUES_LEVEL else SMALL_VALUE_BYTES_MAX
+
+
 def has_database_prefix(key: str) -> bool:
     """Return whether a key has the form that is reserved for Redis databases other than 0."""
     return key.startswith(DATABASE_PREFIX) and _DATABASE_KEY.match(key) is not None
@@ -137,6 +147,11 @@ def encode_value_as_text(value: bytes) -> str:
 
 def format_value(value: bytes) -> str:
     """Return a Redis value as text for listings and the history, truncated to the size of a hold's context."""
+    if len(value) > SMALL_VALUE_BYTES_MAX:  # the cache must not keep large values alive
+        end = SMALL_VALUE_BYTES_MAX
+        while value[end] & 0xC0 == 0x80 and end > SMALL_VALUE_BYTES_MAX - 3:
+            end -= 1  # a cut inside a character would make text look binary
+        value = value[:end]
     return encode_value_as_text(value).encode()[: wire.CONTEXT_BYTES_MAX].decode(errors="ignore")
 
 

@@ -39,7 +39,7 @@ def apply_transaction(
 ) -> Steps | None:
     """Apply all writes of a transaction if everything that it has read is unchanged, or else none."""
     refusal = (
-        check_redis_transaction(operation)
+        check_redis_transaction(operation, state.level)
         or _check_reads(state, operation)
         or _check_capacity(state, operation)
     )

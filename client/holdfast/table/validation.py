@@ -247,17 +247,17 @@ def _check_range(field: str, value: int, low: int, high: int) -> Refused | None:
     return bad_request(field, f"{field} must be {low} to {high}, not {value}")
 
 
-def check_redis_transaction(operation: operations.RedisTransaction) -> Refused | None:
-    """Return a refusal for the first invalid field of a Redis transaction, or None."""
-    writes = operation.writes
+def check_redis_transaction(operation: operations.RedisTransaction, level: int) -> Refused | None:
+    """Return a refusal for the first invalid field of a Redis transaction at a format level, or None."""
+    writes, value_bytes_max = operation.writes, redis_keys.get_value_bytes_max(level)
     if len(writes) > 1 and len({write.key for write in writes}) != len(writes):
         return bad_request("keys", "a key is listed twice")
     for write in writes:
         is_plain = 0 < len(write.key) <= KEY_CHARS_WITHIN_BYTE_LIMIT and write.key.isprintable()
         if not is_plain and (refusal := check_key(write.key)):
             return refusal
-        if len(write.value or b"") > redis_keys.VALUE_BYTES_MAX:
-            return bad_request("value", f"a value exceeds {redis_keys.VALUE_BYTES_MAX} bytes")
+        if len(write.value or b"") > value_bytes_max:
+            return bad_request("value", f"a value exceeds {value_bytes_max} bytes")
         if not 0 <= (write.ttl_ms or 0) <= redis_keys.TTL_MS_MAX:
             return bad_request("ttl_ms", f"ttl_ms must be 0 to {redis_keys.TTL_MS_MAX}")
     return _check_text("owner", operation.owner, wire.OWNER_BYTES_MAX)

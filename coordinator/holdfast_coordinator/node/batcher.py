@@ -36,9 +36,9 @@ cycles/s and entries of 512 gave 4,100.
 """
 
 ENTRY_BYTES_MAX: Final = 256 * 1024
-"""The maximum size of a log entry or a message of forwarded operations.
+"""The maximum size of a log entry or a message of forwarded operations, unless it has only one operation.
 
-It is below the engine's limit (512 KiB) and twice the largest operation: the most keys allowed, each of maximum length.
+It is twice the largest acquire. Only a Redis transaction can be larger, and that too is below the engine's limit (512 KiB).
 """
 
 ENTRIES_IN_FLIGHT_MAX: Final = 4

@@ -9,11 +9,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from holdfast.table.redis_keys import VALUE_BYTES_MAX
+
 ARGUMENTS_MAX: Final = 2_048
 """Maximum arguments per request: a thousand keys with their values."""
 
-REQUEST_BYTES_MAX: Final = 64 * 1024
-"""Maximum total size of a request's arguments, enough for a script and many keys."""
+ANONYMOUS_REQUEST_BYTES_MAX: Final = 64 * 1024
+"""Maximum total size of a request's arguments before authentication, which bounds what a stranger can make a node buffer."""
+
+REQUEST_BYTES_MAX: Final = 2 * VALUE_BYTES_MAX + 64 * 1024
+"""Maximum total size of a request's arguments, enough for an expected value, a new one, a script and many keys."""
 
 ONE_READ_BYTES_MAX: Final = 16 * 1024
 """Maximum size of a request that is parsed in one pass, without buffering."""
@@ -150,11 +155,11 @@ class RequestReader:
         self._position = 0
         self._buffer += data
 
-    def next(self) -> list[bytes] | None:
+    def next(self, bytes_max: int = REQUEST_BYTES_MAX) -> list[bytes] | None:
         """Return the next complete request, or None if more data is needed.
 
         Raises:
-            RequestTooLarge: The request was discarded. Parsing can continue.
+            RequestTooLarge: The request exceeded `bytes_max` or `ARGUMENTS_MAX` and was discarded. Parsing can continue.
             ProtocolError: The input is malformed.
         """
         while not self._arguments_left:
@@ -171,14 +176,14 @@ class RequestReader:
             self._arguments_left = max(0, _parse_length(line, DISCARDED_ARGUMENTS_MAX, "multibulk"))
             self._is_too_large = self._arguments_left > ARGUMENTS_MAX
         while self._arguments_left:
-            if not self._read_argument():
+            if not self._read_argument(bytes_max):
                 return None
         arguments, self._arguments, self._size = self._arguments, [], 0
         if self._is_too_large:
             raise RequestTooLarge
         return arguments
 
-    def _read_argument(self) -> bool:
+    def _read_argument(self, bytes_max: int) -> bool:
         if self._length is None:
             line = self._read_line()
             if line is None:
@@ -189,7 +194,7 @@ class RequestReader:
             if self._length < 0:
                 raise ProtocolError("Protocol error: invalid bulk length")
             self._size += self._length
-            if self._size > REQUEST_BYTES_MAX:
+            if self._size > bytes_max:
                 self._is_too_large = True
             if self._is_too_large:
                 self._arguments.clear()

@@ -146,8 +146,12 @@ class RedisConnectionProtocol(asyncio.Protocol, SlotHoldingProtocol):
 
     def _read_request(self) -> _Input:
         found, self._lookahead = self._lookahead, None
+        is_anonymous = self._dispatcher.handshake.identity is None
+        bytes_max = (
+            protocol.ANONYMOUS_REQUEST_BYTES_MAX if is_anonymous else protocol.REQUEST_BYTES_MAX
+        )
         try:
-            return found or self._reader.next()
+            return found or self._reader.next(bytes_max)
         except (protocol.RequestTooLarge, protocol.ProtocolError) as error:
             return error
 

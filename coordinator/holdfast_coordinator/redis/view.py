@@ -48,7 +48,7 @@ WORK_PER_NEW_KEY: Final = 40
 VALUE_BYTES_PER_WORK: Final = 64
 
 TRANSACTION_BYTES_MAX: Final = 224 * 1024
-"""The maximum size of a request's reads and writes, which must fit into one log entry."""
+"""The maximum size of a request's reads and writes, besides one large value. Both must fit into an entry of the engine (512 KiB)."""
 
 BYTES_PER_READ_OR_WRITE: Final = 36
 """An upper bound for the encoded size of a read or a write, without its key and value."""
@@ -229,11 +229,9 @@ class KeyspaceView:
         self, name: bytes, value: bytes, ttl_ms: int | None, kind: RedisKind = "string"
     ) -> None:
         """Set a key's value and TTL, replacing its Redis holder. With `KEEP_TTL`, the caller must have read the key."""
-        if len(value) > redis_keys.VALUE_BYTES_MAX:
-            raise RequestRefused(
-                f"REFUSED the value has {len(value)} bytes; that of a lock is limited to {redis_keys.VALUE_BYTES_MAX}"
-            )
         key = self._load(name, is_write=True)
+        if len(value) > redis_keys.SMALL_VALUE_BYTES_MAX:
+            self._check_value_size(value)
         before = self._keys[key]
         if before is not None and (before.value == value or kind == "hash"):
             lock = replace(before, value=value, kind=kind)
@@ -280,14 +278,16 @@ class KeyspaceView:
         """Return the buffered writes with their conditions, or None without writes. Raise `RequestRefused` if too large."""
         if not self._written:
             return None
-        writes, size = [], 0
+        writes, size, largest = [], 0, 0
         for key in self._written:
             lock = self._keys[key]
             if lock is None:
                 writes.append(RedisWrite(key, None))
             else:
                 writes.append(RedisWrite(key, lock.value, lock.ttl_ms, lock.kind, lock.is_new))
-                size += len(lock.value)
+                size, largest = size + len(lock.value), max(largest, len(lock.value))
+        if largest > redis_keys.SMALL_VALUE_BYTES_MAX:
+            size -= largest
         for key in (*self._written, *self._reads):
             size += len(key.encode()) + BYTES_PER_READ_OR_WRITE
         if size > TRANSACTION_BYTES_MAX:
@@ -308,6 +308,16 @@ class KeyspaceView:
             )
         deadline_ms = None if ttl_ms is None else self.state.cluster_time_ms + ttl_ms
         return KeyState(lock.value, lock.kind, deadline_ms, lock.token, ttl_ms, lock.is_new)
+
+    def _check_value_size(self, value: bytes) -> None:
+        bytes_max = redis_keys.get_value_bytes_max(self.state.level)
+        if len(value) > bytes_max:
+            detail = f"the value has {len(value)} bytes; that of a lock is limited to {bytes_max}"
+            if len(value) <= redis_keys.VALUE_BYTES_MAX:
+                detail += (
+                    " until every node of the cluster runs this version; see `holdfast doctor`"
+                )
+            raise RequestRefused(f"REFUSED {detail}")
 
     def _check_new_name(self, name: bytes, key: str) -> str:
         """Return the decoded name of a new lock, or raise `RequestRefused` if no lock may have it."""

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.model.reference.table import Table
 
 LEVEL = 6
+LARGE_VALUES_LEVEL = 8
 SESSION_PREFIX = "redis:"
 
 
@@ -49,6 +50,9 @@ def _is_current(table: Table, read: RedisRead) -> bool:
 
 def apply_transaction(table: Table, op: RedisTransaction) -> Outcome:
     """Apply all writes of a Redis transaction, or refuse it if a read is stale, a key is not writable or a limit is exceeded."""
+    value_bytes_max = (256 if table.level >= LARGE_VALUES_LEVEL else 4) * 1024
+    if any(len(each.value or b"") > value_bytes_max for each in op.writes):
+        return refused("bad_request")
     is_current = op.epoch == 0 and all(_is_current(table, each) for each in op.reads)
     if op.listing is not None:
         events = table.events_after(op.listing.revision)
