@@ -17,7 +17,7 @@ ALLOWED = {
     "Alembic": "env.py include_schemas",
     "other lock services": "ETCD_LOCK_REV NewMutex add_listener max_leases",
     "Redis clients": "DisableCache LockNotOwnedError PUB_SUB_LOCK",
-    "Redisson": "RFairLock RReadWriteLock RSemaphore",
+    "Redisson": "RFairLock RFencedLock RReadWriteLock RSemaphore",
     "placeholders": "CONTROL_FILE GATE_FD LINK_FD OLDER_CHECKOUT cli/commands/NAME.py",
 }
 """Names that belong to other software, or stand for a value of the reader's."""

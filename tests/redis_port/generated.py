@@ -83,6 +83,8 @@ writing = st.one_of(
     words(
         "EXPIREAT", key, unix_seconds, "GT"
     ),  # a repeated TTL would be later by the time that has passed
+    words("INCR", key),
+    words("INCRBY", key, among(5, -8, 0, "x", "+1", "1.5")),
     words("HINCRBY", key, "owner", among(1, 1, -1, 0, "x", "01")),
 )
 malformed = among(["GET"], ["SET", "a"], ["NOSUCH", "a"], ["TTL", "a", "b"], ["DEL"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import itertools
 import os
 import socket
 import time
@@ -167,6 +168,28 @@ async def test_redisson_lock_with_resent_unlocks_matches_real_redis(pair, name):
         await pair.compare(["HGET", latch, "me"], ["PERSIST", latch], ["DEL", latch])
     channel = derive_name("redisson_lock__channel", name)
     await pair.compare(["DEL", name], ["PUBLISH", channel, 0], ["EXPIRE", "lock-signal:k", 1])
+
+
+async def test_counters_at_the_edges_of_the_integer_range_match_real_redis(pair):
+    edges = (
+        2**63 - 1,
+        2**63 - 2,
+        -(2**63),
+        2**63,
+        2**53 + 1,
+        0,
+        -1,
+        "-0",
+        "01",
+        " 1",
+        "1 ",
+        "",
+        "1.0",
+    )
+    in_script = "local r = redis.pcall('incrby', 'a', ARGV[1]) return type(r) == 'table' and r or tostring(r)"
+    for start, increment in itertools.product(edges, edges):
+        for request in (["INCRBY", "a", increment], ["EVAL", in_script, 0, increment]):
+            await pair.compare(["SET", "a", start], request, ["INCR", "a"], ["GET", "a"])
 
 
 async def test_lua_snippets_match_real_redis(pair):

@@ -106,7 +106,7 @@ async def test_exec_aborts_when_history_of_watched_key_was_evicted():
 @pytest.mark.parametrize(
     "refused",
     [
-        ["INCR", "n"],
+        ["APPEND", "n", 1],
         ["GET"],
         ["SELECT", 1],
         ["AUTH", "secret"],

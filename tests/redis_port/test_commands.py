@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from holdfast_coordinator.redis.protocol import Reply
 
-    from .conftest import OneNode, Speaker
+    from .conftest import OneNode, Speaker, set_elsewhere
 
 OK = StatusReply("OK")
 DAY_MS = 24 * 3600 * 1000
@@ -346,3 +346,22 @@ async def test_subscriber_is_notified_when_lock_is_freed(say: Speaker) -> None:
 )
 async def test_only_errors_that_redis_reports_too_have_the_code_err(say, words, code):
     assert said(await say(*words)).split()[0] == code
+
+
+async def test_counter_keeps_its_ttl_and_starts_again_after_it(say, node):
+    assert await say.pipeline(["INCR", "n"], ["PTTL", "n"], ["PEXPIRE", "n", 1_000]) == [1, -1, 1]
+    node.pass_time(400)
+    assert await say.pipeline(["INCRBY", "n", -3], ["PTTL", "n"]) == [-2, 600]
+    node.pass_time(600)
+    assert await say.pipeline(["INCR", "n"], ["PTTL", "n"]) == [1, -1]
+
+
+async def test_increment_that_loses_many_races_counts_from_the_last_winner(say, node, monkeypatch):
+    submit_all, rivals = node.submit_all, [set_elsewhere("n", str(n)) for n in range(100, 0, -1)]
+
+    def submit_after_a_rival(submissions, tenant):
+        node.before_write = [rivals.pop()] if rivals else []
+        submit_all(submissions, tenant)
+
+    monkeypatch.setattr(node, "submit_all", submit_after_a_rival)
+    assert await say("INCR", "n") == 101

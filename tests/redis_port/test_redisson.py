@@ -68,6 +68,17 @@ async def test_subscriber_is_woken_by_the_release_of_its_lock(connect, name):
     await say("UNSUBSCRIBE")
 
 
+@pytest.mark.parametrize("name", REDISSON_NAMES)
+async def test_fenced_lock_gets_rising_tokens_with_only_the_right_for_the_lock(connect, name):
+    say, counter = await log_in(connect, name[:4]), derive_name("redisson_lock_token", name)
+    script = "redis.call('hincrby', KEYS[1], 'me', 1) return redis.call('incr', KEYS[2])"
+    for token in (1, 2):
+        assert await say("EVAL", script, 2, name, counter) == token
+        assert await say(*build_unlock(name, token)) == 1
+    assert await say("GET", counter) == b"2"
+    assert said(await say("INCR", "redisson_lock_token:{other}")).startswith("NOPERM")
+
+
 async def wait_for_check(say):
     """Return after the port has looked at the locks of all waiters."""
     assert await say("BLPOP", "lock-signal:free", 0) == [b"lock-signal:free", b"1"]

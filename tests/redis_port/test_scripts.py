@@ -178,7 +178,7 @@ async def test_the_scripts_of_a_transaction_share_one_time_limit(say: Speaker) -
 @pytest.mark.parametrize(
     "rest",
     [
-        "redis.pcall('incr', 'n')",
+        "redis.pcall('append', 'n', 1)",
         "pcall(redis.call, 'set', 'n', ('v'):rep(300000))",
         "pcall(function() return bit end)",
         "while true do end",

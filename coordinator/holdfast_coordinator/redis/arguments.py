@@ -21,6 +21,13 @@ def parse_integer(text: bytes) -> int:
     raise CommandError("ERR value is not an integer or out of range")
 
 
+def add_integers(number: int, increment: int) -> int:
+    """Return the sum, or raise `CommandError` if it is outside the 64-bit range."""
+    if not -INTEGER_MAX - 1 <= number + increment <= INTEGER_MAX:
+        raise CommandError("ERR increment or decrement would overflow")
+    return number + increment
+
+
 def parse_database(text: bytes) -> int:
     """Parse the argument of SELECT, or raise `CommandError`."""
     number = parse_integer(text)

@@ -80,6 +80,8 @@ COMMANDS: Final[dict[bytes, tuple[Handler, int]]] = {
     b"PSETEX": (partial(values.set_with_ttl, option=b"PX"), 4),
     b"MSET": (partial(values.set_many, only_if_free=False), -3),
     b"MSETNX": (partial(values.set_many, only_if_free=True), -3),
+    b"INCR": (values.increment_counter, 2),
+    b"INCRBY": (values.increment_counter, 3),
     b"GET": (values.get_value, 2),
     b"GETSET": (values.get_and_set, 3),
     b"GETDEL": (values.get_and_delete, 2),

@@ -10,8 +10,8 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from holdfast.table.operations import KEEP_TTL
-from holdfast_coordinator.redis.arguments import INTEGER_MAX, parse_integer
-from holdfast_coordinator.redis.errors import CommandError, RequestRefused, wrong_type_error
+from holdfast_coordinator.redis.arguments import add_integers, parse_integer
+from holdfast_coordinator.redis.errors import RequestRefused, wrong_type_error
 from holdfast_coordinator.redis.redisson_names import list_channel_locks
 from holdfast_coordinator.redis.signals import is_stored
 
@@ -31,9 +31,7 @@ def increment_hold_count(view: KeyspaceView, arguments: list[bytes]) -> Reply:
         raise RequestRefused(
             "REFUSED this port serves locks: a hash has one field, the owner's integer hold count as in Redisson's RLock"
         )
-    count += increment
-    if not -INTEGER_MAX - 1 <= count <= INTEGER_MAX:
-        raise CommandError("ERR increment or decrement would overflow")
+    count = add_integers(count, increment)
     view.set(name, b"%b (%d)" % (field, count), KEEP_TTL, "hash")
     return count
 

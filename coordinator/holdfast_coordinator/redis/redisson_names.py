@@ -2,6 +2,7 @@
 
     redisson_lock__channel:{NAME}          the channel on which a release is announced
     redisson_unlock_latch:{NAME}:REQUEST   a key that records an unlock, so that a resent one is not counted twice
+    redisson_lock_token:{NAME}             the counter of an `RFencedLock`
 
 Redisson adds the braces only if the name contains no `{`. The locks `k` and `{k}` therefore have the same derived names.
 """
@@ -18,7 +19,7 @@ from holdfast_coordinator.redis.arguments import DATABASE_MAX
 CHANNEL_PREFIX: Final = b"redisson_lock__channel:"
 LATCH_PREFIX: Final = "redisson_unlock_latch:"
 
-_DERIVED_KEY_PREFIXES: Final = (LATCH_PREFIX,)
+_DERIVED_KEY_PREFIXES: Final = (LATCH_PREFIX, "redisson_lock_token:")
 _DERIVED_KEY_BYTES_MAX: Final = wire.KEY_BYTES_MAX - len(add_database_prefix(DATABASE_MAX, ""))
 
 

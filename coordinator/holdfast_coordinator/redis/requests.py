@@ -46,6 +46,9 @@ _log = structlog.get_logger("holdfast.redis")
 CONFLICTS_MAX: Final = 64
 """Maximum attempts per command when other clients change the same keys. Each round of rivals has a winner."""
 
+COUNTER_CONFLICTS_MAX: Final = 1_024
+"""The same for a command that increments a counter. Unlike the losers of a lock, all its rivals write again."""
+
 _CONFLICT_CODES: Final = frozenset(
     {
         Code.HELD,
@@ -132,7 +135,7 @@ class PendingCommands(Submission):
         self._unix_ms = services.unix_ms()
         self._group_size_max = self._group_end = len(commands)
         """`_group_end` is the position of a command that was refused, and so must begin the next group."""
-        self._conflicts = 0
+        self._conflicts, self._conflicts_max = 0, CONFLICTS_MAX
         self._is_fresh = False
         """Whether the local table has caught up since the commands arrived, so that reads are linearizable."""
         self._replies: list[Reply] = []
@@ -194,7 +197,7 @@ class PendingCommands(Submission):
         self._record_acquire_latency(Code.HELD if is_conflict else code)
         self._conflicts += is_conflict
         may_fit_in_parts = code == Code.LIMIT_REACHED and len(self._replies) > 1
-        if may_fit_in_parts or (is_conflict and self._conflicts < CONFLICTS_MAX):
+        if may_fit_in_parts or (is_conflict and self._conflicts < self._conflicts_max):
             self._is_fresh = True
             self._group_size_max = max(1, len(self._replies) // 2)
             asyncio.get_running_loop().call_soon(self.begin)
@@ -255,6 +258,7 @@ class PendingCommands(Submission):
             self._finish_group()
             return
         self.operation, self.is_answered = operation, False
+        self._conflicts_max = COUNTER_CONFLICTS_MAX if view.has_incremented else CONFLICTS_MAX
         if self._acquires:
             self._started_at = self._services.metrics.now()
         self._services.batcher.submit(self, self._caller.identity.name or "")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast.table.operations import KEEP_TTL
 from holdfast_coordinator.redis import redisson
 from holdfast_coordinator.redis.arguments import (
+    add_integers,
     parse_integer,
     quote_argument,
     syntax_error,
@@ -127,6 +128,21 @@ def set_many(view: KeyspaceView, arguments: list[bytes], *, only_if_free: bool) 
     for name, value in zip(names, arguments[1::2], strict=True):
         _write_string(view, name, value, None)
     return 1 if only_if_free else OK
+
+
+def increment_counter(view: KeyspaceView, arguments: list[bytes]) -> Reply:
+    """Handle INCR or INCRBY, which keep the key's TTL."""
+    name, *words = arguments
+    increment = parse_integer(words[0]) if words else 1
+    value, lock = read_string(view, name), find_stored_key(view, name)
+    if value is None or (lock is not None and lock.is_foreign):
+        value = (
+            b"0"  # the write to a foreign lock is refused, which says more than "not an integer"
+        )
+    count = add_integers(parse_integer(value), increment)
+    _write_string(view, name, b"%d" % count, KEEP_TTL)
+    view.has_incremented = True
+    return count
 
 
 def get_value(view: KeyspaceView, arguments: list[bytes]) -> Reply:

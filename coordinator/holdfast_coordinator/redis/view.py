@@ -48,7 +48,7 @@ WORK_PER_NEW_KEY: Final = 40
 VALUE_BYTES_PER_WORK: Final = 64
 
 TRANSACTION_BYTES_MAX: Final = 224 * 1024
-"""The maximum size of a request's reads and writes, besides one large value. Both must fit into an entry of the engine (512 KiB)."""
+"""The maximum size of a request's reads and writes, besides one large value. Both must fit into a log entry (512 KiB)."""
 
 BYTES_PER_READ_OR_WRITE: Final = 36
 """An upper bound for the encoded size of a read or a write, without its key and value."""
@@ -100,6 +100,7 @@ class KeyspaceView:
         database: The selected database.
         unix_ms: The wall time at which the commands arrived, for converting an absolute expiry time into a TTL.
         needs_fresh_table: Whether a result depends on something that a transaction cannot check, such as the cluster time.
+        has_incremented: Whether a command has changed a counter.
         acquired: The names of the locks that the commands begin.
         announced_releases: For each signal or unlock message of the running command, the names that its lock may have.
         script_usage: What the Lua scripts have used and logged, or None if none has run.
@@ -117,6 +118,7 @@ class KeyspaceView:
         "acquired",
         "announced_releases",
         "database",
+        "has_incremented",
         "needs_fresh_table",
         "script_operation",
         "script_usage",
@@ -128,7 +130,7 @@ class KeyspaceView:
         self.state: Final = state
         self.database = caller.database
         self.unix_ms: Final = unix_ms
-        self.needs_fresh_table = False
+        self.needs_fresh_table = self.has_incremented = False
         self.acquired: Final[list[str]] = []
         self.announced_releases: Final[list[list[bytes]]] = []
         self.script_usage: ScriptUsage | None = None

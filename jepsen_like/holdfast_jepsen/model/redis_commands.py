@@ -35,6 +35,10 @@ class WrongType(Exception):
     """Raised when a string command is used on a hash, or the reverse. The other commands of a MULTI block still run."""
 
 
+class NotAnInteger(Exception):
+    """Raised when a counter command is used on other text. The other commands of a MULTI block still run."""
+
+
 class Refusal(Exception):
     """Raised when Holdfast would reject a whole Redis command or MULTI block, so that none of its writes take effect."""
 
@@ -71,6 +75,8 @@ class Keyspace:
             return self._run(words)
         except WrongType:
             return Failure("WRONGTYPE")
+        except NotAnInteger:
+            return Failure("ERR")
 
     def _run(self, words: Words) -> Any:
         match words:
@@ -109,6 +115,8 @@ class Keyspace:
                     return 0
                 self._put(name, key, None)
                 return 1
+            case ("INCR" | "INCRBY", name, *increment):
+                return self._count(name, int(increment[0]) if increment else 1)
             case ("HINCRBY", name, field, increment):
                 return self._increment(name, field, int(increment))
         return self._read(words)
@@ -219,6 +227,16 @@ class Keyspace:
         else:
             self._delete(name)
         return 1
+
+    def _count(self, name: str, increment: int) -> int:
+        text = self._read_string(name) or "0"
+        if text == FOREIGN_VALUE:
+            raise Refusal
+        if not text.removeprefix("-").isdigit():
+            raise NotAnInteger
+        count = int(text) + increment
+        self._set(name, str(count), ["KEEPTTL"])
+        return count
 
     def _increment(self, name: str, field: str, increment: int) -> int:
         old = self._get(name) or Key(f"{field} (0)", "hash", None, None)

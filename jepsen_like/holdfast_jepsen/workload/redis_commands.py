@@ -20,7 +20,7 @@ TTLS_MS: Final = ("10", "20", "20", "20", "100", "500", "1500")
 PATTERNS: Final = ("a*", "a*", "red*", "red*", "a2", "a1", "?1")
 KINDS: Final = (
     *("SET",) * 6, *("DEL", "PEXPIRE", "GET", "PTTL", "KEYS", "EVAL") * 2, "SETNX", "MSET", "MSETNX", "GETDEL", "DELIFEQ", "GETEX",
-    "PEXPIREAT", "PERSIST", "HINCRBY", "MGET", "EXISTS", "TYPE", "TTL", "FENCE", "FENCE", "SCAN",
+    "PEXPIREAT", "PERSIST", "HINCRBY", "MGET", "EXISTS", "TYPE", "TTL", "FENCE", "FENCE", "SCAN", "INCR", "INCRBY",
 )  # fmt: skip
 """The commands to draw from, by their frequency."""
 THEMES: Final = (
@@ -30,10 +30,11 @@ THEMES: Final = (
     ("MSET", "SET", "DEL"),
     ("SET", "PEXPIRE", "PEXPIRE", "PTTL", "GETEX", "PERSIST"),
     ("SET", "HINCRBY", "DEL", "FENCE"),
+    ("INCR", "INCR", "INCRBY", "GET", "DEL", "PEXPIRE", "EVAL"),
 )
 """The sets of commands that the runs take in turn. A small set makes its commands meet often."""
 LISTING_BLOCK_SHARE: Final = 0.2
-GUARDED_KINDS: Final = ("DEL", "PEXPIRE", "PTTL", "SETNX")
+GUARDED_KINDS: Final = ("DEL", "PEXPIRE", "PTTL", "SETNX", "INCR")
 """The commands that the script runs."""
 
 
@@ -75,6 +76,8 @@ def draw_command(rng: Rng, kind: str, name: str) -> Words:
             return kind, name, "0" if rng.chance(0.1) else ttl, *condition
         case "PEXPIREAT":
             return kind, name, str(UNIX_MS + rng.choice((-1, 0, 1, int(ttl))))
+        case "INCRBY":
+            return kind, name, rng.choice(("2", "0", "-1"))
         case "HINCRBY":
             return kind, name, rng.choice(("t1", "t1", "t2")), rng.choice(("1", "-1"))
         case "FENCE":
