@@ -68,6 +68,7 @@ def rendered(
 EVERYTHING = {
     **GIVEN,
     "replicas": 5,
+    "redis": {"enabled": True},
     "settings": {**SETTINGS, "timing": {"heartbeat_ms": 120}},
     "files": [{"name": "tls", "mountPath": "/etc/holdfast/tls", "secretName": "holdfast-tls"}],
     "storage": {"className": "fast"},
@@ -127,6 +128,25 @@ def test_rendered_cluster_config_is_valid(values: dict[str, Any], tmp_path: Path
         mount["mountPath"]
         for mount in stateful["spec"]["template"]["spec"]["containers"][0]["volumeMounts"]
     }
+
+
+def test_redis_port_is_off_by_default_and_otherwise_served_by_ready_pods() -> None:
+    assert "redis" not in str(rendered())
+    objects = rendered({**GIVEN, "redis": {"enabled": True}})
+    config = yaml.safe_load(objects["ConfigMap/locks-holdfast"]["data"]["cluster.yml"])
+    assert [node["redis"] for node in config["nodes"]] == [
+        node["http"].replace(":7601", ":7801") for node in config["nodes"]
+    ]
+    assert config["redis_databases"] == "separate"
+    service = objects["Service/locks-holdfast"]["spec"]
+    assert {"name": "redis", "port": 7801, "targetPort": "redis"} in service["ports"]
+    assert "publishNotReadyAddresses" not in service
+    (container,) = objects["StatefulSet/locks-holdfast"]["spec"]["template"]["spec"]["containers"]
+    assert {"name": "redis", "containerPort": 7801} in container["ports"]
+    assert container["readinessProbe"]["httpGet"]["path"] == "/readyz"
+    assert {"port": "redis"} in objects["NetworkPolicy/locks-holdfast"]["spec"]["ingress"][-1][
+        "ports"
+    ]
 
 
 def test_documented_helm_install_command_renders_chart(tmp_path: Path) -> None:

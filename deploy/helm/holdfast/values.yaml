@@ -42,6 +42,10 @@ secret:
 # REQUIRED among them: `access`, who may call (docs/operations/security.md); or `insecure`, word for word, where everybody may.
 settings: {}
 
+# The port for Redis lock clients, 7801 on both Services (docs/guide/redis-port.md). It follows `access`, `http_tls` and networkPolicy.clients.
+redis:
+  enabled: false
+
 # Files for those settings, mounted read-only: [{name: tls, mountPath: /etc/holdfast/tls, secretName: holdfast-tls}]
 files: []
 
@@ -89,7 +93,7 @@ monitoring:
   labels: {}
 
 networkPolicy:
-  # The Raft port is for the nodes alone; HTTP for whom `clients` names (NetworkPolicyPeer; []: for everybody).
+  # The Raft port is for the nodes alone; HTTP and Redis for whom `clients` names (NetworkPolicyPeer; []: for everybody).
   enabled: true
   clients: []
 

@@ -93,9 +93,16 @@ accessMode: {{ .Values.storage.accessMode | default $storage.accessMode }}
 {{- range $number := until (int .Values.replicas) -}}
 {{- $host := include "holdfast.host" (dict "root" $ "number" $number) -}}
 {{- $name := printf "%s-%d" (include "holdfast.fullname" $) $number -}}
-{{- $nodes = append $nodes (dict "name" $name "http" (printf "%s:7601" $host) "raft" (printf "%s:7701" $host)) -}}
+{{- $node := dict "name" $name "http" (printf "%s:7601" $host) "raft" (printf "%s:7701" $host) -}}
+{{- if ($.Values.redis).enabled -}}
+{{- $_ := set $node "redis" (printf "%s:7801" $host) -}}
+{{- end -}}
+{{- $nodes = append $nodes $node -}}
 {{- end -}}
 {{- $config := dict "cluster" (.Values.clusterName | default .Release.Name) "data_dir" "/var/lib/holdfast" "nodes" $nodes -}}
+{{- if (.Values.redis).enabled -}}
+{{- $_ := set $config "redis_databases" "separate" -}}
+{{- end -}}
 {{- /* Not `merge`: it drops a setting without a value, so the node would not refuse an empty `raft_tls:` but run without TLS. */ -}}
 {{- range $name, $value := .Values.settings -}}
 {{- $_ := set $config $name $value -}}

@@ -20,7 +20,7 @@ spec:
       ports: [{port: raft}, {port: http}]
     - from: [{podSelector: {matchLabels: {{ include "holdfast.members.selector" . | fromYaml | toJson }}}}]
       ports: [{port: http}]
-    - ports: [{port: http}]
+    - ports: [{port: http}{{ if (.Values.redis).enabled }}, {port: redis}{{ end }}]
       {{- with .Values.networkPolicy.clients }}
       from: {{- toYaml . | nindent 8 }}
       {{- end }}

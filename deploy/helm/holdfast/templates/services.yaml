@@ -11,6 +11,9 @@ spec:
   ports:
     - {name: http, port: 7601, targetPort: http}
     - {name: raft, port: 7701, targetPort: raft}
+    {{- if (.Values.redis).enabled }}
+    - {name: redis, port: 7801, targetPort: redis}
+    {{- end }}
 ---
 # One address for callers that want one: any ready node.
 apiVersion: v1
@@ -22,3 +25,6 @@ spec:
   selector: {{- include "holdfast.selector" . | nindent 4 }}
   ports:
     - {name: http, port: 7601, targetPort: http}
+    {{- if (.Values.redis).enabled }}
+    - {name: redis, port: 7801, targetPort: redis}
+    {{- end }}

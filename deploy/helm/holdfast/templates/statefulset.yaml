@@ -75,6 +75,9 @@ spec:
           ports:
             - {name: http, containerPort: 7601}
             - {name: raft, containerPort: 7701}
+            {{- if (.Values.redis).enabled }}
+            - {name: redis, containerPort: 7801}
+            {{- end }}
           {{- if ne $mode "restore" }}
           # The journal is read before the node answers.
           startupProbe:
