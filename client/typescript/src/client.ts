@@ -1,0 +1,368 @@
+// The client: its options, the choice of a session, and the public calls.
+
+import { setMaxListeners } from "node:events";
+import { readFileSync } from "node:fs";
+import { hostname } from "node:os";
+import { inspect } from "node:util";
+import { now } from "./clock.js";
+import {
+  ClientClosed,
+  errorFromProblem,
+  LockLost,
+  NotAcquired,
+  UnknownOutcome,
+  Unreachable,
+} from "./errors.js";
+import { type Attempt, Grant } from "./grant.js";
+import {
+  type CallOptions,
+  type Core,
+  Definition,
+  type NOT_DONE,
+  OnceCall,
+  type OnceFunction,
+  type OnceOptions,
+} from "./once.js";
+import { checkNames, checkRange, toList } from "./options.js";
+import { reconcile, type ReconciledKey, type ReconcileOptions } from "./reconcile.js";
+import { Hold, Session } from "./session.js";
+import { type TlsOptions, Transport } from "./transport.js";
+import { DAY_MS, type OnceAttempt } from "./wire.js";
+
+/** The sessions that one acquire may outlive before it gives up, once its wait is over. */
+const SESSION_REPLACEMENTS_MAX = 3;
+
+export interface ClientOptions {
+  /** The lease of the client's session: how long a crashed worker's locks stay held. The default is 10,000. */
+  ttlMs?: number;
+  /** How long a request is retried. The default is 15,000. */
+  timeoutMs?: number;
+  /** The name that operators see. The default is the host name and the process id. */
+  owner?: string;
+  /** A bearer token, or a function that returns the current one. The default is from `HOLDFAST_BEARER` or `HOLDFAST_BEARER_FILE`. */
+  token?: string | (() => string);
+  /** The default is from `HOLDFAST_CA_FILE`, `HOLDFAST_CERTIFICATE_FILE` and `HOLDFAST_KEY_FILE`. */
+  tls?: TlsOptions;
+}
+
+export interface LockOptions {
+  /** How long to wait in the queue. The default is 0, and `Infinity` is allowed. */
+  waitMs?: number;
+  /** Ends the wait. It has no effect once the lock is held. */
+  signal?: AbortSignal;
+}
+
+/** Create a client for the nodes' URLs, as a list or separated by commas. It connects at its first call. */
+export function connect(endpoints?: string | readonly string[], options?: ClientOptions): Client {
+  return new Client(endpoints, options);
+}
+
+/** A client of one cluster. Share it within a process. */
+export class Client {
+  readonly #transport: Transport;
+  readonly #ttlMs: number;
+  readonly #owner: string;
+  readonly #core: Core;
+  readonly #closed = new AbortController();
+  readonly #running = new Set<Promise<unknown>>();
+  /** The holds of `acquireLock` by key, oldest first. A lost one stays until its caller releases it. */
+  readonly #manual = new Map<string, { hold: Hold; grant: Grant }[]>();
+  readonly #definitions = new WeakMap<object, Definition>();
+  #session: Session | undefined;
+  #opening: Promise<Session> | undefined;
+
+  constructor(
+    endpoints: string | readonly string[] | undefined = process.env.HOLDFAST_ENDPOINTS,
+    options: ClientOptions = {},
+  ) {
+    checkNames("connect", options, "ttlMs, timeoutMs, owner, token, tls");
+    const { ttlMs = 10_000, timeoutMs = 15_000, token = readEnvironmentToken, tls } = options;
+    const urls = parseEndpoints(endpoints);
+    if (tls && urls.some((each) => each.protocol !== "https:")) {
+      throw new TypeError("tls is set, but an endpoint starts with http://; write https://");
+    }
+    const readToken = () => (typeof token === "function" ? token() : token)?.trim() || undefined;
+    this.#transport = new Transport(
+      urls,
+      checkRange("timeoutMs", timeoutMs, 1, DAY_MS),
+      readToken,
+      tls ?? readEnvironmentTls(),
+    );
+    this.#ttlMs = checkRange("ttlMs", ttlMs, 1_000, DAY_MS);
+    this.#owner = options.owner ?? `${hostname()}:${process.pid}`;
+    this.#core = { transport: this.#transport, acquire: this.#acquire.bind(this) };
+    setMaxListeners(0, this.#closed.signal);
+  }
+
+  /**
+   * Run `work` under the lock of one or several keys, which are granted together, and return its result.
+   *
+   * @throws NotAcquired The lock was not free within `waitMs`.
+   * @throws LockLost The lock may have been lost before `work` ended.
+   */
+  withLock<T>(
+    keys: string | readonly string[],
+    work: (grant: Grant) => T,
+    options: LockOptions = {},
+  ): Promise<Awaited<T>> {
+    return this.#track(async (): Promise<Awaited<T>> => {
+      if (typeof work !== "function")
+        throw new TypeError("withLock takes keys, a function and then options");
+      const hold = await this.#acquireLock(toList(keys), options);
+      let result: Awaited<T>;
+      try {
+        result = await work(new Grant(hold));
+        hold.throwIfLost();
+      } catch (error) {
+        await hold.release("failed");
+        throw error;
+      }
+      if ((await hold.release()) === false) {
+        throw new LockLost(
+          `the lock ${inspect(keys)} had ended before its work did; see \`holdfast history\``,
+        );
+      }
+      return result;
+    });
+  }
+
+  /** Acquire a lock and return true, or return false if it is not free. It is renewed until `releaseLock`. */
+  acquireLock(key: string, options: LockOptions = {}): Promise<boolean> {
+    return this.#track(async () => {
+      try {
+        const hold = await this.#acquireLock([key], options);
+        this.#manual.set(key, [...(this.#manual.get(key) ?? []), { hold, grant: new Grant(hold) }]);
+        return true;
+      } catch (error) {
+        if (error instanceof NotAcquired) return false;
+        throw error;
+      }
+    });
+  }
+
+  /** Return the latest grant of `acquireLock` for a key, with its fence and signal. */
+  grantOf(key: string): Grant | undefined {
+    return this.#manual.get(key)?.at(-1)?.grant;
+  }
+
+  /**
+   * Release a lock of `acquireLock`. Call this once for each acquire that returned true, even after a loss.
+   *
+   * @returns False if the lock was not held, or if the release is still being retried in the background.
+   */
+  releaseLock(lock: string | Grant, options: { failed?: boolean } = {}): Promise<boolean> {
+    return this.#track(async () => {
+      checkNames("releaseLock", options, "failed");
+      const key = lock instanceof Grant ? (lock.keys[0] as string) : lock;
+      const entries = this.#manual.get(key) ?? [];
+      const entry = entries.find((each) => lock === key || lock === each.grant);
+      if (!entry) return false;
+      entries.splice(entries.indexOf(entry), 1);
+      if (entries.length === 0) this.#manual.delete(key);
+      return (await entry.hold.release(options.failed ? "failed" : undefined)) === true;
+    });
+  }
+
+  /**
+   * Return a function that runs `body` at most once for each key, and gives duplicates its stored result.
+   *
+   * @param key A template such as `payments/{payment}/collect`, which names properties of the arguments.
+   */
+  once<Args extends object, Result>(
+    key: string,
+    body: (args: Args, attempt: Attempt) => Result | Promise<Result>,
+    options: OnceOptions<Args, Result> = {},
+  ): OnceFunction<Args, Result> {
+    const definition = new Definition(
+      key,
+      body as Definition["body"],
+      options as unknown as Definition["options"],
+    );
+    const call = (args: Args, callOptions?: CallOptions) =>
+      this.#track(
+        async () =>
+          (await OnceCall.prepare(this.#core, definition, args, callOptions).run()) as Result,
+      );
+    this.#definitions.set(call, definition);
+    return call;
+  }
+
+  /** Return the stored result of a call, or store what its `recover` finds, as in a webhook. The body never runs. */
+  settle<Args extends object, Result>(
+    once: OnceFunction<Args, Result>,
+    args: Args,
+    options?: CallOptions,
+  ): Promise<Result | typeof NOT_DONE> {
+    return this.#track(async () => {
+      const call = OnceCall.prepare(this.#core, this.#findRecoverable(once), args, options);
+      return (await call.settle()) as Result | typeof NOT_DONE;
+    });
+  }
+
+  /** Look up the keys of `once` functions that are in doubt or pending, and report on each. Any number of passes may run at once. */
+  reconcile(
+    functions: OnceFunction<never, unknown> | readonly OnceFunction<never, unknown>[],
+    options: ReconcileOptions = {},
+  ): Promise<ReconciledKey[]> {
+    return this.#track(async () => {
+      this.#closed.signal.throwIfAborted();
+      const definitions = toList(functions).map((each) => this.#findRecoverable(each));
+      return reconcile(this.#core, [...new Set(definitions)], options);
+    });
+  }
+
+  /**
+   * Refuse new calls, end the waiting ones, and wait up to `waitMs` (30,000) for running work.
+   *
+   * No lock is freed under its work: one that is still held is renewed until its release, or until the process exits.
+   *
+   * @returns Whether all work has ended and all locks of `acquireLock` were released.
+   */
+  async close(options: { waitMs?: number } = {}): Promise<boolean> {
+    checkNames("close", options, "waitMs");
+    const waitMs = checkRange("waitMs", options.waitMs ?? 30_000, 0);
+    this.#closed.abort(new ClientClosed("the client was closed"));
+    let timer: NodeJS.Timeout | undefined;
+    const timeout = new Promise(
+      (resolve) => (timer = setTimeout(resolve, Math.min(waitMs, 2 ** 31 - 1))),
+    );
+    await Promise.race([Promise.allSettled(this.#running), timeout]);
+    clearTimeout(timer);
+    await this.#session?.retire();
+    this.#transport.disconnect();
+    return this.#running.size === 0 && this.#manual.size === 0;
+  }
+
+  async #track<T>(call: () => Promise<T>): Promise<T> {
+    const running = call();
+    this.#running.add(running);
+    try {
+      return await running;
+    } finally {
+      this.#running.delete(running);
+    }
+  }
+
+  #findRecoverable(once: object): Definition {
+    const definition = this.#definitions.get(once);
+    if (!definition)
+      throw new TypeError(
+        `${inspect(once)} is not a once function of this client; pass what once returned`,
+      );
+    if (!definition.options.recover)
+      throw new TypeError(
+        `'${definition.key.text}' has no recover, so nothing can look up its work; pass recover to once`,
+      );
+    return definition;
+  }
+
+  #acquireLock(keys: readonly string[], options: LockOptions): Promise<Hold> {
+    checkNames("a lock", options, "waitMs, signal");
+    if (keys.length === 0 || keys.some((each) => typeof each !== "string")) {
+      throw new TypeError(`a lock takes one or more strings as keys, not ${inspect(keys)}`);
+    }
+    return this.#acquire(
+      [...new Set(keys)],
+      checkRange("waitMs", options.waitMs ?? 0, 0),
+      options.signal,
+    );
+  }
+
+  async #acquire(
+    keys: readonly string[],
+    waitMs: number,
+    signal?: AbortSignal,
+    attempt?: OnceAttempt,
+  ): Promise<Hold> {
+    const waitUntil = now() + waitMs;
+    const signals = [signal, this.#closed.signal];
+    const subject = `'${keys.join("', '")}'`;
+    let replaced = 0;
+    while (replaced <= SESSION_REPLACEMENTS_MAX || now() < waitUntil) {
+      for (const each of signals) each?.throwIfAborted();
+      const session = this.#session;
+      if (!session?.acceptsAcquires()) {
+        const opened = await untilAborted(this.#openSession(subject, replaced > 0), signal);
+        if (opened.remainingMs() === 0) replaced++;
+        continue;
+      }
+      const outcome = await session.acquire({ keys, waitUntil, attempt, signals });
+      if (outcome instanceof Hold) return outcome;
+      if (!outcome) replaced++;
+      else if (outcome.code !== "wait_timeout" || now() >= waitUntil)
+        throw errorFromProblem(outcome, subject);
+    }
+    throw new UnknownOutcome(
+      `the session ended repeatedly during the acquire of ${subject}; retry, or raise ttlMs`,
+    );
+  }
+
+  async #openSession(subject: string, wasRequested: boolean): Promise<Session> {
+    const open = async () => {
+      const session = await new Session(this.#transport, this.#ttlMs).open(this.#owner);
+      void this.#session?.retire();
+      if (this.#closed.signal.aborted) await session.retire();
+      return (this.#session = session);
+    };
+    try {
+      return await (this.#opening ??= open().finally(() => (this.#opening = undefined)));
+    } catch (cause) {
+      if (!(cause instanceof UnknownOutcome || cause instanceof Unreachable)) throw cause;
+      const reason = `no session could be opened: ${(cause.cause as Error | undefined)?.message ?? "no node responded in time"}`;
+      throw wasRequested
+        ? new UnknownOutcome(
+            `${subject} may have been granted to a session that has ended, and ${reason}`,
+            { cause },
+          )
+        : new Unreachable(
+            `${subject} was not requested, because ${reason}; check the endpoints and the cluster`,
+            { cause },
+          );
+    }
+  }
+}
+
+function parseEndpoints(given: string | readonly string[] | undefined): URL[] {
+  const texts = toList(given ?? [])
+    .flatMap((each) => each.split(","))
+    .map((each) => each.trim())
+    .filter(Boolean);
+  if (texts.length === 0)
+    throw new TypeError("no endpoints were given; pass the nodes' URLs, or set HOLDFAST_ENDPOINTS");
+  return texts.map((text, index) => {
+    const url = /^https?:\/\//i.test(text) && URL.canParse(text) ? new URL(text) : undefined;
+    if (url && !url.password) return url;
+    // The text is not quoted, because a database URL has a password.
+    throw new TypeError(
+      `endpoint ${index + 1} must be a node's URL without a password, such as http://127.0.0.1:7601`,
+    );
+  });
+}
+
+/** The file is read for each request, so that a rotated token takes effect. */
+function readEnvironmentToken(): string | undefined {
+  return process.env.HOLDFAST_BEARER || readFileNamedBy("HOLDFAST_BEARER_FILE");
+}
+
+function readEnvironmentTls(): TlsOptions {
+  const cert = readFileNamedBy("HOLDFAST_CERTIFICATE_FILE");
+  return {
+    ca: readFileNamedBy("HOLDFAST_CA_FILE"),
+    cert,
+    key: readFileNamedBy("HOLDFAST_KEY_FILE") ?? cert,
+  };
+}
+
+function readFileNamedBy(variable: string): string | undefined {
+  const path = process.env[variable];
+  return path ? readFileSync(path, "utf8") : undefined;
+}
+
+/** Stop waiting for work that other callers share. */
+function untilAborted<T>(work: Promise<T>, signal: AbortSignal | undefined): Promise<T> {
+  return new Promise((resolve, reject) => {
+    const abort = () => reject(signal?.reason);
+    signal?.addEventListener("abort", abort);
+    work.then(resolve, reject).finally(() => signal?.removeEventListener("abort", abort));
+  });
+}

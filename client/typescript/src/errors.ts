@@ -1,0 +1,92 @@
+// The error classes. Each says what its caller should do.
+
+import { checkRange } from "./options.js";
+import { DAY_MS, type Problem } from "./wire.js";
+
+/** The base class of all errors of this client, except `TypeError` and `RangeError` for invalid input. */
+export class HoldfastError extends Error {
+  constructor(message: string, options?: { cause?: unknown }) {
+    super(message, options);
+    this.name = new.target.name;
+  }
+}
+
+/** The cluster refused the request, which had no effect. Branch on `code`. */
+export class Refused extends HoldfastError {
+  readonly code: string;
+
+  constructor(
+    readonly problem: Problem,
+    subject: string,
+  ) {
+    super(`${subject}: ${problem.detail} (${problem.code})`);
+    this.code = problem.code;
+  }
+}
+
+/** The key is held or closed. Try again later. */
+export class NotAcquired extends Refused {}
+
+/** The key has a done record, which is in `problem.closed`. Do not repeat its work. */
+export class AlreadyDone extends NotAcquired {}
+
+/** An earlier attempt may have had an effect. Pass `recover`, or let an operator resolve the key. */
+export class InDoubt extends NotAcquired {}
+
+/** The key was used with other arguments. Do not retry; find out which message is wrong. */
+export class PayloadMismatch extends Refused {}
+
+/** No node responded in time, and the request had no effect. Try again later. */
+export class Unreachable extends HoldfastError {}
+
+/** The request may or may not have taken effect. A `once` function is safe to call again. */
+export class UnknownOutcome extends HoldfastError {}
+
+/** Another worker may hold the lock by now. Stop the work. */
+export class LockLost extends HoldfastError {}
+
+/** The client was closed. Connect again. */
+export class ClientClosed extends HoldfastError {}
+
+/** A node runs a version that lacks what the call needs. Upgrade all nodes. */
+export class Unsuitable extends HoldfastError {}
+
+/** The work has run, but its result cannot be stored, so the key is in doubt. Return a small, plain value. */
+export class ResultNotStorable extends HoldfastError {}
+
+/** The key is done, but this function cannot read its result. Do not repeat the work. */
+export class ResultNotReadable extends HoldfastError {}
+
+/** Throw this in the body or in `recover` if the provider has accepted the work and will decide later. */
+export class Pending extends HoldfastError {
+  /** The time after which `reconcile` looks the key up. The default is an hour. */
+  readonly checkAfterMs: number;
+  /** The pending key, once the cluster has recorded it. */
+  key?: string;
+
+  constructor(
+    message = "the provider has accepted the work, and will decide later",
+    options: { checkAfterMs?: number; cause?: unknown } = {},
+  ) {
+    super(message, options);
+    const { checkAfterMs = 3_600_000 } = options;
+    this.checkAfterMs = checkRange("checkAfterMs", checkAfterMs, 0, 366 * DAY_MS);
+  }
+}
+
+const REFUSALS = new Map([
+  ["held", NotAcquired],
+  ["wait_timeout", NotAcquired],
+  ["closed", NotAcquired],
+  ["already_done", AlreadyDone],
+  ["declined", AlreadyDone],
+  ["in_doubt", InDoubt],
+  ["payload_mismatch", PayloadMismatch],
+]);
+
+export function errorFromProblem(problem: Problem, subject: string): HoldfastError {
+  if (problem.code === "conflict" && problem.detail.includes("format level")) {
+    return new Unsuitable(`${subject}: ${problem.detail}; upgrade all nodes`);
+  }
+  return new (REFUSALS.get(problem.code) ?? Refused)(problem, subject);
+}

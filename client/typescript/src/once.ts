@@ -1,0 +1,463 @@
+// A `once` function, and the steps of one call.
+//
+// Invariant: the body runs only under an attempt that the cluster has made durable, and never under a lookup that has not
+// been marked `body`. The cluster leaves the key in doubt however such an attempt ends, unless this module reports a
+// result or that there was no effect. So no failure here can cause a second run.
+
+import { inspect } from "node:util";
+import { computeDigest } from "./digest.js";
+import {
+  decodeArguments,
+  decodeError,
+  decodeResult,
+  encodeArguments,
+  encodeError,
+  encodeResult,
+  ERROR_PREFIX,
+  type ErrorClass,
+} from "./encoding.js";
+import {
+  AlreadyDone,
+  HoldfastError,
+  InDoubt,
+  PayloadMismatch,
+  Pending,
+  Refused,
+  ResultNotReadable,
+  ResultNotStorable,
+  UnknownOutcome,
+  Unreachable,
+  Unsuitable,
+} from "./errors.js";
+import { Attempt } from "./grant.js";
+import { checkNames, checkRange, toList } from "./options.js";
+import type { Hold } from "./session.js";
+import { readPath, Template } from "./template.js";
+import type { Transport } from "./transport.js";
+import { describeType, isPlainObject, listProperties } from "./values.js";
+import { type OnceAttempt, type ReleaseOutcome, RETAIN_MS_MAX } from "./wire.js";
+
+/** Return this from `recover` if the earlier attempt had no effect, so that the body runs again. */
+export const NOT_DONE: unique symbol = Symbol.for("holdfast.NOT_DONE");
+
+export const PENDING_NOT_FOUND =
+  "the work is pending, but recover returned NOT_DONE; if it has failed, let recover throw one of the final errors, or resolve the key";
+
+export interface OnceOptions<Args, Result> {
+  /** Looks up what an earlier attempt did, and returns its result or `NOT_DONE`. Without it, a key in doubt throws `InDoubt`. */
+  recover?: (
+    args: Args,
+    attempt: Attempt,
+  ) => NoInfer<Result> | typeof NOT_DONE | Promise<NoInfer<Result> | typeof NOT_DONE>;
+  /** The templates of further keys, which are only locked. */
+  lock?: string | readonly string[];
+  /** The errors that are the provider's answer. They are stored, and duplicates throw them too. */
+  final?: readonly ErrorClass[];
+  /** The errors that prove that the attempt had no effect, such as a rate limit. */
+  noEffect?: readonly ErrorClass[];
+  /** Stores all or some arguments with the attempt, for `reconcile`. */
+  keep?: boolean | readonly (keyof Args & string)[];
+  /** The arguments, or paths such as `order.id`, that identify the request. The default is all. */
+  payload?: readonly string[];
+  /** The values of absent arguments. As in Python, an argument that equals its default does not count in the digest. */
+  defaults?: Partial<NoInfer<Args>>;
+  /** Converts kept arguments to their types, such as a Python worker's "19.99" to a `Decimal`. */
+  revive?: (kept: Record<string, unknown>) => NoInfer<Args>;
+  /** Runs `recover` before a first attempt too: while the cluster may have lost records, or always. */
+  verify?: boolean | "always";
+  /** How long the result is stored. The default is the maximum of 30 days. */
+  retainMs?: number;
+  /** How long to wait for a concurrent call. The default is 30,000. */
+  waitMs?: number;
+}
+
+export interface CallOptions {
+  waitMs?: number;
+  /** Ends the wait. It has no effect once the attempt has begun. */
+  signal?: AbortSignal;
+}
+
+export type OnceFunction<Args, Result> = (args: Args, options?: CallOptions) => Promise<Result>;
+
+/** @internal */
+export type Arguments = Record<string, unknown>;
+
+/** @internal What a call needs from its client. */
+export interface Core {
+  transport: Transport;
+  acquire(
+    keys: readonly string[],
+    waitMs: number,
+    signal?: AbortSignal,
+    attempt?: OnceAttempt,
+  ): Promise<Hold>;
+}
+
+/** @internal A function with its checked options. */
+export class Definition {
+  readonly key: Template;
+  readonly retainMs: number;
+  readonly #locks: Template[];
+  #warnedPeriod: number | undefined;
+
+  constructor(
+    key: string,
+    readonly body: (args: Arguments, attempt: Attempt) => unknown,
+    readonly options: OnceOptions<Arguments, unknown>,
+  ) {
+    if (typeof body !== "function")
+      throw new TypeError("once takes a key template, a function and then options");
+    checkNames(
+      "once",
+      options,
+      "recover, lock, final, noEffect, keep, payload, defaults, revive, verify, retainMs, waitMs",
+    );
+    const {
+      recover,
+      final = [],
+      noEffect = [],
+      keep = false,
+      payload = [],
+      verify = false,
+    } = options;
+    this.key = new Template(key);
+    this.#locks = toList(options.lock ?? []).map((each) => new Template(each));
+    this.retainMs = checkRange("retainMs", options.retainMs ?? RETAIN_MS_MAX, 1_000, RETAIN_MS_MAX);
+    checkRange("waitMs", options.waitMs ?? 0, 0);
+    if (![true, false, "always"].includes(verify))
+      throw new TypeError(`verify must be true, false or "always", not ${inspect(verify)}`);
+    if ((verify || recover !== undefined) && typeof recover !== "function") {
+      throw new TypeError(
+        `recover must be a function that looks the work up, not ${inspect(recover)}`,
+      );
+    }
+    if (![final, noEffect, payload, typeof keep === "boolean" ? [] : keep].every(Array.isArray)) {
+      throw new TypeError("final, noEffect, payload and keep take arrays; keep also takes true");
+    }
+    for (const each of [...final, ...noEffect]) {
+      // `fetch` reports a broken connection as a TypeError, and a timeout as a DOMException.
+      const isBroad =
+        typeof each !== "function" ||
+        [Error, TypeError, DOMException].some((it) => it.name === each.name);
+      if (
+        isBroad ||
+        (each as unknown) === HoldfastError ||
+        each.prototype instanceof HoldfastError
+      ) {
+        throw new TypeError(
+          `final and noEffect cannot list ${inspect(each)}; list classes that exclude unknown outcomes, such as the provider's refusals`,
+        );
+      }
+      if (final.includes(each) && noEffect.includes(each))
+        throw new TypeError(`${each.name} is in both final and noEffect; choose one`);
+    }
+  }
+
+  addDefaults(args: Arguments): Arguments {
+    return { ...this.options.defaults, ...Object.fromEntries(listProperties(args)) };
+  }
+
+  renderKeys(args: Arguments): string[] {
+    return [...new Set([this.key, ...this.#locks].map((each) => each.render(args)))];
+  }
+
+  digest(args: Arguments): string {
+    const { payload = Object.keys(args), defaults } = this.options;
+    const read = (path: string) => (Object.hasOwn(args, path) ? args[path] : readPath(args, path));
+    return computeDigest(
+      [...new Set(payload)].map((path) => [path, read(path)]),
+      defaults,
+    );
+  }
+
+  /** Return the text of the kept arguments. Those that stand in a key are always among them. */
+  keep(args: Arguments): string | undefined {
+    const { keep } = this.options;
+    if (!keep) return undefined;
+    const inKeys = [this.key, ...this.#locks].flatMap((each) =>
+      each.paths.map((path) => path.split(".")[0]),
+    );
+    const kept = listProperties(args).filter(
+      ([name]) => keep === true || keep.includes(name) || inKeys.includes(name),
+    );
+    try {
+      const text = encodeArguments(kept);
+      if (
+        this.digest({ ...args, ...Object.fromEntries(listProperties(this.restore(text))) }) ===
+        this.digest(args)
+      )
+        return text;
+      throw new TypeError("they would come back with other types unless revive converts them");
+    } catch (cause) {
+      throw new TypeError(
+        `the arguments of '${this.key.text}' cannot be kept: ${(cause as Error).message}; list fewer in keep`,
+        { cause },
+      );
+    }
+  }
+
+  restore(text: string): Arguments {
+    const kept = decodeArguments(text);
+    return this.options.revive?.(kept) ?? kept;
+  }
+
+  /** Return the listed class that is nearest to an error's own. */
+  findListedClass(error: unknown): ErrorClass | undefined {
+    const { final = [], noEffect = [] } = this.options;
+    const listed = [...final, ...noEffect].filter((each) => error instanceof each);
+    return listed.find((each) => !listed.some((other) => other.prototype instanceof each));
+  }
+
+  warnOfUnverifiedAttempt(key: string, period: number): void {
+    if (this.#warnedPeriod === period) return;
+    this.#warnedPeriod = period;
+    process.emitWarning(
+      `'${key}' runs without a lookup, although the cluster may have lost records, so finished work may happen again; pass verify: true with a recover`,
+      "HoldfastWarning",
+    );
+  }
+}
+
+/** @internal One call, from the acquire of its keys to the end of its hold. */
+export class OnceCall {
+  readonly key: string;
+  /** What the release reports, unless a result ends the hold. */
+  outcome: ReleaseOutcome = "unused";
+  /** What the body or `recover` has thrown. */
+  userError: unknown;
+  isDeclined = false;
+  hold!: Hold;
+  #attempt!: Attempt;
+  #errorName: string | undefined;
+  readonly #keys: string[];
+
+  constructor(
+    private readonly core: Core,
+    readonly definition: Definition,
+    private readonly args: Arguments,
+    readonly request: OnceAttempt,
+    private readonly options: CallOptions,
+  ) {
+    this.#keys = definition.renderKeys(args);
+    this.key = this.#keys[0] as string;
+  }
+
+  /** Return a new call. Everything that can fail because of the arguments fails here, before the attempt begins. */
+  static prepare(
+    core: Core,
+    definition: Definition,
+    given: unknown,
+    options: CallOptions = {},
+  ): OnceCall {
+    checkNames("a once call", options, "waitMs, signal");
+    if (!isPlainObject(given))
+      throw new TypeError(
+        `'${definition.key.text}' takes a plain object of named arguments, not ${describeType(given)}`,
+      );
+    const { recover, verify, waitMs = 30_000 } = definition.options;
+    const args = definition.addDefaults(given);
+    const request = {
+      digest: definition.digest(args),
+      arguments: definition.keep(args),
+      recover: recover !== undefined,
+      lookup: verify === "always",
+      verify: verify === true,
+    };
+    return new OnceCall(core, definition, args, request, {
+      ...options,
+      waitMs: checkRange("waitMs", options.waitMs ?? waitMs, 0),
+    });
+  }
+
+  /** Return the stored result, or get one from `recover` or the body and store it. */
+  run(): Promise<unknown> {
+    return this.#readOrRun(async () => {
+      const { response } = this.hold;
+      const isVerifying = this.request.verify && response.verification !== undefined;
+      let isLookup = this.request.lookup || isVerifying;
+      if (isLookup || response.recovering !== undefined) {
+        if (!isLookup && response.doubt_age_ms !== undefined) {
+          // A worker that dies in `recover` then leaves the doubt, and its token, as they were.
+          await this.hold.mark("lookup");
+          isLookup = true;
+        }
+        const found = await this.runRecover();
+        if (found !== NOT_DONE) return this.storeResult(found);
+        this.#throwIfPending();
+        this.outcome = "unused";
+        if (isLookup) await this.hold.mark("body");
+      } else if (response.verification !== undefined) {
+        this.definition.warnOfUnverifiedAttempt(this.key, response.verification);
+      }
+      return this.runBody();
+    });
+  }
+
+  /** Return the stored result, or what `recover` finds. `NOT_DONE` changes nothing. */
+  settle(): Promise<unknown> {
+    this.request.lookup = true;
+    return this.#readOrRun(async () => {
+      const found = await this.runRecover();
+      if (found !== NOT_DONE) return this.storeResult(found);
+      this.outcome = "unused";
+      return NOT_DONE;
+    });
+  }
+
+  /** Acquire the keys. A pending key admits only a lookup. */
+  async takeKey(): Promise<void> {
+    const { request, options } = this;
+    try {
+      this.hold = await this.core.acquire(this.#keys, options.waitMs ?? 0, options.signal, {
+        ...request,
+      });
+    } catch (error) {
+      const closed = error instanceof InDoubt ? error.problem.closed : undefined;
+      const comparesNothing = this.definition.options.payload?.length === 0;
+      if (closed?.key === this.key && closed.by === "pending" && request.recover && !request.lookup)
+        request.lookup = true;
+      else if (error instanceof PayloadMismatch && comparesNothing && !request.any_digest)
+        request.any_digest = true;
+      else throw error;
+      return this.takeKey();
+    }
+    const idempotencyKey = this.hold.response.idempotency_key;
+    if (idempotencyKey === undefined) {
+      await this.release();
+      throw new Unsuitable(
+        `'${this.key}' was not run, because its grant has no idempotency_key; upgrade all nodes`,
+      );
+    }
+    this.#attempt = new Attempt(this.hold, idempotencyKey);
+  }
+
+  async release(): Promise<void> {
+    await this.hold.release(this.outcome, this.outcome === "unused" ? undefined : this.#errorName);
+  }
+
+  async runRecover(): Promise<unknown> {
+    this.hold.throwIfLost();
+    this.outcome = "failed";
+    let found: unknown;
+    try {
+      found = await this.definition.options.recover?.(this.args, this.#attempt);
+    } catch (error) {
+      throw await this.#recordError(error, false);
+    }
+    // A slow `recover` may have outlived the lease, and another worker may have run the body since.
+    this.hold.throwIfLost();
+    if (found === undefined || found === null || found === false) {
+      throw new TypeError(
+        `recover returned ${found}, so '${this.key}' is not settled; return NOT_DONE if the work did not happen, and otherwise its result`,
+      );
+    }
+    return found;
+  }
+
+  async runBody(): Promise<unknown> {
+    this.hold.throwIfLost();
+    this.outcome = "failed";
+    let result: unknown;
+    try {
+      result = await this.definition.body(this.args, this.#attempt);
+    } catch (error) {
+      throw await this.#recordError(error, true);
+    }
+    return this.storeResult(result);
+  }
+
+  async storeResult(result: unknown): Promise<unknown> {
+    let text: string;
+    try {
+      text = encodeResult(result);
+    } catch (cause) {
+      this.#errorName = ResultNotStorable.name;
+      throw new ResultNotStorable(
+        `the result of '${this.key}' cannot be stored, so the key is not settled: ${(cause as Error).message}; return a small value of plain data`,
+        { cause },
+      );
+    }
+    await this.#report(this.hold.complete(text, this.definition.retainMs));
+    return result;
+  }
+
+  async #readOrRun(work: () => Promise<unknown>): Promise<unknown> {
+    try {
+      await this.takeKey();
+    } catch (error) {
+      const closed = error instanceof AlreadyDone ? error.problem.closed : undefined;
+      if (closed?.key !== this.key) throw error;
+      return this.#readStoredResult(closed.result ?? "null");
+    }
+    try {
+      return await work();
+    } finally {
+      await this.release();
+    }
+  }
+
+  #readStoredResult(text: string): unknown {
+    let stored: Error;
+    try {
+      if (!text.startsWith(ERROR_PREFIX)) return decodeResult(text);
+      stored = decodeError(text, this.definition.options.final ?? []);
+    } catch (cause) {
+      throw new ResultNotReadable(
+        `'${this.key}' is done, but its result cannot be read: ${(cause as Error).message}`,
+        { cause },
+      );
+    }
+    throw stored;
+  }
+
+  #throwIfPending(): void {
+    const checkAfterMs = this.hold.response.doubt_check_after_ms;
+    if (checkAfterMs === undefined) return;
+    [this.outcome, this.#errorName] = ["no_effect", "NotDone"];
+    throw Object.assign(new Pending(`'${this.key}': ${PENDING_NOT_FOUND}`, { checkAfterMs }), {
+      key: this.key,
+    });
+  }
+
+  /** Store a final error, or mark the key as pending, and return the error for the caller. */
+  async #recordError(error: unknown, isFromBody: boolean): Promise<unknown> {
+    this.userError = error;
+    const name = error instanceof DOMException ? error.name : describeType(error);
+    this.#errorName = name.replace(/[^\p{L}\d_$]/gu, "").slice(0, 50) || "Error";
+    if (error instanceof Pending) {
+      if ((error.key ?? this.key) !== this.key) return error; // from a `once` function that this one has called
+      await this.#report(this.hold.mark("pending", error.checkAfterMs));
+      // The original may be thrown for other keys too.
+      const marked = Object.create(
+        Object.getPrototypeOf(error),
+        Object.getOwnPropertyDescriptors(error),
+      );
+      return (this.userError = Object.assign(marked, { key: this.key, stack: error.stack }));
+    }
+    const listed = this.definition.findListedClass(error);
+    if (listed && this.definition.options.final?.includes(listed)) {
+      await this.#report(
+        this.hold.complete(encodeError(error as Error, listed), this.definition.retainMs),
+      );
+      this.isDeclined = true;
+    } else if (listed && isFromBody) {
+      // Below format level 8, the cluster would delete the doubt of an earlier attempt too.
+      const { recovering, doubt_age_ms } = this.hold.response;
+      if (recovering === undefined || doubt_age_ms !== undefined) this.outcome = "no_effect";
+    }
+    return error;
+  }
+
+  /** Await the report of work that has happened. `Unreachable` or `Refused` would tell the caller that nothing has. */
+  async #report(request: Promise<void>): Promise<void> {
+    try {
+      await request;
+    } catch (cause) {
+      if (!(cause instanceof Unreachable || cause instanceof Refused)) throw cause;
+      throw new UnknownOutcome(
+        `the outcome of '${this.key}' could not be stored, so the key is in doubt: ${cause.message}; call again to recover it`,
+        { cause },
+      );
+    }
+  }
+}

@@ -1,0 +1,304 @@
+// A session with its lease, and the holds that it owns.
+//
+// Invariants: the lease is counted from the sending of a request, and once it has ended no response revives it. A session
+// is closed only when it has no hold; otherwise it is left to expire, which tells the next holder of unfinished work.
+
+import { randomBytes } from "node:crypto";
+import { setMaxListeners } from "node:events";
+import { setTimeout as sleep } from "node:timers/promises";
+import { now } from "./clock.js";
+import { errorFromProblem, HoldfastError, LockLost, UnknownOutcome } from "./errors.js";
+import { type PostOptions, type Response, SILENCE_MS, type Transport } from "./transport.js";
+import * as wire from "./wire.js";
+
+/** The part of a lease that the client relies on. The rest covers clock drift, and lets aborted work stop. */
+const LEASE_FRACTION = 0.9;
+const RENEW_FRACTION = 1 / 3;
+/** The cluster stores 10,000 outcomes of a session, and frees none that follow a waiting acquire. */
+const UNSETTLED_IDS_MAX = 1_000;
+const RETRY_PAUSE_MS = 200;
+
+export interface AcquireRequest {
+  keys: readonly string[];
+  waitUntil: number;
+  attempt?: wire.OnceAttempt;
+  signals: (AbortSignal | undefined)[];
+}
+
+export class Session {
+  readonly id = randomBytes(16).toString("hex");
+  readonly #ended = new AbortController();
+  readonly #holds = new Map<number, Hold>();
+  /** The request ids that may still be sent or cancelled, in ascending order. */
+  readonly #unsettled = new Set<number>();
+  #lastRequestId = 0;
+  #deadline = Infinity;
+  #expiry: NodeJS.Timeout | undefined;
+  #isRetired = false;
+
+  constructor(
+    readonly transport: Transport,
+    private readonly ttlMs: number,
+  ) {
+    setMaxListeners(0, this.#ended.signal);
+  }
+
+  async open(owner: string): Promise<this> {
+    const body = { session: this.id, ttl_ms: this.ttlMs, owner };
+    const { data, problem, sentAt } = await this.transport.post<wire.Renewed>(
+      "sessions",
+      () => body,
+    );
+    if (problem) throw errorFromProblem(problem, "no session could be opened");
+    this.#extendLease(sentAt, data);
+    this.#keepRenewing(sentAt).catch((cause) => this.#end("the renewal failed", cause));
+    return this;
+  }
+
+  /** Return the rest of the lease, and end the session if there is none. */
+  remainingMs(): number {
+    const remaining = this.#deadline - now();
+    if (remaining <= 0)
+      this.#end(
+        "the lease was not renewed in time, because no node responded or the event loop was blocked",
+      );
+    return this.#ended.signal.aborted ? 0 : remaining;
+  }
+
+  acceptsAcquires(): boolean {
+    const isFull = this.#lastRequestId - this.#settled() >= UNSETTLED_IDS_MAX;
+    return !isFull && !this.#isRetired && this.remainingMs() > 0;
+  }
+
+  /** Return a valid hold or a refusal, or undefined if the request must be repeated on another session. */
+  async acquire(request: AcquireRequest): Promise<Hold | wire.Problem | undefined> {
+    const { keys, waitUntil, attempt, signals } = request;
+    const id = ++this.#lastRequestId;
+    const identity = { session: this.id, request_id: id };
+    const body = () => {
+      const waitMs = Math.ceil(Math.min(Math.max(waitUntil - now(), 0), wire.WAIT_MS_MAX));
+      return { ...identity, keys, attempt, settled: this.#settled(), wait_ms: waitMs };
+    };
+    this.#unsettled.add(id);
+    let response: Response<wire.Grant>;
+    try {
+      response = await this.transport.post("locks/acquire", body, {
+        giveUpAt: Math.max(waitUntil, now()) + this.transport.timeoutMs,
+        signals: [...signals, this.#ended.signal],
+      });
+    } catch (error) {
+      if (error === this.#ended.signal.reason) return undefined;
+      // The lock may have been granted. After an abort the cluster is probably there, so the caller waits for the cancel.
+      const isAborted = signals.some((each) => each?.aborted);
+      await this.cleanUp("locks/cancel", identity, isAborted ? SILENCE_MS : 0, () =>
+        this.#unsettled.delete(id),
+      );
+      throw error;
+    }
+    this.#unsettled.delete(id);
+    const { data, problem } = response;
+    if (problem) {
+      if (wire.isSessionGone(problem)) this.#end("the cluster has ended the session");
+      await this.closeIfIdle();
+      return wire.isHoldGone(problem) ? undefined : problem;
+    }
+    const hold = new Hold(this, { ...data, keys: [...keys] });
+    this.#holds.set(data.token, hold);
+    if (this.remainingMs() > 0) return hold;
+    await hold.release("unused");
+    return undefined;
+  }
+
+  /** Send a release or a cancel. Without success in `timeoutMs`, it is retried in the background for the session's life. */
+  async cleanUp(
+    path: string,
+    body: object,
+    timeoutMs: number,
+    forget: () => void,
+  ): Promise<Response<unknown> | undefined> {
+    const send = async (options: PostOptions) => {
+      const response = await this.transport.post(path, () => body, options).catch(() => undefined);
+      // Below format level 8, a release cannot name its error.
+      if (response?.problem?.code === "conflict") body = { ...body, error: undefined };
+      return response?.problem && !wire.isHoldGone(response.problem) ? undefined : response;
+    };
+    const retry = async () => {
+      const options = { signals: [this.#ended.signal], isBackground: true };
+      while (this.remainingMs() > 0 && !(await send(options))) {
+        await sleep(RETRY_PAUSE_MS, undefined, { ref: false });
+      }
+      forget();
+      await this.closeIfIdle(true);
+    };
+    const response = timeoutMs > 0 ? await send({ giveUpAt: now() + timeoutMs }) : undefined;
+    if (response) {
+      forget();
+      await this.closeIfIdle();
+    } else {
+      void retry();
+    }
+    return response;
+  }
+
+  forget(token: number): void {
+    this.#holds.delete(token);
+  }
+
+  /** Accept no more acquires, and close the session as soon as it has no hold. */
+  async retire(): Promise<void> {
+    this.#isRetired = true;
+    await this.closeIfIdle();
+  }
+
+  async closeIfIdle(isBackground = false): Promise<void> {
+    if (!this.#isRetired || this.#holds.size || this.#unsettled.size || !this.remainingMs()) return;
+    this.#end("the session is closed");
+    const options = { giveUpAt: now() + 2 * SILENCE_MS, isBackground };
+    // If this fails, the empty session expires.
+    await Promise.allSettled([
+      this.transport.post("sessions/close", () => ({ session: this.id }), options),
+    ]);
+  }
+
+  #settled(): number {
+    const [oldest = this.#lastRequestId + 1] = this.#unsettled;
+    return oldest - 1;
+  }
+
+  async #keepRenewing(openedAt: number): Promise<void> {
+    const { signal } = this.#ended;
+    const silenceMs = Math.min(SILENCE_MS, this.ttlMs / 10);
+    const options = { giveUpAt: Infinity, silenceMs, signals: [signal], isBackground: true };
+    let renewAt = openedAt + this.ttlMs * RENEW_FRACTION;
+    while (!signal.aborted) {
+      await sleep(Math.max(1, renewAt - now()), undefined, { signal, ref: false });
+      if (this.remainingMs() === 0) return;
+      const body = () => ({ session: this.id });
+      const { data, problem, sentAt } = await this.transport.post<wire.Renewed>(
+        "sessions/renew",
+        body,
+        options,
+      );
+      if (wire.isSessionGone(problem)) this.#end("the cluster has ended the session");
+      if (data) this.#extendLease(sentAt, data);
+      // Another refusal, as during the rotation of a token, may pass before the lease ends.
+      renewAt = data ? sentAt + this.ttlMs * RENEW_FRACTION : now() + RETRY_PAUSE_MS;
+    }
+  }
+
+  #extendLease(sentAt: number, renewed: wire.Renewed): void {
+    if (this.remainingMs() === 0) return;
+    if (!Number.isFinite(renewed.remaining_ms))
+      throw new HoldfastError(
+        "the response has no lease; check that the endpoints are Holdfast nodes",
+      );
+    this.#deadline = sentAt + renewed.remaining_ms * LEASE_FRACTION;
+    this.#watchDeadline();
+    for (const token of renewed.forced ?? [])
+      this.#holds.get(token)?.lose("an operator has ended the hold");
+  }
+
+  #watchDeadline(): void {
+    clearTimeout(this.#expiry);
+    const remaining = this.remainingMs();
+    if (remaining > 0) this.#expiry = setTimeout(() => this.#watchDeadline(), remaining).unref();
+  }
+
+  #end(reason: string, cause?: unknown): void {
+    if (this.#ended.signal.aborted) return;
+    clearTimeout(this.#expiry);
+    this.#ended.abort(new LockLost(reason, { cause }));
+    for (const hold of this.#holds.values()) hold.lose(reason, cause);
+  }
+}
+
+/** One grant of a session, from its arrival to its end. */
+export class Hold {
+  #loss: { reason: string; cause?: unknown; error?: LockLost } | undefined;
+  #listener: ((reason: LockLost) => void) | undefined;
+  #hasEnded = false;
+
+  constructor(
+    private readonly session: Session,
+    readonly response: wire.Grant,
+  ) {}
+
+  remainingMs(): number {
+    const remaining = this.session.remainingMs();
+    if (remaining === 0) this.lose("the session has ended");
+    return this.#loss ? 0 : remaining;
+  }
+
+  throwIfLost(): void {
+    if (this.remainingMs() === 0) throw this.#buildLoss();
+  }
+
+  onLoss(listener: (reason: LockLost) => void): void {
+    if (this.remainingMs() === 0) listener(this.#buildLoss());
+    else this.#listener = listener;
+  }
+
+  lose(reason: string, cause?: unknown): void {
+    if (this.#loss) return;
+    this.#loss = { reason, cause };
+    this.#listener?.(this.#buildLoss());
+  }
+
+  /** End the hold, unless it has ended. Return whether the cluster had kept it until now, or undefined if that is unknown. */
+  async release(outcome?: wire.ReleaseOutcome, error?: string): Promise<boolean | undefined> {
+    if (this.#hasEnded) return undefined;
+    this.#hasEnded = true;
+    const {
+      session,
+      response: { token },
+    } = this;
+    const remaining = session.remainingMs();
+    this.lose("it was released");
+    // Without a lease the hold expires soon. Only one that was not used is worth a request, which prevents a doubt.
+    const timeoutMs = outcome === "unused" ? Math.max(remaining, SILENCE_MS) : remaining;
+    const body = { session: session.id, token, outcome, error };
+    const response = await session.cleanUp(
+      "locks/release",
+      body,
+      Math.min(timeoutMs, session.transport.timeoutMs),
+      () => session.forget(token),
+    );
+    if (response?.mayHaveActed && wire.isSessionGone(response.problem)) return undefined;
+    return response && !response.problem;
+  }
+
+  async mark(
+    mark: "lookup" | "body" | "pending" | "not_done",
+    checkAfterMs?: number,
+  ): Promise<void> {
+    await this.#post("locks/mark", { mark, check_after_ms: checkAfterMs });
+  }
+
+  /** Store a result, which ends the hold. This is tried even after a loss, because the cluster may have kept the hold. */
+  async complete(result: string, retainMs: number): Promise<void> {
+    await this.#post("locks/complete", { result, retain_ms: retainMs });
+    this.#hasEnded = true;
+    this.lose("its work is done");
+    this.session.forget(this.response.token);
+    await this.session.closeIfIdle();
+  }
+
+  async #post(path: string, fields: object): Promise<void> {
+    const { keys, token } = this.response;
+    const body = { session: this.session.id, token, ...fields };
+    const { problem, mayHaveActed } = await this.session.transport.post(path, () => body);
+    if (!problem) return;
+    if (!wire.isHoldGone(problem)) throw errorFromProblem(problem, `'${keys[0]}'`);
+    this.lose(problem.detail);
+    if (!mayHaveActed) throw this.#buildLoss();
+    throw new UnknownOutcome(
+      `${path} of '${keys[0]}' may or may not have taken effect before the hold ended`,
+    );
+  }
+
+  #buildLoss(): LockLost {
+    const loss = this.#loss ?? { reason: "the session has ended" };
+    const message = `the lock '${this.response.keys.join("', '")}' is no longer held: ${loss.reason}`;
+    return (loss.error ??= new LockLost(message, { cause: loss.cause }));
+  }
+}

@@ -1,0 +1,223 @@
+// Requests to a cluster, with retries and failover.
+//
+// Invariant: a retry repeats the same request, so callers pass only idempotent ones. A request without a definite response
+// throws `Unreachable` if no attempt can have taken effect, and `UnknownOutcome` otherwise.
+
+import * as http from "node:http";
+import * as https from "node:https";
+import { now } from "./clock.js";
+import { UnknownOutcome, Unreachable } from "./errors.js";
+import type { Problem } from "./wire.js";
+
+/** The time after which a silent node's request also goes to the next node. It doubles each time. */
+export const SILENCE_MS = 1_000;
+/** Repeats a waiting acquire before its 30 s at the cluster are over, which keeps its place in the queue. */
+const SILENCE_MS_MAX = 10_000;
+const OPEN_ATTEMPTS_MAX = 8;
+const BACKOFF_MS = 20;
+const BACKOFF_MS_MAX = 500;
+/** Above a page of closed keys with their kept arguments. */
+const RESPONSE_BYTES_MAX = 64 * 2 ** 20;
+/** One node may refuse a retry with these although another has accepted the request. */
+const NODE_LOCAL_CODES = new Set(["limit_reached", "unauthenticated", "forbidden"]);
+
+/** PEM text, as for `node:tls`. */
+export interface TlsOptions {
+  /** The authorities to trust, instead of Node's own. */
+  ca?: string | Uint8Array | (string | Uint8Array)[];
+  /** The client certificate. */
+  cert?: string | Uint8Array;
+  key?: string | Uint8Array;
+  passphrase?: string;
+  servername?: string;
+}
+
+export interface PostOptions {
+  giveUpAt?: number;
+  silenceMs?: number;
+  /** The first of these to abort ends the request with its reason. */
+  signals?: (AbortSignal | undefined)[];
+  /** A background request does not keep the process alive. */
+  isBackground?: boolean;
+}
+
+/** A definite response. `mayHaveActed` says whether another attempt may have taken effect. */
+export type Response<T> = { sentAt: number; mayHaveActed: boolean } & (
+  { data: T; problem?: undefined } | { data?: undefined; problem: Problem }
+);
+
+interface Exchange {
+  node: number;
+  sentAt: number;
+  request: http.ClientRequest;
+  isSent: boolean;
+}
+
+type Ending = { data?: unknown; problem?: Problem; error?: Error };
+
+export class Transport {
+  readonly #endpoints: URL[];
+  readonly #token: () => string | undefined;
+  readonly #plainAgent = new http.Agent({ keepAlive: true });
+  readonly #tlsAgent: https.Agent;
+  #preferred = 0;
+  #hasResponded = false;
+
+  constructor(
+    endpoints: URL[],
+    readonly timeoutMs: number,
+    token: () => string | undefined,
+    tls: TlsOptions = {},
+  ) {
+    this.#endpoints = endpoints;
+    this.#token = token;
+    this.#tlsAgent = new https.Agent({ ...(tls as https.AgentOptions), keepAlive: true });
+  }
+
+  /** Send a request to one node after another until a response is definite. Silent attempts stay open meanwhile. */
+  async post<T>(path: string, body: () => object, options: PostOptions = {}): Promise<Response<T>> {
+    const { giveUpAt = now() + this.timeoutMs, signals = [], isBackground = false } = options;
+    const count = this.#endpoints.length;
+    const open = new Set<Exchange>();
+    const ended: [Exchange, Ending][] = [];
+    let { silenceMs = SILENCE_MS } = options;
+    let latest: Exchange | undefined;
+    let nextAttemptAt = 0;
+    let failures = 0;
+    let mayHaveActed = false;
+    let cause: Error | undefined;
+    let resume: (() => void) | undefined;
+    const wake = () => resume?.();
+    const isUncertain = () => mayHaveActed || [...open].some((each) => each.isSent);
+
+    for (const signal of signals) signal?.addEventListener("abort", wake);
+    try {
+      for (;;) {
+        for (const [exchange, { data, problem, error }] of ended.splice(0)) {
+          if (!open.delete(exchange)) continue;
+          if (!error && (!problem || isDefinite(problem, isUncertain()))) {
+            [this.#preferred, this.#hasResponded] = [exchange.node, true];
+            const { sentAt } = exchange;
+            return { data, problem, sentAt, mayHaveActed: isUncertain() } as Response<T>;
+          }
+          mayHaveActed ||= problem
+            ? problem.status >= 500 && problem.status !== 503
+            : exchange.isSent;
+          this.#hasResponded ||= problem !== undefined;
+          if (exchange !== latest) continue;
+          const reason = error?.message ?? problem?.detail;
+          cause = new Error(`${this.#endpoints[exchange.node]?.origin}: ${reason}`, {
+            cause: error,
+          });
+          const backoff = Math.min(
+            BACKOFF_MS * 2 ** Math.floor(failures++ / count),
+            BACKOFF_MS_MAX,
+          );
+          nextAttemptAt = now() + (problem?.retry_after_ms ?? 0) + backoff * Math.random();
+        }
+        for (const signal of signals) signal?.throwIfAborted();
+        const isWrongAddress = failures >= count && !this.#hasResponded && !isUncertain();
+        if (latest && (now() >= giveUpAt || isWrongAddress)) {
+          throw buildFailure(path, isUncertain(), cause);
+        }
+        if (now() >= nextAttemptAt) {
+          if (latest && open.has(latest)) silenceMs = Math.min(2 * silenceMs, SILENCE_MS_MAX);
+          const [oldest] = open;
+          if (oldest && open.size >= OPEN_ATTEMPTS_MAX) {
+            mayHaveActed ||= oldest.isSent;
+            open.delete(oldest);
+            oldest.request.destroy();
+          }
+          const node = latest ? (latest.node + 1) % count : this.#preferred;
+          const exchange = this.#send(node, path, body(), isBackground, (ending) => {
+            ended.push([exchange, ending]);
+            wake();
+          });
+          open.add((latest = exchange));
+          nextAttemptAt = now() + silenceMs;
+        }
+        const timer = setTimeout(wake, Math.max(1, Math.min(nextAttemptAt, giveUpAt) - now()));
+        if (isBackground) timer.unref();
+        await new Promise<void>((resolve) => (resume = resolve));
+        clearTimeout(timer);
+      }
+    } finally {
+      for (const signal of signals) signal?.removeEventListener("abort", wake);
+      for (const { request } of open) request.destroy();
+    }
+  }
+
+  /** Close the idle connections. */
+  disconnect(): void {
+    for (const agent of [this.#plainAgent, this.#tlsAgent]) {
+      for (const socket of Object.values(agent.freeSockets).flat()) socket?.destroy();
+    }
+  }
+
+  #send(
+    node: number,
+    path: string,
+    body: object,
+    isBackground: boolean,
+    end: (ending: Ending) => void,
+  ): Exchange {
+    const url = this.#endpoints[node] as URL;
+    const isTls = url.protocol === "https:";
+    const headers: http.OutgoingHttpHeaders = { "content-type": "application/json" };
+    const token = this.#token();
+    if (token !== undefined) headers.authorization = `Bearer ${token}`;
+    const request = (isTls ? https : http).request(url, {
+      method: "POST",
+      path: `${url.pathname.replace(/\/$/, "")}/v1/${path}`,
+      agent: isTls ? this.#tlsAgent : this.#plainAgent,
+      headers,
+    });
+    const exchange = { node, sentAt: now(), request, isSent: false };
+    request.on("error", (error) => end({ error }));
+    request.on("socket", (socket) => {
+      if (isBackground) socket.unref();
+      if (socket.connecting)
+        socket.once(isTls ? "secureConnect" : "connect", () => (exchange.isSent = true));
+      else exchange.isSent = true;
+    });
+    request.on("response", (response) => {
+      const chunks: Buffer[] = [];
+      let size = 0;
+      response.on("error", (error) => end({ error }));
+      response.on("data", (chunk: Buffer) => {
+        if ((size += chunk.length) <= RESPONSE_BYTES_MAX) chunks.push(chunk);
+        else request.destroy(new Error("the response is too large"));
+      });
+      response.on("end", () => end(parseResponse(response.statusCode ?? 0, Buffer.concat(chunks))));
+    });
+    request.end(JSON.stringify(body));
+    return exchange;
+  }
+}
+
+function isDefinite(problem: Problem, mayHaveActed: boolean): boolean {
+  if (mayHaveActed && NODE_LOCAL_CODES.has(problem.code)) return false;
+  return problem.status < 500 && problem.retry_after_ms === undefined;
+}
+
+/** Parse a node's response. Anything else, such as a proxy's error page, leaves the outcome unknown. */
+function parseResponse(status: number, body: Buffer): Ending {
+  const message = `the response with status ${status} is not from Holdfast`;
+  try {
+    const data = JSON.parse(body.toString());
+    if (status >= 200 && status < 300 && typeof data === "object" && data) return { data };
+    if (data?.type?.startsWith("urn:holdfast:problem:")) return { problem: data };
+    return { error: new Error(message) };
+  } catch (cause) {
+    return { error: new Error(message, { cause }) };
+  }
+}
+
+function buildFailure(path: string, mayHaveActed: boolean, cause: Error | undefined): Error {
+  const reason = cause?.message ?? "no node responded in time";
+  return mayHaveActed
+    ? new UnknownOutcome(`${path} may or may not have taken effect: ${reason}`, { cause })
+    : new Unreachable(`${path} had no effect: ${reason}; check the endpoints and the cluster`, {
+        cause,
+      });
+}

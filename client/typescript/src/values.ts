@@ -1,0 +1,108 @@
+// Stand-ins for the types of a Python worker that JavaScript lacks.
+
+import { inspect } from "node:util";
+
+const DECIMAL = /^([+-]?)(?=\.?\d)(\d*)(?:\.(\d*))?(?:e([+-]?\d{1,4}))?$/i;
+const ISO_DATE = /^\d{4}-\d\d-\d\d$/;
+const ISO_TIME = /^(\d{4}-\d\d-\d\dT)?\d\d:\d\d:\d\d(\.\d{6})?([+-]\d\d:\d\d)?$/;
+
+/** An exact decimal number, such as `new Decimal("19.99")`. It has no arithmetic. */
+export class Decimal {
+  constructor(readonly text: string) {
+    if (typeof text !== "string" || !DECIMAL.test(text)) {
+      throw new TypeError(`a Decimal takes text such as '19.99', not ${inspect(text)}`);
+    }
+  }
+
+  /** @internal Return the digits without zeros at their ends, and the number of places before the point. */
+  normalize(): { sign: string; digits: string; point: number } {
+    const [, sign, whole = "", fraction = "", exponent = "0"] = DECIMAL.exec(this.text) ?? [];
+    const digits = (whole + fraction).replace(/^0+/, "");
+    const point = digits.length - fraction.length + Number(exponent);
+    return { sign: sign === "-" ? sign : "", digits: digits.replace(/0+$/, ""), point };
+  }
+
+  toString(): string {
+    return this.text;
+  }
+
+  toJSON(): string {
+    return this.text;
+  }
+}
+
+/** A number that Python has as a `float`. Without this, `10.0` counts as the integer 10. */
+export class Float {
+  constructor(readonly value: number) {
+    if (typeof value !== "number")
+      throw new TypeError(`a Float takes a number, not ${inspect(value)}`);
+  }
+
+  valueOf(): number {
+    return this.value;
+  }
+
+  toJSON(): number {
+    return this.value;
+  }
+}
+
+/** A `date`, `time` or `datetime` that no `Date` can hold, as Python's `isoformat()` writes it. */
+export class IsoTime {
+  constructor(readonly text: string) {
+    if (typeof text !== "string" || !(ISO_DATE.test(text) || ISO_TIME.test(text))) {
+      throw new TypeError(
+        `an IsoTime takes text such as '2026-01-31' or '2026-01-31T12:00:00.000001+00:00', not ${inspect(text)}`,
+      );
+    }
+  }
+
+  toString(): string {
+    return this.text;
+  }
+
+  toJSON(): string {
+    return this.text;
+  }
+}
+
+/** A Python `timedelta`. */
+export class Duration {
+  constructor(readonly microseconds: bigint) {
+    if (typeof microseconds !== "bigint")
+      throw new TypeError(
+        `a Duration takes microseconds as a bigint, not ${inspect(microseconds)}`,
+      );
+  }
+}
+
+/** Write a decimal without an exponent and without trailing zeros. */
+export function formatDecimal(value: Decimal): string {
+  const { sign, digits, point } = value.normalize();
+  if (!digits) return `${sign}0`;
+  if (point <= 0) return `${sign}0.${"0".repeat(-point)}${digits}`;
+  if (point >= digits.length) return sign + digits.padEnd(point, "0");
+  return `${sign}${digits.slice(0, point)}.${digits.slice(point)}`;
+}
+
+/** Write an instant as Python's `isoformat()` does in UTC. */
+export function formatInstant(value: Date): string {
+  return value
+    .toISOString()
+    .replace(/\.(\d{3})Z$/, (_, ms) => `${ms === "000" ? "" : `.${ms}000`}+00:00`);
+}
+
+export function isPlainObject(value: unknown): value is Record<string, unknown> {
+  if (typeof value !== "object" || value === null) return false;
+  const prototype = Object.getPrototypeOf(value);
+  return prototype === null || Object.getPrototypeOf(prototype) === null; // also from another realm, as under Jest
+}
+
+/** Return the properties of an object. As in JSON, one that is undefined is absent. */
+export function listProperties(value: object): [string, unknown][] {
+  return Object.entries(value).filter(([, each]) => each !== undefined);
+}
+
+export function describeType(value: unknown): string {
+  return (typeof value === "object" && value?.constructor?.name) || typeof value;
+}

@@ -1,0 +1,254 @@
+// Locks and `once` on the cluster at HOLDFAST_ENDPOINTS.
+
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { after, test } from "node:test";
+import * as holdfast from "../dist/index.mjs";
+
+const { connect, NOT_DONE, Pending } = holdfast;
+const hf = connect();
+const other = connect();
+const NOW = { olderThanMs: 0, reopenAfterMs: 0 };
+after(() => Promise.all([hf.close(), other.close()]));
+
+class Declined extends Error {}
+class Throttled extends Error {}
+
+async function post(path, body) {
+  const url = `${process.env.HOLDFAST_ENDPOINTS.split(",")[0]}/v1/${path}`;
+  const headers = { "content-type": "application/json" };
+  const response = await fetch(url, { method: "POST", headers, body: JSON.stringify(body) });
+  assert.equal(response.status, 200);
+  return response.json();
+}
+
+async function waitForQueue(key, length) {
+  const limit = AbortSignal.timeout(60_000);
+  while ((await post("locks/read", { key })).queue_length !== length) limit.throwIfAborted();
+}
+
+/** Define a function whose body and `recover` return or throw the given answers in turn. */
+function script(answers, options = {}) {
+  const prefix = randomUUID();
+  const steps = [];
+  const attempts = [];
+  const step = (name) => async (args, attempt) => {
+    steps.push(name);
+    attempts.push(attempt);
+    const answer = answers.shift();
+    if (answer instanceof Error) throw answer;
+    return typeof answer === "function" ? answer(args, attempt) : answer;
+  };
+  const defaults = {
+    recover: step("recover"),
+    final: [Declined],
+    noEffect: [Throttled],
+    keep: true,
+  };
+  const call = hf.once(`${prefix}/{id}`, step("body"), { ...defaults, ...options });
+  const reconcile = async (settings = NOW) =>
+    (await hf.reconcile(call, settings)).map((each) => each.outcome).join();
+  return { call, steps, attempts, reconcile, prefix };
+}
+
+const ARGS = { id: "1", amount: 500 };
+const timeout = () => new Error("timeout");
+
+test("acquireLock excludes others until releaseLock", async () => {
+  const key = randomUUID();
+  assert.equal(await hf.acquireLock(key), true);
+  const grant = hf.grantOf(key);
+  assert.deepEqual(
+    [await hf.acquireLock(key), await other.acquireLock(key, { waitMs: 20 })],
+    [false, false],
+  );
+  assert.deepEqual(
+    [await other.releaseLock(key), await hf.releaseLock(key), await hf.releaseLock(key)],
+    [false, true, false],
+  );
+  assert.equal(grant.signal.aborted, true);
+  assert.ok((await other.withLock(key, ({ fence }) => fence)) > grant.fence);
+});
+
+test("waiters for several keys run one at a time, with rising fences", async () => {
+  const keys = [randomUUID(), randomUUID()];
+  const fences = [];
+  const work = async ({ fence }) => {
+    fences.push(fence);
+    await assert.rejects(other.withLock(keys[1], assert.fail), holdfast.NotAcquired);
+    assert.equal(fences.at(-1), fence);
+  };
+  await Promise.all(
+    [hf, other, hf, other].map((each, at) =>
+      each.withLock(at % 2 ? keys : keys.toReversed(), work, { waitMs: 60_000 }),
+    ),
+  );
+  assert.deepEqual(
+    fences,
+    fences.toSorted((a, b) => a - b),
+  );
+});
+
+test("an error passes through withLock and is recorded as a failed hold", async () => {
+  const key = randomUUID();
+  await assert.rejects(
+    hf.withLock(key, () => Promise.reject(timeout())),
+    /timeout/,
+  );
+  assert.equal((await post("locks/read", { key })).previous.failed, true);
+});
+
+test("an aborted wait leaves the queue", async () => {
+  const key = randomUUID();
+  await hf.withLock(key, async () => {
+    const controller = new AbortController();
+    const waiting = other.withLock(key, assert.fail, {
+      waitMs: Infinity,
+      signal: controller.signal,
+    });
+    await waitForQueue(key, 1);
+    controller.abort();
+    await assert.rejects(waiting, { name: "AbortError" });
+    await waitForQueue(key, 0);
+  });
+  assert.equal(await hf.withLock(key, () => "free"), "free");
+});
+
+test("withLock throws LockLost if its hold was forced before a renewal could tell", async () => {
+  const key = randomUUID();
+  const force = () => post("locks/force-release", { key, reason: "test", operator: "test" });
+  await assert.rejects(hf.withLock(key, force), holdfast.LockLost);
+});
+
+test("close frees no lock under running work", async () => {
+  const [client, key, manual] = [connect(), randomUUID(), randomUUID()];
+  await client.acquireLock(manual);
+  let closing;
+  await client.withLock(key, async ({ signal }) => {
+    assert.equal(await client.close({ waitMs: 0 }), false);
+    await assert.rejects(client.acquireLock("new"), holdfast.ClientClosed);
+    assert.deepEqual([await other.acquireLock(key), signal.aborted], [false, false]);
+    closing = client.close();
+  });
+  assert.equal(await closing, false);
+  assert.equal(await other.acquireLock(manual), false);
+  assert.equal(await client.releaseLock(manual), true);
+  assert.equal(await client.close(), true);
+});
+
+test("concurrent duplicates get the result of one run, and other arguments are refused", async () => {
+  const result = { id: "ch_1", at: new Date(0), amount: new holdfast.Decimal("5.00") };
+  const { call, steps } = script([result], {
+    lock: "customers/{amount}",
+    defaults: { currency: "EUR" },
+  });
+  assert.deepEqual(
+    await Promise.all([call(ARGS), call(ARGS), call({ ...ARGS, currency: "EUR" })]),
+    [result, result, result],
+  );
+  await assert.rejects(call({ ...ARGS, currency: "USD" }), holdfast.PayloadMismatch);
+  assert.deepEqual(steps, ["body"]);
+});
+
+test("without recover a failure leaves the key in doubt", async () => {
+  const { call, steps } = script([timeout()], { recover: undefined });
+  await assert.rejects(call(ARGS), /timeout/);
+  await assert.rejects(call(ARGS), holdfast.InDoubt);
+  assert.deepEqual(steps, ["body"]);
+});
+
+test("the body runs again only after NOT_DONE, with the same idempotency key", async () => {
+  const { call, steps, attempts } = script([
+    timeout(),
+    undefined,
+    new Throttled(),
+    NOT_DONE,
+    timeout(),
+    "found",
+  ]);
+  await assert.rejects(call(ARGS), /timeout/);
+  await assert.rejects(call(ARGS), /recover returned undefined/);
+  await assert.rejects(call(ARGS), Throttled);
+  await assert.rejects(call(ARGS), /timeout/);
+  assert.deepEqual([await call(ARGS), await call(ARGS)], ["found", "found"]);
+  assert.equal(steps.join(), "body,recover,recover,recover,body,recover");
+  assert.equal(new Set(attempts.map((each) => each.idempotencyKey)).size, 1);
+});
+
+test("an error without effect frees the key, and a final one is stored", async () => {
+  const { call, steps } = script([
+    new Throttled(),
+    Object.assign(new Declined("no funds"), { code: "51" }),
+  ]);
+  await assert.rejects(call(ARGS), Throttled);
+  await assert.rejects(call(ARGS), Declined);
+  await assert.rejects(call(ARGS), (error) => error instanceof Declined && error.code === "51");
+  assert.equal(steps.join(), "body,body");
+});
+
+test("a result that is too large leaves the key to recover", async () => {
+  const { call } = script(["x".repeat(5_000), "small"]);
+  await assert.rejects(call(ARGS), holdfast.ResultNotStorable);
+  assert.equal(await call(ARGS), "small");
+});
+
+test("pending work is only looked up, until settle finds its result", async () => {
+  const { call, steps, reconcile, prefix } = script([new Pending(), NOT_DONE, NOT_DONE, "paid"]);
+  await assert.rejects(call(ARGS), { name: "Pending", key: `${prefix}/1` });
+  await assert.rejects(call(ARGS), Pending);
+  assert.equal(await reconcile(), "pending");
+  assert.equal(await hf.settle(call, ARGS), NOT_DONE);
+  assert.deepEqual([await hf.settle(call, ARGS), await call(ARGS)], ["paid", "paid"]);
+  assert.equal(steps.join(), "body,recover,recover,recover");
+});
+
+test("verify looks before the first attempt, always or in a verification period", async () => {
+  const always = script([NOT_DONE, "charged"], { verify: "always" });
+  assert.equal(await always.call(ARGS), "charged");
+  const { call, steps, prefix } = script(["new", "found"], { verify: true });
+  await call(ARGS);
+  await post("verification", { action: "start", prefix, reason: "test", operator: "test" });
+  assert.equal(await call({ id: "2" }), "found");
+  assert.deepEqual([always.steps.join(), steps.join()], ["recover,body", "body,recover"]);
+});
+
+for (const [outcome, answers, settings, options, args = ARGS] of [
+  ["settled", [({ amount }) => amount]],
+  ["settled", [NOT_DONE, "charged"], { ...NOW, rerun: true }],
+  ["settled", [({ id }) => id + 1], NOW, { keep: false }, { id: 7 }],
+  ["settled", [({ id }) => id], NOW, { keep: ["id"] }],
+  ["declined", [new Declined()]],
+  ["reopened", [NOT_DONE]],
+  ["not_done", [NOT_DONE], { olderThanMs: 0 }],
+  ["young", [], {}],
+  ["pending", [new Pending()]],
+  ["failed", [timeout()]],
+  ["no_arguments", [], NOW, { keep: false }],
+  ["no_arguments", [({ amount }) => amount], NOW, { keep: ["id"] }],
+  ["no_arguments", [NOT_DONE], { ...NOW, rerun: true }, { keep: ["id"], payload: ["id"] }],
+]) {
+  test(`reconcile reports ${outcome} with ${JSON.stringify({ ...settings, ...options })}`, async () => {
+    const remaining = [timeout(), ...answers];
+    const { call, reconcile, steps, prefix } = script(remaining, options);
+    await assert.rejects(call(args), /timeout/);
+    assert.equal(await reconcile(settings), outcome);
+    assert.equal(steps.length, 1 + answers.length);
+    const { closed } = await post("locks/read", { key: `${prefix}/${args.id}` });
+    const states = { settled: "done", declined: "declined", pending: "pending", reopened: "free" };
+    assert.equal(closed?.by ?? "free", states[outcome] ?? "in_doubt");
+  });
+}
+
+test("reconcile never reopens an overdue pending key that recover does not find", async () => {
+  const { call, reconcile } = script([new Pending("later", { checkAfterMs: 0 }), NOT_DONE]);
+  await assert.rejects(call(ARGS), Pending);
+  assert.equal(await reconcile({ ...NOW, rerun: true }), "missing");
+});
+
+test("a concurrent pass settles more keys than one page lists", async () => {
+  const ids = Array.from({ length: 120 }, (_, id) => id);
+  const { call, reconcile } = script([...ids.map(timeout), ...ids]);
+  await Promise.allSettled(ids.map((id) => call({ id })));
+  assert.equal(await reconcile({ ...NOW, concurrency: 8 }), ids.map(() => "settled").join());
+  assert.equal(await reconcile(), "");
+});

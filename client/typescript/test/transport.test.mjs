@@ -1,0 +1,171 @@
+// Failover and leases, against scripted nodes on loopback.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { json } from "node:stream/consumers";
+import { describe, test } from "node:test";
+import {
+  connect,
+  LockLost,
+  Refused,
+  UnknownOutcome,
+  Unreachable,
+  Unsuitable,
+} from "../dist/index.mjs";
+
+const SILENT = () => new Promise(() => {});
+const problem = (status, code) => ({
+  type: `urn:holdfast:problem:${code}`,
+  status,
+  code,
+  detail: code,
+});
+const HEALTHY = {
+  sessions: (body) => ({ remaining_ms: body.ttl_ms }),
+  "locks/acquire": (body) => ({ token: body.request_id, keys: body.keys, idempotency_key: "i" }),
+};
+
+/** Start a node that answers as `script` says, and otherwise with success. It emits each path. */
+async function startNode(t, script = {}) {
+  const requests = [];
+  const server = createServer(async (request, response) => {
+    const [path, body] = [request.url.slice("/v1/".length), await json(request)];
+    requests.push({ path, ...body });
+    server.emit(path, body);
+    const answer = (await (script[path] ?? HEALTHY[path])?.(body)) ?? { remaining_ms: 10_000 };
+    response.writeHead(answer.status ?? 200).end(answer.page ?? JSON.stringify(answer));
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  const stop = () => server.close().closeAllConnections();
+  t.after(stop);
+  const received = (path) => requests.filter((each) => each.path === path);
+  return { url: `http://127.0.0.1:${server.address().port}`, server, received, stop };
+}
+
+describe("tests that mostly wait", { concurrency: true }, () => {
+  for (const [name, answer] of Object.entries({
+    "a silent node": SILENT,
+    "an unknown outcome": () => problem(504, "unknown_outcome"),
+    "a node without a leader": () => problem(503, "no_leader"),
+    "a proxy's error page": () => ({ status: 404, page: "<html>" }),
+  })) {
+    test(`after ${name} the same acquire goes to the next node`, async (t) => {
+      const answers = [answer];
+      const script = {
+        "locks/acquire": (body) => (answers.pop() ?? HEALTHY["locks/acquire"])(body),
+      };
+      const [first, second] = [await startNode(t, script), await startNode(t, script)];
+      const hf = connect([first.url, second.url]);
+      assert.equal(await hf.withLock("k", ({ fence }) => fence), 1);
+      assert.deepEqual(second.received("locks/acquire")[0], first.received("locks/acquire")[0]);
+      await hf.close();
+    });
+  }
+
+  for (const later of [problem(503, "no_leader"), problem(401, "unauthenticated")]) {
+    test(`${later.code} after an unknown outcome stays unknown, and the acquire is cancelled`, async (t) => {
+      const answers = [problem(504, "unknown_outcome")];
+      const node = await startNode(t, { "locks/acquire": () => answers.pop() ?? later });
+      const hf = connect(node.url, { timeoutMs: 2_000 });
+      const cancelled = once(node.server, "locks/cancel");
+      await assert.rejects(hf.acquireLock("k"), UnknownOutcome);
+      assert.equal((await cancelled)[0].request_id, 1);
+      await hf.close();
+    });
+  }
+
+  test("a cluster that was never reached is Unreachable, and a refusal is Refused", async (t) => {
+    const node = await startNode(t, { sessions: () => problem(401, "unauthenticated") });
+    await assert.rejects(connect(node.url).acquireLock("k"), Refused);
+    node.stop();
+    await assert.rejects(connect(node.url, { timeoutMs: 600_000 }).acquireLock("k"), Unreachable);
+  });
+
+  test("without renewals the signal aborts, and the lost session is neither closed nor used again", async (t) => {
+    const node = await startNode(t, { "sessions/renew": SILENT });
+    const hf = connect(node.url, { ttlMs: 2_000 });
+    const work = ({ signal, remainingMs }) => {
+      assert.ok(remainingMs() <= 1_800);
+      return once(signal, "abort");
+    };
+    await assert.rejects(hf.withLock("k", work), LockLost);
+    await hf.withLock("k", () => {});
+    await hf.close();
+    const sessions = node.received("locks/acquire").map((each) => each.session);
+    assert.notEqual(sessions[0], sessions.at(-1));
+    assert.ok(node.received("sessions/close").every((each) => each.session !== sessions[0]));
+  });
+
+  test("a refused release is repeated in the background", async (t) => {
+    const answers = [problem(401, "unauthenticated")];
+    const node = await startNode(t, { "locks/release": () => answers.pop() });
+    const hf = connect(node.url);
+    await hf.acquireLock("k");
+    assert.equal(await hf.releaseLock("k"), false);
+    await once(node.server, "locks/release");
+    await hf.close();
+  });
+
+  test("a grant without an idempotency key is given back before the body runs", async (t) => {
+    const node = await startNode(t, { "locks/acquire": () => ({ token: 1, keys: ["k"] }) });
+    const hf = connect(node.url);
+    await assert.rejects(hf.once("k", () => assert.fail())({}), Unsuitable);
+    assert.equal(node.received("locks/release")[0].outcome, "unused");
+    await hf.close();
+  });
+
+  test("a result that no node accepts is an unknown outcome", async (t) => {
+    const node = await startNode(t, { "locks/complete": () => problem(503, "no_leader") });
+    const hf = connect(node.url, { timeoutMs: 2_000 });
+    await assert.rejects(hf.once("k", () => "charged")({}), UnknownOutcome);
+    assert.equal(node.received("locks/release")[0].outcome, "failed");
+    await hf.close();
+  });
+
+  test("invalid options are refused with their names", async () => {
+    const url = "http://127.0.0.1:1"; // never contacted
+    assert.throws(() => connect(url, { ttl: 10 }), /no option 'ttl'/);
+    assert.throws(() => connect(url, { ttlMs: 10 }), /ttlMs must be/);
+    assert.throws(
+      () => connect("postgresql://u:secret@db/x"),
+      (error) => !error.message.includes("secret"),
+    );
+    assert.throws(() => connect(url, { tls: {} }), /https/);
+    assert.throws(() => connect(url).once("k", () => {}, { final: [Error] }), /unknown outcomes/);
+    assert.throws(() => connect(url).once("k", () => {}, { verify: true }), /recover/);
+    await assert.rejects(
+      connect(url).withLock([], () => {}),
+      TypeError,
+    );
+    await assert.rejects(connect(url).acquireLock("k", { waitMs: NaN }), RangeError);
+    await assert.rejects(connect(url).acquireLock("k", 5), /object of options/);
+  });
+});
+
+test("a blocked event loop is noticed before any timer fires", async (t) => {
+  const hf = connect((await startNode(t)).url, { ttlMs: 1_000 });
+  const work = ({ signal, remainingMs }) => {
+    assert.equal(signal.aborted, false);
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, remainingMs() + 5);
+    assert.equal(signal.aborted, true);
+    assert.throws(() => signal.throwIfAborted(), LockLost);
+  };
+  await assert.rejects(hf.withLock("k", work), LockLost);
+});
+
+test("a long wait does not let a session's stored outcomes grow without limit", async (t) => {
+  const acquire = (body) => (body.keys[0] === "busy" ? SILENT() : problem(409, "held"));
+  const node = await startNode(t, { "locks/acquire": acquire });
+  const hf = connect(node.url);
+  const waiting = assert.rejects(hf.acquireLock("busy", { waitMs: Infinity }), {
+    name: "ClientClosed",
+  });
+  for (let round = 0; round < 22; round++)
+    await Promise.all(Array.from({ length: 50 }, () => hf.acquireLock("k")));
+  assert.ok(
+    node.received("locks/acquire").every((each) => each.request_id - each.settled <= 1_000),
+  );
+  await hf.close();
+  await waiting;
+});

@@ -1,0 +1,23 @@
+// Usage: node secured.mjs ENDPOINTS, in a folder with the credentials. Prints how an acquire ends with each.
+
+import { readFileSync } from "node:fs";
+import { connect } from "holdfast-locks";
+
+const [ca, cert, token] = ["ca.pem", "worker.pem", "token"].map((name) => readFileSync(name, "utf8"));
+const outcomes = {};
+
+async function tryAcquire(name, prefix, options) {
+  const hf = connect(process.argv[2], options);
+  outcomes[name] = await hf.acquireLock(`${prefix}/${name}`).catch((error) => error.code ?? error.name);
+}
+
+await tryAcquire("token", "token", { token, tls: { ca } });
+await tryAcquire("certificate", "certificate", { tls: { ca, cert, key: cert } });
+await tryAcquire("other prefix", "certificate", { token: () => token, tls: { ca } });
+await tryAcquire("no credential", "token", { tls: { ca } });
+await tryAcquire("unknown authority", "token", { token });
+Object.assign(process.env, { HOLDFAST_CA_FILE: "ca.pem", HOLDFAST_BEARER_FILE: "token" });
+await tryAcquire("token file", "token");
+Object.assign(process.env, { HOLDFAST_CERTIFICATE_FILE: "worker.pem", HOLDFAST_BEARER_FILE: "" });
+await tryAcquire("certificate file", "certificate");
+console.log(JSON.stringify(outcomes));

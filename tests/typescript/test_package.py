@@ -1,0 +1,99 @@
+"""The TypeScript client passes its own checks, and its package works outside the checkout."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import re
+import tarfile
+from pathlib import Path
+
+import pytest
+import trustme
+
+import holdfast
+from kit.cluster import run_in_background
+
+SOURCE = Path(__file__).parents[2] / "client" / "typescript"
+TOKEN = "holdfast_the-worker-of-a-test"  # noqa: S105 - of a test
+SECURED = f"""
+http_tls: {{certificate: node.pem, key: node.pem, ca: ca.pem}}
+access:
+  identities:
+    - name: by-certificate
+      certificate_names: [worker.example]
+      may: [{{rights: [acquire], prefixes: [certificate/]}}]
+    - name: by-token
+      bearer_sha256: [{hashlib.sha256(TOKEN.encode()).hexdigest()}]
+      may: [{{rights: [acquire], prefixes: [token/]}}]
+"""
+
+
+@pytest.fixture(scope="module")
+def endpoint(new_shared_cluster):
+    cluster = new_shared_cluster(nodes=1)
+    with run_in_background(cluster):
+        yield cluster.endpoints
+
+
+def test_manifest_has_the_product_version_and_no_dependency_or_registry():
+    manifest = json.loads((SOURCE / "package.json").read_text())
+    assert manifest["version"] == holdfast.__version__
+    assert "dependencies" not in manifest
+    assert '"resolved"' not in (SOURCE / "package-lock.json").read_text()
+
+
+@pytest.mark.parametrize("script", ["lint", "test", "test:cluster"])
+def test_npm_script_passes(package, run_program, endpoint, script):
+    output = run_program(package, "npm", "run", script, HOLDFAST_ENDPOINTS=endpoint)
+    assert re.search(r"pass [1-9]|Prettier code style", output)
+
+
+def test_archive_has_only_the_build_and_its_notices(package):
+    with tarfile.open(next(package.glob("*.tgz"))) as archive:
+        names = {Path(each).parts[1] for each in archive.getnames()}
+    assert names == {"dist", "package.json", "README.md", "LICENSE"}
+
+
+def test_commonjs_and_esm_share_one_set_of_classes(project, run_program):
+    assert run_program(project, "node", "types.cjs") == "true\n"
+
+
+def test_guide_and_readme_lock_examples_run_and_exit(project, run_program, endpoint):
+    output = run_program(project, "node", "locks.mjs", HOLDFAST_ENDPOINTS=endpoint)
+    assert re.fullmatch(r"write with fence \d+\nreport with fence \d+\n", output)
+    (example,) = re.findall(r"```js\n(.*?)```", (SOURCE / "README.md").read_text(), re.DOTALL)
+    example = re.sub(r'"http://.*?"', f'"{endpoint}"', example)
+    output = run_program(project, "node", "--input-type=module", "-e", example)
+    assert output.startswith("I hold the lock, with fence ")
+
+
+def test_held_lock_does_not_keep_a_finished_process_alive(project, run_program, endpoint):
+    program = "require('holdfast-locks').connect().acquireLock('left').then(console.log)"
+    assert run_program(project, "node", "-e", program, HOLDFAST_ENDPOINTS=endpoint) == "true\n"
+
+
+async def test_secured_cluster_accepts_token_and_certificate_only(
+    project, run_program, new_cluster, tmp_path
+):
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    for file, name in (("node.pem", "127.0.0.1"), ("worker.pem", "worker.example")):
+        (tmp_path / file).touch(0o600)
+        authority.issue_cert(name).private_key_and_cert_chain_pem.write_to_path(tmp_path / file)
+    (tmp_path / "token").write_text(f"{TOKEN}\n")
+    tls = holdfast.tls_context(ca_file=tmp_path / "ca.pem")
+    async with new_cluster(nodes=1, settings=SECURED, tls=tls) as cluster:
+        output = await asyncio.to_thread(
+            run_program, tmp_path, "node", project / "secured.mjs", cluster.endpoints
+        )
+    assert json.loads(output) == {
+        "token": True,
+        "certificate": True,
+        "other prefix": "forbidden",
+        "no credential": "unauthenticated",
+        "unknown authority": "Unreachable",
+        "token file": True,
+        "certificate file": True,
+    }
