@@ -77,5 +77,7 @@ def build_project(package, run_program):
     (project / "handler.mts").write_text(handler)
     (project / "locks.mts").write_text(locks)
     tools = package / "node_modules"
+    schema = ROOT / "coordinator" / "holdfast_coordinator" / "http" / "openapi.yaml"
+    run_program(project, tools / ".bin" / "openapi-typescript", schema, "--output", "api.d.mts")
     types = ("--typeRoots", tools / "@types", "--types", "node")
     run_program(project, tools / ".bin" / "tsc", *TSC_OPTIONS, *types, *project.glob("*.?ts"))
