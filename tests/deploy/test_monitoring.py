@@ -157,7 +157,14 @@ def test_dashboard_panels_have_descriptions_and_do_not_overlap() -> None:
 def test_alert_rules_pass_promtool_check_and_unit_tests() -> None:
     """alerts_test.yml: what must, and what must not, come of nodes that die, of elections, of slow disks."""
     run("promtool", "check", "rules", str(ALERTS))
-    run("promtool", "test", "rules", "alerts_test.yml", "alerts_day_test.yml", cwd=KIT / "monitoring")
+    run(
+        "promtool",
+        "test",
+        "rules",
+        "alerts_test.yml",
+        "alerts_day_test.yml",
+        cwd=KIT / "monitoring",
+    )
 
 
 @pytest.mark.usefixtures("external_programs")
