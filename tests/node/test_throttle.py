@@ -157,6 +157,9 @@ async def test_failing_snapshots_on_all_nodes_refuse_new_work_until_they_recover
         op.Barrier(),
         write_redis_key("r", b"mine"),
         write_redis_key("r", None),
+        op.RedisTransaction(
+            (op.RedisWrite("r", None), op.RedisWrite("redisson_unlock_latch:{r}:1", b"1", 30_000))
+        ),
     ],
     ids=lambda operation: type(operation).__name__,
 )

@@ -28,6 +28,9 @@ BASE64_PREFIX: Final = "base64:"
 
 DATABASE_PREFIX: Final = "redis-db/"
 
+LATCH_PREFIX: Final = "redisson_unlock_latch:"
+"""The start of the key in which Redisson records an unlock, so that a resent one is not counted twice."""
+
 BUCKETS: Final = 4_096
 """The number of hash buckets, which SCAN uses as its cursor. Snapshots depend on it."""
 
@@ -107,6 +110,11 @@ class RedisKeyspace:
 def get_value_bytes_max(level: int) -> int:
     """Return the maximum size of a value at a format level."""
     return VALUE_BYTES_MAX if level >= LARGE_REDIS_VALUES_LEVEL else SMALL_VALUE_BYTES_MAX
+
+
+def is_unlock_latch(key: str) -> bool:
+    """Return whether a key, in any database, records one of Redisson's unlocks."""
+    return strip_database_prefix(key).startswith(LATCH_PREFIX)
 
 
 def has_database_prefix(key: str) -> bool:

@@ -22,6 +22,7 @@ import structlog
 from holdfast.table.operations import Acquire, ImportRecords, OpenSession, RedisTransaction
 from holdfast.table.outcomes import Overloaded
 from holdfast.table.records import RedisKey
+from holdfast.table.redis_keys import is_unlock_latch
 from holdfast_coordinator.node.report import ThrottleStatus
 
 if TYPE_CHECKING:
@@ -118,7 +119,9 @@ def is_new_work(operation: Operation, machine: Machine) -> bool:
             operation.session, request_id
         )
     if isinstance(operation, RedisTransaction):
-        return any(_is_new_redis_value(write, machine) for write in operation.writes)
+        writes = operation.writes
+        is_redisson_unlock = len(writes) == 2 and is_unlock_latch(writes[1].key)
+        return not is_redisson_unlock and any(_is_new_redis_value(w, machine) for w in writes)
     return isinstance(operation, OpenSession | ImportRecords)
 
 

@@ -6,6 +6,9 @@
     value changed        ReplaceHold
 
 Each of them is conditional on one hold. A transaction that needs more has to wait for the upgrade.
+
+The exception is the unlock by which Redisson frees a lock. It is done without its latch key, because a resent one finds nothing of
+its owner's to free. The unlock of a re-entered lock does need that key, and is refused.
 """
 
 from __future__ import annotations
@@ -15,7 +18,12 @@ from typing import TYPE_CHECKING
 from holdfast import wire
 from holdfast.table.operations import KEEP_TTL, Acquire, CloseSession, ReplaceHold, SetLease
 from holdfast.table.records import Hold
-from holdfast.table.redis_keys import BASE64_PREFIX, SESSION_PREFIX, encode_value_as_text
+from holdfast.table.redis_keys import (
+    BASE64_PREFIX,
+    SESSION_PREFIX,
+    encode_value_as_text,
+    is_unlock_latch,
+)
 from holdfast.table.redis_migration import convert_legacy_hold
 
 if TYPE_CHECKING:
@@ -29,14 +37,17 @@ def translate_transaction(
     state: State, transaction: RedisTransaction, new_session: Callable[[], str]
 ) -> Operation | None:
     """Return the one older operation that has the effect of a transaction, or None if there is none."""
-    first, keys = transaction.writes[0], tuple([write.key for write in transaction.writes])
+    writes, reads = transaction.writes, transaction.reads
+    if len(writes) == 2 and writes[0].value is None and is_unlock_latch(writes[1].key):
+        writes, reads = writes[:1], tuple([read for read in reads if read.key != writes[1].key])
+    first, keys = writes[0], tuple([write.key for write in writes])
     hold = state.occupants.get(first.key)
     is_one_lock = all(
         (write.value, write.ttl_ms) == (first.value, first.ttl_ms)
         and state.occupants.get(write.key) is hold
-        for write in transaction.writes
+        for write in writes
     )
-    if not is_one_lock or any(read.key not in keys for read in transaction.reads):
+    if not is_one_lock or any(read.key not in keys for read in reads):
         return None
     if type(hold) is Hold and set(hold.keys) != set(keys):
         return None

@@ -13,11 +13,10 @@ import hashlib
 from typing import Final
 
 from holdfast import wire
-from holdfast.table.redis_keys import add_database_prefix
+from holdfast.table.redis_keys import LATCH_PREFIX, add_database_prefix
 from holdfast_coordinator.redis.arguments import DATABASE_MAX
 
 CHANNEL_PREFIX: Final = b"redisson_lock__channel:"
-LATCH_PREFIX: Final = "redisson_unlock_latch:"
 
 _DERIVED_KEY_PREFIXES: Final = (LATCH_PREFIX, "redisson_lock_token:")
 _DERIVED_KEY_BYTES_MAX: Final = wire.KEY_BYTES_MAX - len(add_database_prefix(DATABASE_MAX, ""))

@@ -28,7 +28,7 @@ from holdfast.table.redis_migration import convert_legacy_hold, is_legacy_hold
 from holdfast.table.values import ImmutableRecord
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.redis.errors import RequestRefused
-from holdfast_coordinator.redis.redisson_names import LATCH_PREFIX, has_prefix, shorten_derived_key
+from holdfast_coordinator.redis.redisson_names import has_prefix, shorten_derived_key
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -239,7 +239,7 @@ class KeyspaceView:
             lock = replace(before, value=value, kind=kind)
         else:
             text = self._check_new_name(name, key) if before is None else name.decode()
-            if not (text.startswith(LATCH_PREFIX) and self._written):  # an unlock is no acquire
+            if not (self._written and redis_keys.is_unlock_latch(key)):  # an unlock is no acquire
                 self.acquired.append(text)
             kept = before or _NEW_KEY
             lock = KeyState(value, kind, kept.deadline_ms, None, kept.ttl_ms, key in self._written)
