@@ -170,6 +170,12 @@ export class Definition {
     );
   }
 
+  /** Return whether a compared argument has no default, so that no call like this one has the empty digest. */
+  hasRequiredArgument(args: Arguments): boolean {
+    const { payload = Object.keys(args), defaults = {} } = this.options;
+    return payload.some((path) => !Object.hasOwn(defaults, path));
+  }
+
   /** Return the text of the kept arguments. Those that stand in a key are always among them. */
   keep(args: Arguments): string | undefined {
     const { keep } = this.options;
@@ -226,6 +232,8 @@ export class OnceCall {
   /** What the body or `recover` has thrown. */
   userError: unknown;
   isDeclined = false;
+  /** Whether a mismatch may mean that the key was started without a payload, as by `holdfast once`. */
+  #mayTryEmptyDigest = false;
   hold!: Hold;
   #attempt!: Attempt;
   #errorName: string | undefined;
@@ -263,10 +271,12 @@ export class OnceCall {
       lookup: verify === "always",
       verify: verify === true,
     };
-    return new OnceCall(core, definition, args, request, {
+    const call = new OnceCall(core, definition, args, request, {
       ...options,
       waitMs: checkRange("waitMs", options.waitMs ?? waitMs, 0),
     });
+    call.#mayTryEmptyDigest = definition.hasRequiredArgument(args);
+    return call;
   }
 
   /** Return the stored result, or get one from `recover` or the body and store it. */
@@ -318,6 +328,8 @@ export class OnceCall {
         request.lookup = true;
       else if (error instanceof PayloadMismatch && comparesNothing && !request.any_digest)
         request.any_digest = true;
+      else if (error instanceof PayloadMismatch && this.#mayTryEmptyDigest)
+        [request.digest, this.#mayTryEmptyDigest] = [computeDigest([]), false];
       else throw error;
       return this.takeKey();
     }

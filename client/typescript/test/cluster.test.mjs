@@ -150,6 +150,13 @@ test("concurrent duplicates get the result of one run, and other arguments are r
   assert.deepEqual(steps, ["body"]);
 });
 
+test("a key that was done without a payload gives its result to a function with arguments", async () => {
+  const { call, steps, prefix } = script([]);
+  await other.once(`${prefix}/{id}`, () => "paid", { payload: [] })(ARGS);
+  assert.equal(await call(ARGS), "paid");
+  assert.deepEqual(steps, []);
+});
+
 test("without recover a failure leaves the key in doubt", async () => {
   const { call, steps } = script([timeout()], { recover: undefined });
   await assert.rejects(call(ARGS), /timeout/);
