@@ -152,6 +152,7 @@ def test_checker_flags_a_lease_that_lacks_a_clock_drift_margin_or_is_renewed_lat
     script.assert_reports(violation)
 
 
+@pytest.mark.slow
 def test_simulation_with_hedged_requests_finds_no_violation_and_is_deterministic():
     options = RunOptions(scenario="hedged-locks")
     first, second = (run(0, run_options=options, fault_seconds=1.5) for _ in range(2))

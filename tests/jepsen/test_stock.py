@@ -68,6 +68,7 @@ def test_simulation_of_unmodified_pysyncobj_is_deterministic_and_undoes_its_monk
     )
 
 
+@pytest.mark.slow
 def test_comparison_table_shows_the_first_failing_seed_and_the_command_to_replay_it(
     bare: RunResult, shielded: RunResult
 ) -> None:

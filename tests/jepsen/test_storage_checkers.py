@@ -118,10 +118,12 @@ def test_checkers_report_a_bug_injected_into_each_storage_component(
     assert message in find_reasons(options, 6 if scenario == "rollbacks" else 2)
 
 
+@pytest.mark.slow
 def test_checker_reports_received_database_files_that_are_committed_before_fsync():
     assert "for synced" in find_reasons(BY_NAME["received-store-unsynced"].run_options(), 3)
 
 
+@pytest.mark.slow
 def test_node_with_a_rolled_back_disk_is_excluded_and_causes_no_violation():
     options = replace(RunOptions().with_nemesis("rollback"), workload="done")
     result = run(1, run_options=options, fault_seconds=4)

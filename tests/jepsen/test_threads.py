@@ -97,6 +97,7 @@ def forget_an_interrupted_acquire(monkeypatch):
         (forget_an_interrupted_acquire, "stranded"),
     ],
 )
+@pytest.mark.slow
 def test_random_thread_interleavings_expose_each_injected_bug(monkeypatch, plant, violation):
     plant(monkeypatch)
     assert any(violation in each for seed in SEEDS for each in run_seed(seed).violations)

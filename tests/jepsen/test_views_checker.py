@@ -95,6 +95,7 @@ def test_checker_reports_a_lock_that_is_lost_too_early_or_without_a_prior_warnin
     assert wrong == []
 
 
+@pytest.mark.slow
 def test_simulation_reports_a_violation_when_the_peer_transport_silently_drops_messages() -> None:
     """Raft would go on all the same, only slower."""
     send, sent = PeerNetwork.send_messages, [0]
