@@ -10,6 +10,7 @@ from sqlalchemy import NullPool, create_engine, event
 
 import holdfast
 from holdfast import wire
+from holdfast.protocol.idempotency import derive_attempt_key
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
@@ -42,6 +43,11 @@ class Side:
         answer = await raw_call(self.transport, "store", path, body, 20.0)
         # A SQL store shows the previous hold only while a key is free.
         hidden = {"previous": None} if answer.body.get("holders") else {}
+        if provider_key := answer.body.get("idempotency_key"):
+            # It depends on the generation, which is a token of this store.
+            generation = answer.body.get("generation")
+            assert provider_key == derive_attempt_key(body["keys"][0], generation)
+            hidden["idempotency_key"] = "derived"
         return answer.status, self.number_tokens(answer.body | hidden)
 
     def number_tokens(self, value: Any, name: str = "") -> Any:
