@@ -38,8 +38,9 @@ def translate_transaction(
 ) -> Operation | None:
     """Return the one older operation that has the effect of a transaction, or None if there is none."""
     writes, reads = transaction.writes, transaction.reads
-    if len(writes) == 2 and writes[0].value is None and is_unlock_latch(writes[1].key):
-        writes, reads = writes[:1], tuple([read for read in reads if read.key != writes[1].key])
+    last_key = writes[-1].key
+    if len(writes) == 2 and writes[0].value is None and is_unlock_latch(last_key):
+        writes, reads = writes[:1], tuple([read for read in reads if read.key != last_key])
     first, keys = writes[0], tuple([write.key for write in writes])
     hold = state.occupants.get(first.key)
     is_one_lock = all(
