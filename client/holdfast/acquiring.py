@@ -95,7 +95,7 @@ class Acquirer:
                 raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
         is_holding = self._holds.is_holding(holder)
         if is_holding:
-            self._holds.raise_if_self_deadlock(keys, options, holder, self._settings.owner)
+            self._holds.raise_if_self_deadlock(keys, options, holder, self._settings)
         return self._contexts.context_name_of(holder, options.context, is_holding)
 
     async def acquire(

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Final
 from holdfast import wire
 from holdfast.grant import Grant, hold_of
 from holdfast.keys import describe_keys, to_key_tuple
+from holdfast.runtime.durations import Duration, to_seconds
+from holdfast.runtime.mistakes import guard_unawaited_calls
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -24,7 +26,7 @@ log: logging.Logger = logging.getLogger("holdfast")
 
 
 def prepare_completion(
-    grant: Grant, result: str, retain: float, key: str | Sequence[str] | None
+    grant: Grant, result: str, retain: Duration, key: str | Sequence[str] | None
 ) -> tuple[int, list[str] | None]:
     """Check the arguments of `complete`, and return the retention in milliseconds and the keys, or None for all."""
     hold = hold_of(grant)
@@ -63,6 +65,7 @@ class SharedGrant(Grant):
     __slots__ = ()
 
 
+@guard_unawaited_calls
 class AsyncGrant(Grant):
     """A grant of an exclusive lock in the asynchronous API."""
 
@@ -96,7 +99,7 @@ class AsyncGrant(Grant):
         await self._hold.session.checkpoint(self._hold, value)
 
     async def complete(
-        self, result: str, *, retain: float, key: str | Sequence[str] | None = None
+        self, result: str, *, retain: Duration, key: str | Sequence[str] | None = None
     ) -> None:
         """Store `result` durably and end the hold. Until it expires, acquiring a completed key raises `AlreadyDone`.
 
@@ -125,9 +128,9 @@ def require_string(what: str, text: str) -> None:
         raise TypeError(f"{what} must be text, not {type(text).__name__}")
 
 
-def retention_to_ms(retain: float) -> int:
-    """Convert a retention time from seconds to milliseconds; raise `ValueError` if it is out of range."""
-    retain_ms = retain * wire.MS_PER_SECOND
+def retention_to_ms(retain: Duration) -> int:
+    """Convert a retention time to milliseconds; raise `ValueError` if it is out of range."""
+    retain_ms = to_seconds(retain) * wire.MS_PER_SECOND
     if not (wire.RETAIN_MS_MIN <= retain_ms <= wire.RETAIN_MS_MAX):
         raise ValueError(
             f"retain must be {wire.RETAIN_MS_MIN // 1000} to {wire.RETAIN_MS_MAX // 1000} seconds, not {retain!r}"

@@ -49,7 +49,14 @@ from holdfast.options import (
 )
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolderIdentity
+from holdfast.runtime.durations import Duration
 from holdfast.runtime.functions import function_name
+from holdfast.runtime.mistakes import (
+    LockDecorator,
+    UnawaitedCall,
+    guard_unawaited_calls,
+    refuse_plain_with,
+)
 from holdfast.sessions.caller_requests import AcquireRecord, record_acquire
 from holdfast.sessions.hold import MANUAL, Hold
 from holdfast.sessions.holds import log_nothing_released
@@ -83,9 +90,9 @@ __all__ = [
 def connect(
     endpoints: str | Sequence[str] | SqlUrl | SqlEngine | Omitted = Omitted.FROM_ENVIRONMENT,
     *,
-    ttl: float = TTL_SECONDS,
+    ttl: Duration = TTL_SECONDS,
     owner: str | None = None,
-    timeout: float = TIMEOUT_SECONDS,
+    timeout: Duration = TIMEOUT_SECONDS,
     encoding: Encoding = "json",
     stream: bool = True,
     token: str | None = None,
@@ -105,7 +112,7 @@ def connect(
             Or a SQLAlchemy URL or engine; the client opens connections of its own as the engine would. If omitted,
             `HOLDFAST_ENDPOINTS` gives the address, and `credentials_from_environment` the defaults of `token` and `tls`.
         ttl: The lease in seconds, after which a crashed client's locks are freed.
-        owner: The holder name that other clients and operators see.
+        owner: The holder name that other clients and operators see; the default is `hostname:pid`.
         timeout: Seconds for which a call is retried, in addition to its `wait`.
         encoding: The encoding of HTTP bodies, `"json"` or `"msgpack"`.
         stream: Whether to multiplex calls over a WebSocket. False sends each as an HTTP request.
@@ -141,6 +148,7 @@ def connect(
     )
 
 
+@guard_unawaited_calls
 class AsyncClient(ClusterCalls):
     """An asynchronous lock client, created by `connect`. The tasks of one event loop may share it."""
 
@@ -337,7 +345,7 @@ class AsyncClient(ClusterCalls):
 
             return run
 
-        return decorate
+        return LockDecorator(decorate)
 
     def once(
         self, key: str, **keywords: Unpack[OnceKeywords]
@@ -392,7 +400,7 @@ class AsyncClient(ClusterCalls):
             setattr(run, CLIENT_ATTRIBUTE, self)
             return run
 
-        return decorate
+        return LockDecorator(decorate)
 
     async def settle(
         self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
@@ -464,9 +472,11 @@ class AsyncClient(ClusterCalls):
                 await run_flow(flow, client)
 
     def acquire_lock(
-        self, key: str, wait: float | None = 0.0, *, max_hold: float | None = None
+        self, key: str, wait: Duration | None = 0.0, *, max_hold: Duration | None = None
     ) -> Coroutine[Any, Any, bool]:
         """Acquire a lock without a `with` block. It is renewed until `release_lock` is called.
+
+        The lock keeps its client from being garbage-collected. Closing the client releases it.
 
         Args:
             key: The key to lock.
@@ -481,8 +491,10 @@ class AsyncClient(ClusterCalls):
             Refused: The request is invalid or not allowed.
             Unreachable: No node responded in time.
         """
-        record = record_acquire(self._current_core().holds.client, key)
-        return self._acquire_without_block(key, wait, max_hold, self._task_holder(), record)
+        client, holder = self._current_core().holds.client, self._task_holder()
+        record = record_acquire(client, to_key_tuple(key), holder)
+        call = self._acquire_without_block(record, wait, max_hold, holder)
+        return UnawaitedCall(call, "acquire_lock")
 
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> Coroutine[Any, Any, bool]:
         """Release a lock that `acquire_lock` acquired, from any task. It never raises.
@@ -502,7 +514,7 @@ class AsyncClient(ClusterCalls):
         found = core.holds.find_hold_to_release(key, self._task_holder())
         if failed and not isinstance(found, str):
             found.mark_failed()
-        return self._release_or_log_reason(key, found)
+        return UnawaitedCall(self._release_or_log_reason(key, found), "release_lock")
 
     def grant_of(self, key: str) -> AsyncGrant | None:
         """Look up the caller's grant from `acquire_lock`, for example to read its fence.
@@ -540,9 +552,7 @@ class AsyncClient(ClusterCalls):
         return type(self), (self._settings, self._given_ports)
 
     def __enter__(self) -> NoReturn:
-        raise TypeError(
-            "this client is asynchronous: write `async with`, or use holdfast.connect_sync"
-        )
+        refuse_plain_with("client")
 
     def __exit__(self, *_: object) -> None:
         """Do nothing. Python requires this method before it calls `__enter__`, which always raises."""
@@ -568,26 +578,29 @@ class AsyncClient(ClusterCalls):
             core.loop.bind_running_loop()
         self._is_closed = True
         self._finalizer.detach()
+        if core.sessions.closing_thread is None:  # a blocking client knows its own caller
+            core.sessions.closing_caller = self._task_holder()
         await core.sessions.aclose()
 
     async def _acquire_without_block(
         self,
-        key: str,
-        wait: float | None,
-        max_hold: float | None,
-        holder: object,
         record: AcquireRecord,
+        wait: Duration | None,
+        max_hold: Duration | None,
+        holder: object,
     ) -> bool:
         options = manual_lock_options(wait, max_hold)
         core = self._current_core()
         core.loop.bind_running_loop()
         try:
-            hold = await core.acquirer.acquire(to_key_tuple(key), options, holder, MANUAL)
-        except NotAcquired as error:
+            hold = await core.acquirer.acquire(record.keys, options, holder, MANUAL)
+        except BaseException as error:
+            core.holds.note_refusal(record)
+            if not isinstance(error, NotAcquired):
+                raise
             warn_if_in_doubt(error)
             return False
-        core.holds.watch_manual_hold(hold)
-        record.token = hold.token
+        core.holds.finish_manual_acquire(hold, record, self)
         return True
 
     async def _release_or_log_reason(self, key: str | Grant, found: Hold | str) -> bool:

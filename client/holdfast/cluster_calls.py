@@ -36,7 +36,9 @@ from holdfast.results.locks import parse_cluster_info, parse_lock_info, parse_lo
 from holdfast.results.records import HistoryGap, parse_history_page, to_unix_ms
 from holdfast.results.reports import parse_node_report
 from holdfast.results.transfer import ImportResult, parse_periods, parse_record_page
+from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
 from holdfast.runtime.forks import count_forks
+from holdfast.runtime.mistakes import guard_unawaited_calls
 from holdfast.watch import EventSource, Watch
 
 if TYPE_CHECKING:
@@ -63,6 +65,7 @@ HISTORY_PAGE_SIZE: Final = 500
 """The number of history records fetched in one request; well below a megabyte."""
 
 
+@guard_unawaited_calls
 class ClusterCalls:
     """The inspection and operator methods of `AsyncClient`."""
 
@@ -152,6 +155,23 @@ class ClusterCalls:
         """
         check_key(key)
         return parse_lock_info(await self._send_read_request(bodies.ReadLocksBody(key)))
+
+    async def is_locked(self, key: str) -> bool:
+        """Return whether anybody holds a key, for display and diagnosis.
+
+        Another worker may acquire the key right after the answer, so False is no permission to work. Call `acquire_lock` for that.
+
+        Args:
+            key: The key to read.
+
+        Returns:
+            True if the key has a holder, which may be the caller. A key that is only done or in doubt has none.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+        """
+        return bool((await self.read_lock(key)).holders)
 
     async def list_locks(
         self, prefix: str = "", *, limit: int = 100, after: str | None = None
@@ -450,7 +470,7 @@ class ClusterCalls:
         reason: str,
         operator: str,
         result: str | None = None,
-        retain: float | None = None,
+        retain: Duration | None = None,
         new_idempotency_key: bool = False,
     ) -> bool:
         """Reopen a key that is in doubt, delayed or done, or mark it as done with `result`.
@@ -499,7 +519,7 @@ class ClusterCalls:
         return parse_periods(await self._send_read_request(ListPeriodsBody()))
 
     async def start_verification(
-        self, prefix: str = "", *, reason: str, operator: str, duration: float | None = None
+        self, prefix: str = "", *, reason: str, operator: str, duration: Duration | None = None
     ) -> None:
         """Start a verification period, after a loss of records that the store cannot detect. No running period is shortened.
 
@@ -521,7 +541,7 @@ class ClusterCalls:
         await self._request_or_raise(request)
 
     async def end_verification(
-        self, prefix: str = "", *, reason: str, operator: str, after: float = 0
+        self, prefix: str = "", *, reason: str, operator: str, after: Duration = 0
     ) -> None:
         """End or shorten the verification period of some or all keys. No period is lengthened.
 
@@ -624,8 +644,8 @@ class ClusterCalls:
         self._requester.bind_loop()
 
 
-def _duration_to_ms(name: str, seconds: float) -> int:
-    seconds_max = wire.VERIFICATION_MS_MAX // 1000
+def _duration_to_ms(name: str, duration: Duration) -> int:
+    seconds, seconds_max = to_seconds(duration), wire.VERIFICATION_MS_MAX // 1000
     if not 0 <= seconds <= seconds_max:
         raise ValueError(f"{name} must be 0 to {seconds_max} seconds, not {seconds!r}")
-    return round(seconds * wire.MS_PER_SECOND)
+    return round(confirm_seconds(name, seconds) * wire.MS_PER_SECOND)

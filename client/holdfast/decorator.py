@@ -9,6 +9,7 @@ from holdfast.errors import InDoubt, NotAcquired
 from holdfast.flows import Acquire
 from holdfast.grant import current_grant as current_grant
 from holdfast.options import SkippableOptions, lock_options, option_values
+from holdfast.runtime.durations import to_seconds
 
 if TYPE_CHECKING:
     from holdfast.flows import Call, Flow
@@ -26,7 +27,7 @@ OnHeld: TypeAlias = Literal["raise", "skip", "wait"]
 def warn_if_in_doubt(error: NotAcquired) -> None:
     """Log a warning if a refusal that the caller will not see concerns a key in doubt."""
     if isinstance(error, InDoubt):
-        log.warning("%s: the key stays blocked until it is resolved", error)
+        log.warning("the key stays blocked until it is resolved: %s", error)
 
 
 def locked_options(
@@ -36,7 +37,7 @@ def locked_options(
     if on_held not in ("raise", "skip", "wait"):
         raise ValueError(f"on_held must be 'raise', 'skip' or 'wait', not {on_held!r}")
     if on_held == "wait":
-        if keywords.get("wait", 0.0) not in (0.0, None):
+        if to_seconds(keywords.get("wait", 0.0)) not in (0.0, None):
             raise ValueError(
                 "on_held='wait' waits without a time limit; to set one, use 'raise' or 'skip' with `wait`"
             )

@@ -8,10 +8,11 @@ leader.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, Unpack
+from typing import TYPE_CHECKING, Final, Protocol, Unpack
 
 from holdfast.grant import hold_of
 from holdfast.results.records import Restarted
+from holdfast.runtime.mistakes import AlwaysTrue, guard_unawaited_calls, refuse_plain_with
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -50,8 +51,14 @@ class ElectionClient(Protocol):
         """Read the holders and waiters of a key."""
 
 
-class Election:
+CAMPAIGN_REMEDY: Final = "it elects nobody until the block of `election.campaign()` is entered"
+LEADERSHIP_REMEDY: Final = "test its `is_leader`"
+
+
+class Election(AlwaysTrue):
     """A leader election on one key, created by `AsyncClient.election`."""
+
+    _truth_remedy = CAMPAIGN_REMEDY
 
     def __init__(self, client: ElectionClient, name: str) -> None:
         self._client = client
@@ -122,8 +129,10 @@ class ObservedLeader:
             self.leader = None
 
 
-class Campaign:
+class Campaign(AlwaysTrue):
     """An asynchronous context manager that waits for leadership and resigns on exit. `Election.campaign` creates it."""
+
+    _truth_remedy = CAMPAIGN_REMEDY
 
     def __init__(self, client: ElectionClient, lock: Lock[AsyncGrant]) -> None:
         self._client = client
@@ -135,13 +144,23 @@ class Campaign:
     async def __aexit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
         await self._lock.__aexit__(exc_type, exc, tb)
 
+    if not TYPE_CHECKING:  # a type checker must go on refusing `with`
 
-class Leadership:
+        def __enter__(self):
+            refuse_plain_with("campaign")
+
+        __exit__ = None
+
+
+@guard_unawaited_calls
+class Leadership(AlwaysTrue):
     """The current task's term as leader of an election.
 
     Attributes:
         grant: The grant of the election's lock.
     """
+
+    _truth_remedy = LEADERSHIP_REMEDY
 
     def __init__(self, client: ElectionClient, grant: AsyncGrant) -> None:
         self._client = client

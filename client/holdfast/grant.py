@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, NoReturn, cast
 
 from holdfast.errors import LossCode, NotEnoughTime
 from holdfast.results.granted import GrantResponse
+from holdfast.runtime.durations import Duration, confirm_seconds
 from holdfast.sessions.hold import Hold, Hooks
 from holdfast.sessions.lease import MARGIN_FRACTION, MARGIN_SECONDS, RENEW_FRACTION
 
@@ -194,7 +195,7 @@ class Grant:
         """The number of failed renewal attempts since the last successful one."""
         return self._hold.lease.renewals_failed
 
-    def safe_for(self, seconds: float) -> bool:
+    def safe_for(self, seconds: Duration) -> bool:
         """Check whether work can finish within the hold even without another renewal.
 
         Args:
@@ -203,9 +204,9 @@ class Grant:
         Returns:
             True if the lock is certainly held for longer than `seconds`.
         """
-        return self.remaining() > seconds
+        return self.remaining() > confirm_seconds("seconds", seconds)
 
-    def guard(self, seconds: float) -> Guard:
+    def guard(self, seconds: Duration) -> Guard:
         """Refuse to start a call that might outlast the hold.
 
         Use it as `with grant.guard(5): provider.capture(timeout=5)`, or call it alone as a check. While renewals succeed, a
@@ -221,7 +222,7 @@ class Grant:
             NotEnoughTime: The lock is not certainly held for `seconds`.
             ValueError: `seconds` is negative.
         """
-        return Guard(self, seconds)
+        return Guard(self, confirm_seconds("seconds", seconds))
 
     def progress(self) -> None:
         """Report progress, which restarts the `progress_within` timer. Safe from any thread.

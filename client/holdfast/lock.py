@@ -7,9 +7,11 @@ and the block raises `LockLost`. Other cancellations pass through unchanged, as 
 from __future__ import annotations
 
 import asyncio
+import weakref
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from holdfast.grant import NOT_PICKLABLE_MESSAGE
+from holdfast.runtime.mistakes import ActsWhenUsed, guard_unawaited_calls, refuse_plain_with
 
 if TYPE_CHECKING:
     from holdfast.core import ClientCore
@@ -26,11 +28,35 @@ class CoreProvider(Protocol):
     def _current_core(self) -> ClientCore: ...
 
 
-class Lock(Generic[G]):
+class SingleUserLock(ActsWhenUsed):
+    """The base of the lock objects of both APIs, which serve one caller at a time."""
+
+    _refused: weakref.WeakSet[object] | None = None
+
+    def _note_refusal(self, caller: object) -> None:
+        if self._refused is None:
+            self._refused = weakref.WeakSet()
+        self._refused.add(caller)
+
+    def _check_release(self, caller: object, user: object) -> None:
+        """Raise if the `finally` of a failed acquire would release the lock of `user`, who shares the object."""
+        if user is not None and caller is not user and caller in (self._refused or ()):
+            raise RuntimeError(
+                "the caller's acquire of this lock object failed, so it has nothing to release; make one for each block"
+            )
+
+
+@guard_unawaited_calls
+class Lock(SingleUserLock, Generic[G]):
     """A lock for `async with`, created by `AsyncClient.lock`.
 
     The object can be reused after its block has ended, but not by two blocks at once.
     """
+
+    _truth_remedy = (
+        "it acquires nothing until it is entered; write `async with client.lock(key):` or "
+        "`if await client.acquire_lock(key):`"
+    )
 
     def __init__(self, client: CoreProvider, keys: tuple[str, ...], options: LockOptions) -> None:
         self._client = client
@@ -53,7 +79,11 @@ class Lock(Generic[G]):
         Raises:
             NotAcquired: The lock was not granted within `wait`.
         """
-        grant = await self.__aenter__()
+        try:
+            grant = await self.__aenter__()
+        except BaseException:
+            self._note_refusal(asyncio.current_task())
+            raise
         self._is_block = False
         return grant
 
@@ -65,14 +95,16 @@ class Lock(Generic[G]):
 
         Raises:
             LockLost: The lock was lost while it was held.
-            RuntimeError: The lock was not acquired.
+            RuntimeError: The lock was not acquired, or the caller's own acquire failed.
         """
+        self._check_release(asyncio.current_task(), self._task)
         if failed and self._hold is not None:
             self._hold.mark_failed()
         self._is_block = True
         await self.__aexit__(None, None, None)
 
     async def __aenter__(self) -> G:
+        self._is_used = True
         if self._task is not None:
             raise RuntimeError("this lock object is in use; make one for each block")
         core = self._client._current_core()  # noqa: SLF001 - the client's interface for its locks
@@ -108,11 +140,19 @@ class Lock(Generic[G]):
             raise hold.build_loss_error(loss) from exc
         hold.report_loss_at_exit(loss, exc)
 
+    if not TYPE_CHECKING:  # a type checker must go on refusing `with`
+
+        def __enter__(self):
+            refuse_plain_with("lock")
+
+        __exit__ = None
+
     def __reduce__(
         self,
     ) -> tuple[type[Lock[G]], tuple[CoreProvider, tuple[str, ...], LockOptions]]:
         if self._task is not None:
             raise TypeError(NOT_PICKLABLE_MESSAGE)
+        self._is_used = True
         return type(self), (self._client, self._keys, self._options)
 
     def __repr__(self) -> str:

@@ -23,6 +23,7 @@ from holdfast.protocol import bodies
 from holdfast.results.locks import MS_PER_SECOND
 from holdfast.runtime.contexts import check_context_label
 from holdfast.runtime.docstrings import join_paragraphs, split_paragraphs
+from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
 from holdfast.runtime.values import hashable_dataclass
 from holdfast.sessions.hold import NO_HOOKS, Hooks
 
@@ -40,19 +41,21 @@ C = TypeVar("C", bound="Callable[..., object]")
 
 WAIT_OPTIONS_CACHE_SIZE: Final = 64
 """The number of cached option objects for locks that set only `wait`."""
+WAIT_CACHED_MAX: Final = 1000
+"""The wait from which options are not cached, because it may be in milliseconds, and each caller needs that warning."""
 
 
 class HoldKeywords(TypedDict, total=False):
     """The keyword options of `shared`, `semaphore` and `campaign`: all lock options except `mode` and `limit`."""
 
-    wait: float | None
-    ttl: float | None
-    max_hold: float | None
-    progress_within: float | None
+    wait: Duration | None
+    ttl: Duration | None
+    max_hold: Duration | None
+    progress_within: Duration | None
     context: str | None
     reentrant: bool
     on_unclean: OnUnclean
-    delay: float | None
+    delay: Duration | None
     require_clean: bool
     unclean_on_error: bool
     on_at_risk: Callable[[Grant, float], object] | None
@@ -69,6 +72,8 @@ class LockKeywords(HoldKeywords, total=False):
 @hashable_dataclass
 class LockOptions:
     """The validated options of one lock. An invalid value raises `ValueError`.
+
+    Every duration is a number of seconds or a `timedelta`.
 
     * `wait`: Seconds to wait in the queue. 0 does not wait, and None waits without limit.
     * `ttl`: The lease in seconds of a dedicated session for this lock.
@@ -103,6 +108,8 @@ class LockOptions:
     unclean_on_error: bool = False
 
     def __post_init__(self) -> None:
+        for name in _DURATIONS:
+            setattr(self, name, to_seconds(getattr(self, name)))
         if self.ttl is not None:
             check_ttl(self.ttl)
         check_wait(self.wait)
@@ -111,6 +118,8 @@ class LockOptions:
         check_context_label(self.context)
         _check_mode(self.mode, self.limit)
         _check_on_unclean_option(self.on_unclean, self.delay)
+        for name in _DURATIONS:
+            setattr(self, name, confirm_seconds(name, getattr(self, name)))
 
     def body(self) -> dict[str, Any]:
         """Return a new dictionary of the acquire request's fields that these options set to non-default values."""
@@ -188,6 +197,7 @@ class SkippableOptions(LockOptions):
 
 
 _OPTION_NAMES: Final = tuple(each.name for each in fields(LockOptions))
+_DURATIONS: Final = ("wait", "ttl", "max_hold", "progress_within", "delay")
 _CALLBACKS: Final = ("on_at_risk", "on_lost")
 _OPTION_HINTS: Final = {
     "timeout": "max_hold for how long it may be held, wait for how long to wait for it",
@@ -207,8 +217,8 @@ def lock_options(
     """
     if not keywords:
         return DEFAULTS
-    wait = keywords.get("wait")
-    if len(keywords) == 1 and type(wait) in (int, float):
+    wait: Any = keywords.get("wait")
+    if len(keywords) == 1 and type(wait) in (int, float) and wait < WAIT_CACHED_MAX:
         return _wait_only_options(wait)  # the most common case
     given: dict[str, Any] = {**keywords}
     if run is not None:
@@ -232,11 +242,13 @@ def option_values(options: LockOptions) -> list[Any]:
     return [getattr(options, name) for name in _OPTION_NAMES]
 
 
-def manual_lock_options(wait: float | None, max_hold: float | None) -> LockOptions:
+def manual_lock_options(wait: Duration | None, max_hold: Duration | None) -> LockOptions:
     """Build validated lock options from the arguments of `acquire_lock`."""
     if wait == 0.0 and max_hold is None:
         return DEFAULTS
-    return LockOptions(wait=wait, max_hold=max_hold)
+    return lock_options(
+        {"wait": wait} if max_hold is None else {"wait": wait, "max_hold": max_hold}
+    )
 
 
 @functools.lru_cache(maxsize=WAIT_OPTIONS_CACHE_SIZE)
@@ -249,7 +261,9 @@ def document_lock_options(call: C) -> C:
     signature = inspect.signature(call)
     own = [each for each in signature.parameters.values() if each.kind is not each.VAR_KEYWORD]
     options = [
-        each.replace(kind=each.KEYWORD_ONLY)
+        each.replace(kind=each.KEYWORD_ONLY, annotation="Duration | None")
+        if each.name in _DURATIONS
+        else each.replace(kind=each.KEYWORD_ONLY)
         for each in inspect.signature(LockOptions).parameters.values()
     ]
     documented: Any = call

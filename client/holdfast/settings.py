@@ -10,6 +10,7 @@ import math
 import os
 import random
 import secrets
+import socket
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -21,6 +22,7 @@ from holdfast.options import check_ttl, is_number
 from holdfast.protocol.bearer import find_bearer_token_error
 from holdfast.reading.small_files import read_env_variable
 from holdfast.runtime.clock import BootClock, Clock
+from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
 from holdfast.sessions.hold import Hooks
 from holdfast.stores import capabilities
 from holdfast.stores.address import parse_store_address
@@ -36,6 +38,8 @@ TIMEOUT_SECONDS: Final = 15.0
 """The default request timeout, which outlasts a leader election, a hung node or a restart of a local cluster."""
 SESSION_ID_BYTES: Final = 16
 """The random bytes in a session id. It must be unguessable, because it authorizes requests for the session."""
+HOST_BYTES_MAX: Final = 200
+"""The length of the host name in a default owner, which must fit `wire.OWNER_BYTES_MAX`."""
 ENV_ENDPOINTS: Final = "HOLDFAST_ENDPOINTS"
 
 
@@ -63,6 +67,11 @@ class Settings:
     store: StoreAddress | None = None
     """The address of the memory, SQL or Redis store, or None for a cluster."""
 
+    @property
+    def shown_owner(self) -> str:
+        """The owner of a session that this process opens, which may be a forked child."""
+        return process_owner() if self.owner is None else self.owner
+
     def __reduce__(self) -> tuple[Callable[[dict[str, Any]], Settings], tuple[dict[str, Any]]]:
         """Pickle the settings; raise `TypeError` for a memory store, an engine or a TLS context that cannot be rebuilt."""
         if self.store is not None and self.store.capabilities.store.startswith("memory"):
@@ -86,6 +95,12 @@ class Settings:
         return _unpickle_settings, (values,)
 
 
+def process_owner() -> str:
+    """Return the default lock owner, `hostname:pid`, which identifies the process but not the user."""
+    host = socket.gethostname().encode(errors="replace")[:HOST_BYTES_MAX].decode(errors="ignore")
+    return f"{host}:{os.getpid()}"
+
+
 def _unpickle_settings(values: dict[str, Any]) -> Settings:
     tls = values["tls"]
     return Settings(**(values | {"tls": tls.context() if isinstance(tls, TlsFiles) else None}))
@@ -106,9 +121,9 @@ class Ports:
 def settings_of(
     endpoints: str | Sequence[str] | SqlUrl | SqlEngine | Omitted,
     *,
-    ttl: float,
+    ttl: Duration,
     owner: str | None,
-    timeout: float,
+    timeout: Duration,
     encoding: Encoding = "json",
     token: str | None = None,
     tls: ssl.SSLContext | None = None,
@@ -121,6 +136,7 @@ def settings_of(
 
     Raises `ValueError` or `TypeError` for an invalid argument, and `Unsuitable` if the store does not meet `require`.
     """
+    ttl, timeout = to_seconds(ttl), to_seconds(timeout)
     check_ttl(ttl)
     if not (is_number(timeout) and timeout > 0 and math.isfinite(timeout)):
         raise ValueError(f"timeout must be a positive number of seconds, not {timeout!r}")
@@ -148,9 +164,9 @@ def settings_of(
         store = replace(store, requires_disk=capabilities.is_disk_required(require))
     return Settings(
         endpoints=shown,
-        ttl=ttl,
+        ttl=confirm_seconds("ttl", ttl),
         owner=owner,
-        timeout=timeout,
+        timeout=confirm_seconds("timeout", timeout),
         encoding=encoding,
         stream=stream,
         token=token,

@@ -18,6 +18,7 @@ from holdfast.connection.retry import FailureKind
 from holdfast.connection.transport import EventTransport, NoResponse, NotSent
 from holdfast.results.records import Record, Restarted
 from holdfast.runtime import forks
+from holdfast.runtime.mistakes import refuse_plain_with
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -156,6 +157,13 @@ class Watch:
 
     async def __aexit__(self, *_: object) -> None:
         self.close()
+
+    if not TYPE_CHECKING:  # a type checker must go on refusing `with`
+
+        def __enter__(self):
+            refuse_plain_with("watch")
+
+        __exit__ = None
 
     def close(self) -> None:
         """Stop the watch and free its connection.

@@ -394,7 +394,7 @@ async def test_reacquire_succeeds_when_it_arrives_before_the_clients_own_delayed
     async def lock_twice() -> bool:
         async with client.lock("k"):
             pass
-        return await client.acquire_lock("k", wait=1000) and await client.release_lock("k")
+        return await client.acquire_lock("k", wait=900) and await client.release_lock("k")
 
     working = asyncio.create_task(lock_twice())
     await kit.drive(lambda: working.done() or len(kit.cluster.calls(ACQUIRE)) > 2, by=0.001)

@@ -42,7 +42,7 @@ def is_quiet() -> bool:
 async def test_a_dropped_client_is_closed_when_it_is_collected(cluster: Any) -> None:
     """Forgotten without `aclose`: its session must not be renewed for ever by tasks that nobody can reach."""
     client = holdfast.connect(cluster.urls)
-    assert await client.acquire_lock("k")
+    await client.lock("k").acquire()
     gone = weakref.ref(client)
     del client
     gc.collect()
@@ -84,7 +84,7 @@ def test_client_collected_after_its_loop_ended_logs_without_traceback(
 def test_garbage_collection_of_client_never_blocks(threaded_cluster: Any) -> None:
     """It may come by on any thread, at any line: it only asks for the end."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
-    assert hf.acquire_lock("k")
+    hf.lock("k").acquire()
     core = hf._ensure_loop_thread()
     stuck, go_on = threading.Event(), threading.Event()
 
@@ -213,6 +213,7 @@ _, status = os.waitpid(pid, 0)
 
 told = {"status": status, "again": hf.acquire_lock("again"), "release": hf.release_lock("parent"),
         "failed": hf.grant_of("again").renewals_failed}
+hf.release_lock("again")
 hf.close()
 print(json.dumps(told))
 """
@@ -281,6 +282,7 @@ _, status = os.waitpid(pid, 0)
 
 async def go_on():
     assert await hf.acquire_lock("again")
+    assert await hf.release_lock("again") and await hf.release_lock("parent")
     await hf.aclose()
 
 loop.run_until_complete(go_on())
@@ -310,7 +312,7 @@ async def parent():
         if pid == 0:
             os._exit(in_child(grant))
         _, status = os.waitpid(pid, 0)
-        held = await hf.acquire_lock("of-the-child")
+        held = await hf.acquire_lock("of-the-child") and await hf.release_lock("of-the-child")
         print(json.dumps({"child": status, "remaining": grant.remaining() > 5, "own": held}))
     await hf.aclose()
 
@@ -319,7 +321,7 @@ def in_child(grant):
         assert grant.remaining() == 0.0
         assert grant.lost_code is holdfast.LossCode.FORKED
         assert await hf.acquire_lock("parent") is False
-        assert await hf.acquire_lock("of-the-child")
+        assert await hf.acquire_lock("of-the-child") and await hf.release_lock("of-the-child")
         await hf.aclose()
         return 0
     asyncio.events._set_running_loop(None)  # what is left of the parent's loop

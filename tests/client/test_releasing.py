@@ -184,14 +184,14 @@ def test_client_remembers_only_a_bounded_number_of_recent_acquires() -> None:
 
     def work() -> None:
         for number in range(1000):
-            record_acquire(1, f"k{number}").token = number
+            record_acquire(1, (f"k{number}",), work).token = number
             assert len(chain()) <= asked.RECORDS_PER_CONTEXT_MAX
-        assert [find_acquire_record(1, f"k{number}") is not None for number in (0, 999)] == [
+        assert [find_acquire_record(1, f"k{number}", work) is not None for number in (0, 999)] == [
             False,
             True,
         ]
-        assert find_acquire_record(2, "k999") is None
-        latest = find_acquire_record(1, "k999")
+        assert find_acquire_record(2, "k999", work) is None
+        latest = find_acquire_record(1, "k999", work)
         assert latest is not None
         assert latest.token == 999
 

@@ -84,11 +84,11 @@ def test_a_key_has_one_holder_among_many_threads(hf: Any) -> None:
 def test_grant_lookup_is_safe_during_concurrent_registry_changes() -> None:
     """`grant_of` reads the books on the caller's thread, and the client's loop writes them: here, in the middle of the reading."""
     books = HoldRegistry()
-    here, elsewhere = object(), object()
+    here, elsewhere = threading.Thread(), threading.Thread()
 
     class Shared:
         response = SimpleNamespace(keys=("k",))
-        is_manual = True
+        is_manual, is_tied_to_context = True, False
 
         def __init__(self, token: int, holder: object, meanwhile: Any = lambda: None) -> None:
             self.token, self._of, self._meanwhile = token, holder, meanwhile
@@ -97,6 +97,11 @@ def test_grant_lookup_is_safe_during_concurrent_registry_changes() -> None:
         def holder(self) -> object:
             self._meanwhile()
             return self._of
+
+        caller = holder
+
+        def remaining(self) -> float:
+            return 0.0
 
     def another() -> None:
         first._meanwhile = lambda: None
@@ -284,10 +289,12 @@ def test_running_thread_keeps_its_locks_when_client_is_closed(
     assert "still runs and holds 'plain'" in caplog.text
 
 
-def test_garbage_collected_client_releases_its_locks(threaded_cluster: Any) -> None:
+def test_garbage_collected_client_releases_the_lock_of_a_dropped_lock_object(
+    threaded_cluster: Any,
+) -> None:
     """Forgotten without `close`: its session is closed when it is collected."""
     hf = holdfast.connect_sync(threaded_cluster.urls)
-    assert hf.acquire_lock("k")
+    hf.lock("k").acquire()
     thread = hf._ensure_loop_thread()._thread
     del hf
     thread.join(50)

@@ -238,7 +238,7 @@ class TestLosing:
     async def test_the_renewer_does_not_outlive_the_client(self, cluster: Cluster) -> None:
         """Renewed for ever by a task that nobody can reach [the same threads]."""
         hf, other = cluster.connect(), cluster.connect()
-        assert await hf.acquire_lock("k")
+        await hf.lock("k").acquire()
         del cluster._link_states[hf], hf
         gc.collect()
         assert await cluster.run(other.acquire_lock("k", wait=1.0))

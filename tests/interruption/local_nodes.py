@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 HOST = "127.0.0.1"
 LEADER, FOLLOWER = "n1", "n2"
-TTL_SECONDS = 3000.0
+TTL_SECONDS = 3600.0
 """Longer than any sweep, so that no expiry hides a stranded lock."""
 RIVAL = "r" * 32
 """The session that holds the keys for which callers wait."""

@@ -1,7 +1,7 @@
 """The blocking client and its factory, `connect_sync`.
 
 Invariants:
-* Any number of threads may use one client. A lock belongs to the thread that acquired it.
+* Any number of threads and tasks may use one client. A lock belongs to the task that acquired it, or else to the thread.
 * After a fork the same object is a new client in the child: another session, and no thread, connection or hold of the parent's.
 * An interrupted wait (KeyboardInterrupt) releases the lock if it was acquired.
 """
@@ -16,6 +16,11 @@ import weakref
 from typing import TYPE_CHECKING, Any, Literal, Unpack, cast, overload
 
 from holdfast.blocking.callbacks import ThreadedCallback, wrap_threaded_callback
+from holdfast.blocking.calling_task import (
+    acts_for_task,
+    find_calling_task,
+    find_running_task,
+)
 from holdfast.blocking.cluster_calls import BlockingClusterCalls
 from holdfast.blocking.election import BlockingElection
 from holdfast.blocking.flows import run_flow
@@ -51,7 +56,9 @@ from holdfast.options import (
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolderIdentity
 from holdfast.runtime.docstrings import share_docstring
+from holdfast.runtime.durations import Duration
 from holdfast.runtime.functions import function_name, is_coroutine_or_generator
+from holdfast.runtime.mistakes import LockDecorator
 from holdfast.runtime.threads import new_caller_local
 from holdfast.sessions import holds
 from holdfast.sessions.caller_requests import record_acquire
@@ -80,9 +87,9 @@ log: logging.Logger = logging.getLogger("holdfast")
 def connect_sync(
     endpoints: str | Sequence[str] | SqlUrl | SqlEngine | Omitted = Omitted.FROM_ENVIRONMENT,
     *,
-    ttl: float = TTL_SECONDS,
+    ttl: Duration = TTL_SECONDS,
     owner: str | None = None,
-    timeout: float = TIMEOUT_SECONDS,
+    timeout: Duration = TIMEOUT_SECONDS,
     encoding: Encoding = "json",
     stream: bool = True,
     token: str | None = None,
@@ -224,7 +231,7 @@ class Client(BlockingClusterCalls):
 
             return run
 
-        return decorate
+        return LockDecorator(decorate)
 
     @share_docstring(AsyncClient.once)
     def once(
@@ -254,7 +261,7 @@ class Client(BlockingClusterCalls):
             setattr(run, CLIENT_ATTRIBUTE, self)
             return run
 
-        return decorate
+        return LockDecorator(decorate)
 
     @share_docstring(AsyncClient.settle)
     def settle(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R | NotDone:
@@ -275,29 +282,37 @@ class Client(BlockingClusterCalls):
         run_in_threads(work, lambda flow: run_flow(flow, self))
         return work.finish()
 
+    @acts_for_task
     @share_docstring(AsyncClient.acquire_lock)
     def acquire_lock(
-        self, key: str, wait: float | None = 0.0, *, max_hold: float | None = None
+        self, key: str, wait: Duration | None = 0.0, *, max_hold: Duration | None = None
     ) -> bool:
-        """Acquire a lock for the calling thread, without a `with` block. It is renewed until `release_lock` is called."""
+        """Acquire a lock for the calling task or thread, without a `with` block. It is renewed until `release_lock` is called."""
         thread = self._ensure_loop_thread()
+        registry, caller = thread.core.holds, self._find_caller()
+        record = record_acquire(registry.client, to_key_tuple(key), caller)
         holder = self._thread_holder()
-        record = record_acquire(thread.core.holds.client, key)
+        if caller is not holder:
+            record.remember_for_caller()
+            if find_running_task() is None:
+                # A thread of a pool is not blocked by the holds of its earlier calls.
+                holder, record.is_delegated = ThreadHolderIdentity(), True
         options = manual_lock_options(wait, max_hold)
         hold = None
         try:
-            hold = thread.driver.acquire(to_key_tuple(key), options, holder, MANUAL)
-            thread.core.holds.watch_manual_hold(hold)
-            record.token = hold.token
-        except NotAcquired as error:
-            warn_if_in_doubt(error)
-            return False
-        except BaseException:
+            hold = thread.driver.acquire(record.keys, options, holder, MANUAL)
+            registry.finish_manual_acquire(hold, record, self)
+        except BaseException as error:
             if hold is not None:
                 thread.driver.give_back(hold, MANUAL)
-            raise
+            registry.note_refusal(record)
+            if not isinstance(error, NotAcquired):
+                raise
+            warn_if_in_doubt(error)
+            return False
         return True
 
+    @acts_for_task
     @share_docstring(AsyncClient.release_lock)
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> bool:
         """Release a lock that `acquire_lock` acquired, from any thread or signal handler."""
@@ -307,7 +322,7 @@ class Client(BlockingClusterCalls):
                 holds.NOT_HELD_MESSAGE if not self._is_child else holds.NOT_HELD_AFTER_FORK_MESSAGE
             )
         else:
-            found = thread.core.holds.find_hold_to_release(key, self._thread_holder())
+            found = thread.core.holds.find_hold_to_release(key, self._find_caller())
         if thread is None or isinstance(found, str):
             holds.log_nothing_released(key, str(found))
             return False
@@ -315,11 +330,12 @@ class Client(BlockingClusterCalls):
             found.mark_failed()
         return thread.driver.release_innermost(found)
 
+    @acts_for_task
     @share_docstring(AsyncClient.grant_of)
     def grant_of(self, key: str) -> BlockingGrant | None:
         """Look up the caller's grant from `acquire_lock`, for example to read its fence."""
         thread = self._loop_thread_if_running()
-        hold = thread and thread.core.holds.find_manual_hold(key, self._thread_holder())
+        hold = thread and thread.core.holds.find_manual_hold(key, self._find_caller())
         return cast("BlockingGrant | None", hold and hold.grant)
 
     @share_docstring(AsyncClient.report_late_write)
@@ -366,14 +382,15 @@ class Client(BlockingClusterCalls):
     def close(self) -> None:
         """Close the client and its sessions, releasing their locks, and stop the background thread.
 
-        Locks of other threads that are still running, and of running `once` functions, are left to expire, because a thread
-        cannot be stopped.
+        The locks of another task or thread that still runs, and of running `once` functions, are left to expire, because their
+        work cannot be stopped.
         """
         forks.count_forks()
         self._is_closed = True
         with self._starting:
             thread, self._thread = self._thread, None
         if thread is not None:
+            thread.core.sessions.closing_caller = self._find_caller()
             thread.stop()
 
     def __repr__(self) -> str:
@@ -391,7 +408,7 @@ class Client(BlockingClusterCalls):
             if self._loop_thread_if_running() is None and not self._is_closed:
                 thread = LoopThread(self._settings, self._ports())
                 # If the client is dropped without `close`, its locks must not be renewed for ever.
-                weakref.finalize(self, thread.begin_stop).atexit = False
+                weakref.finalize(self, _stop_after_gc, thread).atexit = False
                 # A signal handler may have started a thread or closed the client in the meantime.
                 if self._loop_thread_if_running() is None and not self._is_closed:
                     # Only now: gunicorn patches with gevent after the client was created.
@@ -403,6 +420,10 @@ class Client(BlockingClusterCalls):
             if running is None:
                 raise ClientClosed("the client was closed")
             return running
+
+    def _find_caller(self) -> object:
+        """Return the task for which the calling code runs, or else the object that identifies its thread."""
+        return find_calling_task() or self._thread_holder()
 
     def _thread_holder(self) -> object:
         """Return the object that identifies the calling thread as a lock holder."""
@@ -428,6 +449,11 @@ class Client(BlockingClusterCalls):
 
 class _ThreadExitSentinel:
     """A thread-local sentinel whose garbage collection signals that its thread has ended."""
+
+
+def _stop_after_gc(thread: LoopThread) -> None:
+    thread.core.sessions.is_collected = True
+    thread.begin_stop()
 
 
 def _warn_about_dead_thread(client_ref: weakref.ref[Client], holder: object) -> None:

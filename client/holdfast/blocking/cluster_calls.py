@@ -9,6 +9,7 @@ from holdfast.blocking.iterating import check_timeout, iterate_blocking
 from holdfast.blocking.watch import BlockingWatch
 from holdfast.cluster_calls import ClusterCalls
 from holdfast.runtime.docstrings import share_docstring
+from holdfast.runtime.durations import Duration, confirm_seconds
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -56,6 +57,12 @@ class BlockingClusterCalls(ABC):
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(thread.client.read_lock(key))
 
+    @share_docstring(ClusterCalls.is_locked)
+    def is_locked(self, key: str) -> bool:
+        """Return whether anybody holds a key, for display and diagnosis."""
+        thread = self._ensure_loop_thread()
+        return thread.run_coroutine(thread.client.is_locked(key))
+
     @share_docstring(ClusterCalls.list_locks)
     def list_locks(
         self, prefix: str = "", *, limit: int = 100, after: str | None = None
@@ -71,7 +78,7 @@ class BlockingClusterCalls(ABC):
         *,
         after: int | None = None,
         restart: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> BlockingWatch:
         """Watch the events of all keys under a prefix, failing over between nodes without gaps.
 
@@ -81,7 +88,7 @@ class BlockingClusterCalls(ABC):
         Raises:
             ValueError: `timeout` is negative.
         """
-        check_timeout(timeout)
+        timeout = check_timeout(timeout)
         thread = self._ensure_loop_thread()
         return BlockingWatch(
             thread, thread.client.watch(prefix, after=after, restart=restart), timeout
@@ -166,7 +173,7 @@ class BlockingClusterCalls(ABC):
         reason: str,
         operator: str,
         result: str | None = None,
-        retain: float | None = None,
+        retain: Duration | None = None,
         new_idempotency_key: bool = False,
     ) -> bool:
         """Reopen a key that is in doubt, delayed or done, or mark it as done with `result`."""
@@ -190,10 +197,11 @@ class BlockingClusterCalls(ABC):
 
     @share_docstring(ClusterCalls.start_verification)
     def start_verification(
-        self, prefix: str = "", *, reason: str, operator: str, duration: float | None = None
+        self, prefix: str = "", *, reason: str, operator: str, duration: Duration | None = None
     ) -> None:
         """Start a verification period, after a loss of records that the store cannot detect. No running period is shortened."""
         thread = self._ensure_loop_thread()
+        duration = confirm_seconds("duration", duration)  # here, to name the caller's line
         thread.run_coroutine(
             thread.client.start_verification(
                 prefix, reason=reason, operator=operator, duration=duration
@@ -202,10 +210,11 @@ class BlockingClusterCalls(ABC):
 
     @share_docstring(ClusterCalls.end_verification)
     def end_verification(
-        self, prefix: str = "", *, reason: str, operator: str, after: float = 0
+        self, prefix: str = "", *, reason: str, operator: str, after: Duration = 0
     ) -> None:
         """End or shorten the verification period of some or all keys. No period is lengthened."""
         thread = self._ensure_loop_thread()
+        after = confirm_seconds("after", after)  # here, to name the caller's line
         thread.run_coroutine(
             thread.client.end_verification(prefix, reason=reason, operator=operator, after=after)
         )

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from holdfast import tracing
 from holdfast.acquiring import BlockingAcquire, check_replacements
+from holdfast.blocking.calling_task import find_calling_task
 from holdfast.blocking.thread_streams import ThreadStreams, can_call_directly
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.stream_frames import (
@@ -27,6 +28,7 @@ from holdfast.connection.transport import UnansweredAttempt
 from holdfast.errors import ClientClosed
 from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
+from holdfast.sessions.context_holds import add_to_context
 from holdfast.sessions.hold import Hold
 
 if TYPE_CHECKING:
@@ -77,7 +79,7 @@ class BlockingDriver:
     def acquire(
         self, keys: tuple[str, ...], options: LockOptions, holder: object, user: object
     ) -> Hold:
-        """Acquire the keys for a thread, and return a hold that `user` has entered. Store it before calling any function."""
+        """Acquire the keys on a thread, and return a hold that `user` has entered. Store it before calling any function."""
         started_at = self._now()
         session = self._sessions.shared_session_if_usable(started_at)
         hold = begun = None
@@ -97,6 +99,9 @@ class BlockingDriver:
                     work = self._acquirer.acquire(keys, options, holder, user, blocking=begun)
                     hold = self._thread.run_coroutine(work, undo_result=_undo_acquire)
                 if hold is not None:
+                    if not hold.is_reentered:
+                        hold.caller = find_calling_task() or holder
+                        add_to_context(hold)
                     if not self._thread.is_stopped and hold.enter(user):
                         return hold
                     self.give_back(hold, user)

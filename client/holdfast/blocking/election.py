@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol, Unpack
 
 from holdfast.blocking.iterating import check_timeout, iterate_blocking
-from holdfast.election import Election, Leader, Leadership
+from holdfast.election import CAMPAIGN_REMEDY, LEADERSHIP_REMEDY, Election, Leader, Leadership
 from holdfast.grant import hold_of
 from holdfast.runtime.docstrings import share_docstring
+from holdfast.runtime.durations import Duration
+from holdfast.runtime.mistakes import AlwaysTrue
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -32,8 +34,10 @@ def _loop_thread_of(client: ElectionClient) -> LoopThread:
 
 
 @share_docstring(Election)
-class BlockingElection:
+class BlockingElection(AlwaysTrue):
     """A leader election on one key, created by `Client.election`."""
+
+    _truth_remedy = CAMPAIGN_REMEDY
 
     def __init__(self, client: ElectionClient, name: str) -> None:
         self._client = client
@@ -49,7 +53,7 @@ class BlockingElection:
         return BlockingCampaign(self._client, self._client.lock(self._name, **keywords))
 
     @share_docstring(Election.observe)
-    def observe(self, *, timeout: float | None = None) -> Iterator[Leader | None]:
+    def observe(self, *, timeout: Duration | None = None) -> Iterator[Leader | None]:
         """Follow the leader of the election.
 
         Args:
@@ -58,13 +62,15 @@ class BlockingElection:
         Raises:
             ValueError: `timeout` is negative.
         """
-        check_timeout(timeout)
+        timeout = check_timeout(timeout)
         thread = _loop_thread_of(self._client)
         return iterate_blocking(thread, thread.client.election(self._name).observe(), timeout)
 
 
-class BlockingCampaign:
+class BlockingCampaign(AlwaysTrue):
     """A context manager that waits for leadership on entry and resigns on exit."""
+
+    _truth_remedy = CAMPAIGN_REMEDY
 
     def __init__(self, client: ElectionClient, lock: BlockingLock[BlockingGrant]) -> None:
         self._client = client
@@ -78,8 +84,10 @@ class BlockingCampaign:
 
 
 @share_docstring(Leadership)
-class BlockingLeadership:
+class BlockingLeadership(AlwaysTrue):
     """The current thread's term as leader of an election."""
+
+    _truth_remedy = LEADERSHIP_REMEDY
 
     def __init__(self, core: LoopThread, grant: BlockingGrant) -> None:
         self._thread = core

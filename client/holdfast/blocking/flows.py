@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from holdfast.blocking.lock import driver_and_holder
@@ -18,6 +19,7 @@ from holdfast.flows import (
 )
 from holdfast.grant import hold_of, running_grant
 from holdfast.runtime.context import call_with_value
+from holdfast.runtime.functions import function_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -134,4 +136,11 @@ def _run_step(step: Step, client: LockClientProtocol, scope: LockScope) -> objec
 
 def _call(step: Call, scope: LockScope) -> object:
     scope.begin_work()
-    return step.function(*step.args, **step.kwargs)
+    result = step.function(*step.args, **step.kwargs)
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise TypeError(
+            f"{function_name(step.function)} returned a coroutine, which would run after the lock was released; "
+            "make it an `async def`, and use a client from holdfast.connect"
+        )
+    return result

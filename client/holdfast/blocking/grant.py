@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from holdfast.async_grant import AsyncGrant, prepare_completion, require_string
 from holdfast.grant import Grant
 from holdfast.runtime.docstrings import share_docstring
+from holdfast.runtime.durations import Duration
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
@@ -58,7 +59,7 @@ class BlockingGrant(Grant):
 
     @share_docstring(AsyncGrant.complete)
     def complete(
-        self, result: str, *, retain: float, key: str | Sequence[str] | None = None
+        self, result: str, *, retain: Duration, key: str | Sequence[str] | None = None
     ) -> None:
         """Store `result` durably and end the hold. Until it expires, acquiring a completed key raises `AlreadyDone`."""
         self._hold.raise_if_lost()

@@ -9,8 +9,9 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
+from holdfast.blocking.calling_task import acts_for_task
 from holdfast.grant import NOT_PICKLABLE_MESSAGE, Grant
-from holdfast.lock import Lock
+from holdfast.lock import Lock, SingleUserLock
 from holdfast.runtime.docstrings import share_docstring
 
 if TYPE_CHECKING:
@@ -29,6 +30,8 @@ class LockClientProtocol(Protocol):
 
     def _thread_holder(self) -> object: ...
 
+    def _find_caller(self) -> object: ...
+
 
 def driver_and_holder(client: LockClientProtocol) -> tuple[BlockingDriver, object]:
     """Return a client's driver in this process, and the object that stands for the calling thread."""
@@ -36,8 +39,10 @@ def driver_and_holder(client: LockClientProtocol) -> tuple[BlockingDriver, objec
 
 
 @share_docstring(Lock)
-class BlockingLock(Generic[G]):
+class BlockingLock(SingleUserLock, Generic[G]):
     """A lock for `with`, created by `Client.lock`."""
+
+    _truth_remedy = "it acquires nothing until it is entered; write `with client.lock(key):` or `if client.acquire_lock(key):`"
 
     def __init__(
         self, client: LockClientProtocol, keys: tuple[str, ...], options: LockOptions
@@ -48,19 +53,31 @@ class BlockingLock(Generic[G]):
         self._in_use = threading.Lock()
         self._entered: tuple[BlockingDriver, Hold] | None = None
 
+    @acts_for_task
     @share_docstring(Lock.acquire)
     def acquire(self) -> G:
         """Acquire the lock without a block."""
-        return self.__enter__()
+        try:
+            return self.__enter__()
+        except BaseException:
+            self._note_refusal(self._find_caller())
+            raise
 
+    @acts_for_task
     @share_docstring(Lock.release)
     def release(self, *, failed: bool = False) -> None:
         """Release the lock, from any thread."""
+        if self._refused is not None and (entered := self._entered) is not None:
+            self._check_release(self._find_caller(), entered[1].caller)
         if failed and self._entered is not None:
             self._entered[1].mark_failed()
         self.__exit__(None, None, None)
 
+    def _find_caller(self) -> object:
+        return self._client._find_caller()  # noqa: SLF001 - the client's interface for its locks
+
     def __enter__(self) -> G:
+        self._is_used = True
         if not self._in_use.acquire(blocking=False):
             raise RuntimeError("this lock object is in use; make one for each block")
         try:
@@ -92,6 +109,7 @@ class BlockingLock(Generic[G]):
     ) -> tuple[type[BlockingLock[G]], tuple[LockClientProtocol, tuple[str, ...], LockOptions]]:
         if self._entered is not None:
             raise TypeError(NOT_PICKLABLE_MESSAGE)
+        self._is_used = True
         return type(self), (self._client, self._keys, self._options)
 
     def __repr__(self) -> str:

@@ -4,12 +4,4 @@ Each framework is imported only by its own module and has its own extra. `leadin
 that works in any asyncio program.
 """
 
-from __future__ import annotations
-
-import os
-import socket
-
-
-def process_owner() -> str:
-    """Return the default lock owner for this process, as `hostname:pid`."""
-    return f"{socket.gethostname()}:{os.getpid()}"
+from holdfast.settings import process_owner as process_owner

@@ -34,7 +34,6 @@ from celery.utils.time import get_exponential_backoff_interval
 
 import holdfast
 from holdfast.blocking.flows import LockScope, run_flow
-from holdfast.contrib import process_owner
 from holdfast.contrib._celery_attempt import TaskAttempt, TaskFunction, complete_error_args
 from holdfast.contrib._celery_pydantic import TaskModels
 from holdfast.contrib._intercept import intercept_method
@@ -45,6 +44,7 @@ from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
 from holdfast.once.collisions import share_templates, warn_of_shared_template
 from holdfast.options import LockOptions, SkippableOptions
 from holdfast.runtime.context import call_with_value
+from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.functions import is_coroutine_or_generator
 
 if TYPE_CHECKING:
@@ -131,7 +131,7 @@ def client_of(app: Celery) -> holdfast.Client:
                 "app.conf.holdfast_address is not set; set it to the URLs of the cluster's nodes or of another "
                 "lock store"
             )
-        options = {"owner": process_owner(), **(app.conf.get("holdfast_options") or {})}
+        options = app.conf.get("holdfast_options") or {}
         # No mutex, which a fork could inherit locked: a client that loses the race has opened nothing.
         client = _clients.setdefault(app, holdfast.connect_sync(address, **options))
         share_templates(app, client)
@@ -143,11 +143,11 @@ class _GuardedTask(_Task):
 
     lock: str | Sequence[str] | None = None
     """The template of the key, with arguments of the task in braces; or several, which are locked all or none."""
-    lock_wait: float | None = 0.0
+    lock_wait: Duration | None = 0.0
     """Seconds for which the worker waits for the lock, doing nothing else, before the task goes back to the queue."""
-    lock_ttl: float | None = None
+    lock_ttl: Duration | None = None
     """Seconds for which the lock is kept if the process is killed; None: the TTL of the client."""
-    lock_max_hold: float | None = None
+    lock_max_hold: Duration | None = None
     """Seconds after which a body that hangs loses the lock; None: never."""
     lock_attempts_max: int = ATTEMPTS_MAX
     """Maximum number of requeues before the task fails."""
@@ -343,7 +343,9 @@ class LockedTask(_GuardedTask):
         state.keys = tuple(self._key_templates(*self._models.prepare_arguments(args, kwargs)))
         is_skippable = self.lock_when_held == "ignore" and not self._is_direct_call()
         options = (SkippableOptions if is_skippable else LockOptions)(
-            wait=self.lock_wait, ttl=self.lock_ttl, max_hold=self.lock_max_hold
+            wait=to_seconds(self.lock_wait),
+            ttl=to_seconds(self.lock_ttl),
+            max_hold=to_seconds(self.lock_max_hold),
         )
         try:
             state.acquire(client_of(self.app), state.keys, options)
@@ -394,7 +396,7 @@ class OnceTask(_GuardedTask):
 
     once: str | None = None
     """The template of the key that identifies the work."""
-    once_retain: float = RETAIN_SECONDS
+    once_retain: Duration = RETAIN_SECONDS
     """Seconds for which duplicates get the stored result."""
     once_recover: Callable[..., Any] | None = None
     """Returns the result of an attempt in doubt, or `NOT_DONE`. It has the parameters of the task, including a bound `self`."""

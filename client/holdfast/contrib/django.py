@@ -32,9 +32,9 @@ from django.db import close_old_connections, connections
 
 import holdfast
 from holdfast.cli import exit_codes
-from holdfast.contrib import process_owner
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
+from holdfast.runtime.durations import Duration
 from holdfast.runtime.forks import ProcessLocal
 
 if TYPE_CHECKING:
@@ -53,11 +53,11 @@ class LockedCommand(BaseCommand):
 
     lock: str | None = None
     """The lock key. Override `lock_key` for a key that depends on the command's options."""
-    lock_wait: float | None = 0.0
+    lock_wait: Duration | None = 0.0
     """Seconds to wait for the lock, or None to wait indefinitely."""
-    lock_ttl: float = 30.0
+    lock_ttl: Duration = 30.0
     """Seconds for which the lock is kept if this process is killed. It is renewed while the command runs."""
-    lock_max_hold: float | None = None
+    lock_max_hold: Duration | None = None
     """Seconds after which a run that hangs loses the lock; None: never."""
     lock_when_held: Literal["fail", "skip"] = "fail"
     """The reaction to a held lock: `fail` raises `CommandError` (exit code 1), `skip` prints a notice and exits with 0."""
@@ -170,8 +170,7 @@ class LockedCommand(BaseCommand):
         try:
             self.grant = stack.enter_context(lock)
         except holdfast.InDoubt as error:
-            message = f"{error}; check what the last run did, then run `holdfast resolve`"
-            raise CommandError(message, returncode=exit_codes.CONFLICT) from error
+            raise CommandError(str(error), returncode=exit_codes.CONFLICT) from error
         except holdfast.NotAcquired as error:
             if isinstance(error, holdfast.AlreadyDone) and error.closed.error is not None:
                 message = f"{key!r} was declined with {error.closed.error}; `holdfast resolve` can reopen it"
@@ -213,8 +212,7 @@ def _connect_from_settings() -> holdfast.Client:
         raise ImproperlyConfigured(
             "settings.HOLDFAST_ADDRESS is not set; set it to the URLs of the cluster's nodes or of another lock store"
         )
-    options = {"owner": process_owner(), **getattr(settings, "HOLDFAST_OPTIONS", {})}
-    return holdfast.connect_sync(address, **options)
+    return holdfast.connect_sync(address, **getattr(settings, "HOLDFAST_OPTIONS", {}))
 
 
 class _LockLossInterrupter:

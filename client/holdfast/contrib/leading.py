@@ -13,6 +13,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from holdfast.errors import AlreadyDone, BadRequest, HoldfastError, InDoubt, LockLost, NotAllowed
+from holdfast.runtime.durations import Duration, to_seconds
+from holdfast.runtime.mistakes import AlwaysTrue
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -36,11 +38,13 @@ STOP_SECONDS: Final = 10.0
 """Time that shutdown waits for cancelled work; after that the lock stays held until the work or the process ends."""
 
 
-class Leadership:
+class Leadership(AlwaysTrue):
     """The leadership status of this process.
 
     The status can change at any time; use the grant's fence to protect writes.
     """
+
+    _truth_remedy = "test its `is_leading`"
 
     def __init__(self) -> None:
         self._grant: AsyncGrant | None = None
@@ -108,7 +112,7 @@ async def lead(
             return
         except InDoubt as error:
             if not is_doubt_reported:
-                log.warning("%s; no process leads until you run `holdfast resolve`", error)
+                log.warning("no process leads until the key is resolved: %s", error)
             is_doubt_reported = True
             seconds = IN_DOUBT_SECONDS
         except (BadRequest, NotAllowed):
@@ -142,13 +146,14 @@ def _raise_if_cancelled() -> None:
         raise asyncio.CancelledError
 
 
-async def stop(leading: asyncio.Task[None], *, seconds: float = STOP_SECONDS) -> None:
+async def stop(leading: asyncio.Task[None], *, seconds: Duration = STOP_SECONDS) -> None:
     """Cancel a leadership task and wait for its work to clean up.
 
     Args:
         leading: The task that runs `lead`.
         seconds: The maximum wait. An error is logged if the task is still running afterwards.
     """
+    seconds = to_seconds(seconds)
     leading.cancel()
     await asyncio.wait({leading}, timeout=seconds)
     if not leading.done():

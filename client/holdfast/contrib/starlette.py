@@ -16,7 +16,6 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 import holdfast
-from holdfast.contrib import process_owner
 from holdfast.contrib.leading import Leadership, lead, stop
 
 if TYPE_CHECKING:
@@ -66,12 +65,10 @@ def leader_lifespan(
     @asynccontextmanager
     async def leading_lifespan(app: Starlette) -> AsyncIterator[Mapping[str, Any]]:
         leadership = Leadership()
-        # Only now: gunicorn with `preload_app` forks its workers after the import.
-        settings = {"owner": process_owner(), **options}
         async with AsyncExitStack() as stack:
             inner = None if lifespan is None else await stack.enter_async_context(lifespan(app))
             connection = await stack.enter_async_context(AsyncExitStack())
-            client = await connection.enter_async_context(holdfast.connect(address, **settings))
+            client = await connection.enter_async_context(holdfast.connect(address, **options))
 
             async def campaign() -> None:
                 # The task takes over the client. Closing it at shutdown would release the lock of work that has not stopped yet.

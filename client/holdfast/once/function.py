@@ -24,6 +24,7 @@ from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.once.serialization.results import ResultCodec
 from holdfast.once.transactions import TransactionOption
 from holdfast.options import AttemptOptions, lock_options, option_values
+from holdfast.runtime.durations import Duration, confirm_seconds
 from holdfast.runtime.functions import function_name, is_coroutine_or_generator, signature_of
 from holdfast.stores.capabilities import SupportedOperations
 
@@ -63,7 +64,7 @@ CLIENT_ATTRIBUTE: Final = "__holdfast_client__"
 class OnceKeywords(TypedDict, total=False):
     """The options of `once`. See `AsyncClient.once`."""
 
-    retain: float
+    retain: Duration
     lock: str | Sequence[str] | None
     recover: Callable[..., object] | None
     verify: bool | Literal["always"]
@@ -73,10 +74,10 @@ class OnceKeywords(TypedDict, total=False):
     payload: str | Sequence[str] | None
     renamed: Mapping[str, str]
     transaction: object
-    wait: float | None
-    ttl: float | None
-    max_hold: float | None
-    progress_within: float | None
+    wait: Duration | None
+    ttl: Duration | None
+    max_hold: Duration | None
+    progress_within: Duration | None
     context: str | None
     on_at_risk: Callable[[Grant, float], object] | None
     on_lost: Callable[[Grant], object] | None
@@ -146,7 +147,8 @@ class OnceFunction:
             raise ValueError(
                 f"{session_name!r} is the transaction of {self.name}; remove it from payload, keep and the key"
             )
-        self.retain_ms: int = retention_to_ms(options.pop("retain", RETAIN_SECONDS))
+        self.retain_ms: int = retention_to_ms(retain := options.pop("retain", RETAIN_SECONDS))
+        confirm_seconds("retain", retain)
         final = _parse_exception_classes("final", options.pop("final", ()))
         self._error_kinds = _assign_error_kinds(
             final, _parse_exception_classes("no_effect", options.pop("no_effect", ()))

@@ -12,7 +12,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
-from typing import TYPE_CHECKING, Final, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypedDict, cast
 
 from holdfast.errors import (
     AlreadyDone,
@@ -30,6 +30,7 @@ from holdfast.once.function import find_once_function
 from holdfast.once.restoring import ArgumentsUnavailable, restore_calls
 from holdfast.options import is_number
 from holdfast.results.reconciliation import ReconciledKey, Reconciliation
+from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -67,8 +68,8 @@ ProgressCallback = Callable[[ReconciledKey, int, int], object]
 class ReconcileKeywords(TypedDict, total=False):
     """The options of `reconcile`. See `AsyncClient.reconcile`."""
 
-    older_than: float
-    reopen_after: float
+    older_than: Duration
+    reopen_after: Duration
     rerun: bool
     rate: float
     concurrency: int
@@ -88,8 +89,9 @@ class ReconcileOptions:
 
     def __post_init__(self) -> None:
         for name in ("older_than", "reopen_after"):
-            if not (is_number(seconds := getattr(self, name)) and seconds >= 0):
+            if not (is_number(seconds := to_seconds(getattr(self, name))) and seconds >= 0):
                 raise ValueError(f"{name} must be a number of seconds, 0 or more, not {seconds!r}")
+            object.__setattr__(self, name, confirm_seconds(name, seconds))
         if not (is_number(self.rate) and self.rate > 0):
             raise ValueError(f"rate must be a positive number of keys a second, not {self.rate!r}")
         if type(self.concurrency) is not int or not 1 <= self.concurrency <= CONCURRENCY_MAX:
@@ -199,7 +201,7 @@ class ReconcilePass:
             )
         if not functions:
             raise TypeError("reconcile needs at least one `once` function")
-        self.options: ReconcileOptions = ReconcileOptions(**keywords)
+        self.options: ReconcileOptions = ReconcileOptions(**cast("Any", keywords))
         found = [find_once_function(each, is_async=is_async) for each in functions]
         self._functions = list({(it[0], *map(id, it[1])): it for it in found}.values())
         self._client = client

@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Any, Literal, TypeAlias
 
 from holdfast.results.records import ms_to_seconds, parse_optional_time
+from holdfast.runtime.mistakes import AlwaysTrue
 from holdfast.wire import MS_PER_SECOND, stored_error_name
 
 ClosedBy: TypeAlias = Literal["delay", "in_doubt", "pending", "done"]
@@ -86,7 +87,7 @@ class Closure:
 
 
 @dataclass(frozen=True, slots=True)
-class ClosedPage:
+class ClosedPage(AlwaysTrue):
     """One page of closed keys.
 
     Attributes:
@@ -94,6 +95,8 @@ class ClosedPage:
         next: The `after` argument for the next page, or None on the last page.
         raw: The decoded response body.
     """
+
+    _truth_remedy = "test its `closed`"
 
     closed: tuple[Closure, ...]
     next: str | None

@@ -15,6 +15,7 @@ from holdfast.results.records import (
     parse_late_writes,
     parse_optional_time,
 )
+from holdfast.runtime.mistakes import AlwaysTrue
 from holdfast.wire import MS_PER_SECOND
 
 
@@ -51,7 +52,7 @@ class Durations:
 
 
 @dataclass(frozen=True, slots=True)
-class Explanation:
+class Explanation(AlwaysTrue):
     """A diagnosis of why requests wait for a key.
 
     Attributes:
@@ -67,6 +68,8 @@ class Explanation:
         last_end: The event that ended the key's last hold, with its owner and time, if the history has one.
         horizon: The time at which the history begins. None without events, or from an older node.
     """
+
+    _truth_remedy = "call is_locked(key) to see whether the key is held"
 
     lock: LockInfo
     waits_for: tuple[tuple[Waiter, tuple[Blocker, ...]], ...]

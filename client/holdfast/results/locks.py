@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast import wire
 from holdfast.results.closed import parse_checkpoint, parse_closed_key
+from holdfast.runtime.mistakes import AlwaysTrue
 from holdfast.runtime.values import hashable_dataclass
 
 if TYPE_CHECKING:
@@ -90,7 +91,7 @@ class Waiter:
 
 
 @dataclass(frozen=True, slots=True)
-class LockInfo:
+class LockInfo(AlwaysTrue):
     """The state of one key, which is free if it has no holders, waiters or closure.
 
     Attributes:
@@ -105,6 +106,8 @@ class LockInfo:
         generation: The token that an operator last resolved with `new_idempotency_key`, or None.
     """
 
+    _truth_remedy = "test its `holders`, or call is_locked(key)"
+
     key: str
     holders: tuple[Holder, ...]
     waiters: tuple[Waiter, ...]
@@ -117,7 +120,7 @@ class LockInfo:
 
 
 @dataclass(frozen=True, slots=True)
-class LockPage:
+class LockPage(AlwaysTrue):
     """One page of a lock listing.
 
     Attributes:
@@ -125,6 +128,8 @@ class LockPage:
         next: The `after` argument for the next page, or None on the last page.
         raw: The decoded response body.
     """
+
+    _truth_remedy = "test its `locks`"
 
     locks: tuple[LockInfo, ...]
     next: str | None

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
+from holdfast.runtime.mistakes import AlwaysTrue
 from holdfast.wire import CONTEXT_DONE, MS_PER_SECOND, REASON_FAILED
 
 
@@ -124,7 +125,7 @@ class HistoryGap:
 
 
 @dataclass(frozen=True, slots=True)
-class HistoryPage:
+class HistoryPage(AlwaysTrue):
     """One page of the event history of a key.
 
     Attributes:
@@ -138,6 +139,8 @@ class HistoryPage:
         horizon: The time of `first_revision`, at which the history begins. None without events, or from an older node.
         gaps: The lost events within the requested range, which may have included some of this key.
     """
+
+    _truth_remedy = "test its `records`"
 
     key: str
     records: tuple[Record, ...]

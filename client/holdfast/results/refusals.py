@@ -7,12 +7,18 @@ from typing import Any, Final
 
 from holdfast.errors import AlreadyDone, Deadlock, InDoubt, KeyClosed, NotAcquired
 from holdfast.keys import describe_keys
-from holdfast.results.closed import parse_closed_key, parse_deadlock_cycle
+from holdfast.results.closed import Closure, parse_closed_key, parse_deadlock_cycle
 from holdfast.results.locks import Holder, parse_holders
 from holdfast.wire import Code
 
 CLOSED_CODES: Final = frozenset({Code.CLOSED, Code.IN_DOUBT, Code.ALREADY_DONE, Code.DECLINED})
 HELD_CODES: Final = frozenset({Code.HELD, Code.WAIT_TIMEOUT})
+
+DOUBT_REMEDY: Final = (
+    "find out whether its work happened, and record that with `holdfast resolve` or client.resolve(); "
+    "a `once` function does so by itself if it has recover="
+)
+PENDING_REMEDY: Final = "a webhook that calls settle(), or `holdfast reconcile`, settles it"
 
 
 def build_acquire_error(
@@ -36,13 +42,8 @@ def build_acquire_error(
         return None
     closed = parse_closed_key(body.get("closed"))
     if code == Code.IN_DOUBT:
-        message = f"{describe_keys(keys)} is in doubt"
-        if closed is not None:
-            ended = "failed" if closed.failed else closed.ended
-            message = f"{closed.key!r} is in doubt: its last hold (token {closed.token}) {ended}"
-            if closed.by == "pending":
-                message = f"{closed.key!r} is pending at the provider (token {closed.token})"
-        return InDoubt(message, keys=keys, closed=closed)
+        remedy = PENDING_REMEDY if closed is not None and closed.by == "pending" else DOUBT_REMEDY
+        return InDoubt(f"{describe_doubt(keys, closed)}; {remedy}", keys=keys, closed=closed)
     if closed is None:  # the node gave no details
         return NotAcquired(f"{describe_keys(keys)} was not acquired: {code}", keys=keys, code=code)
     if code == Code.ALREADY_DONE:
@@ -57,6 +58,16 @@ def build_acquire_error(
         keys=keys,
         closed=closed,
     )
+
+
+def describe_doubt(keys: tuple[str, ...], closed: Closure | None) -> str:
+    """Return what `InDoubt` reports, without its remedy."""
+    if closed is None:
+        return f"{describe_keys(keys)} is in doubt"
+    if closed.by == "pending":
+        return f"{closed.key!r} is pending at the provider (token {closed.token})"
+    ended = "failed" if closed.failed else closed.ended
+    return f"{closed.key!r} is in doubt: its last hold (token {closed.token}) {ended}"
 
 
 def _describe_blocker(code: str, holders: tuple[Holder, ...]) -> str:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from holdfast.portable import ImportOutcome, PortableRecord
+from holdfast.runtime.mistakes import AlwaysTrue
 from holdfast.wire import MS_PER_SECOND, VerificationCause
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ class VerificationPeriod:
 
 
 @dataclass(frozen=True, slots=True)
-class RecordPage:
+class RecordPage(AlwaysTrue):
     """One page of the records of a store.
 
     Attributes:
@@ -44,6 +45,8 @@ class RecordPage:
         next: The `after` value for the next page, or None at the end.
         floor: A number that no fencing token issued so far exceeds.
     """
+
+    _truth_remedy = "test its `records`"
 
     records: list[PortableRecord]
     next: str | None

@@ -1,4 +1,4 @@
-"""Inspection of the functions that users decorate.
+"""Inspection of the functions that users decorate, and wrappers that bear inspection.
 
 Invariant: nothing here needs an annotation to be evaluable. Since Python 3.14, an annotation may name something that is defined
 later, or only for type checkers.
@@ -61,3 +61,22 @@ def is_coroutine_or_generator(function: Callable[..., object]) -> bool:
 def function_name(function: Callable[..., object]) -> str:
     """Return the name of `function` for messages."""
     return getattr(function, "__qualname__", type(function).__name__)
+
+
+class FunctionProxy:
+    """The base of a method's wrapper that `inspect` and `unittest.mock` take for the function itself."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.__wrapped__: Callable[..., Any] = function
+        functools.update_wrapper(self, function)
+
+    @property  # type: ignore[misc]  # `isinstance` reads it, and nothing sets it
+    def __class__(self) -> type:
+        return type(self.__wrapped__)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "__wrapped__"), name)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the function."""
+        return self.__wrapped__(*args, **kwargs)

@@ -4,61 +4,110 @@ Programs acquire a lock in one thread and release it in another: a web framework
 each line of a prompt is a task of its own. So `release_lock(key)` releases the client's hold, whichever thread or task acquired
 it. One exception keeps two workers apart:
 
-    time 0  thread A acquires k
-    time 1  thread B requests k and is refused, because A holds it
+    time 0  caller A acquires k
+    time 1  caller B requests k and is refused, because A holds it
     time 2  B runs its `finally: release_lock(k)`; A must not lose its lock by that
 
-A caller that has requested a key itself releases only the result of its own request. That is stored in the context of the
-caller (`contextvars`) and not by thread, because the threads of a pool work for one caller after the other. Only the latest keys
-are stored.
+A caller that has requested a key itself releases only the result of its own request. A caller is a task, or else a thread. Its
+records are in its context (`contextvars`), because a child task inherits that, and the threads of a pool work for one caller
+after the other. The keys of requests that a context cannot keep are remembered by caller.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
+import weakref
+from collections import OrderedDict
 from typing import Final
 
 RECORDS_PER_CONTEXT_MAX: Final = 128
 """The maximum number of acquire records in one context. On overflow, the older half is dropped."""
 
+KEYS_PER_CALLER_MAX: Final = 10_000
+"""The maximum number of requested keys that are remembered for one caller outside its context; enough for a large batch."""
+
 
 class AcquireRecord:
     """A record of one `acquire_lock` call, linked to the earlier ones. `token` is None unless the lock was granted."""
 
-    __slots__ = ("client", "count", "key", "previous", "token")
+    __slots__ = (
+        "caller",
+        "client",
+        "count",
+        "is_delegated",
+        "is_repeated",
+        "keys",
+        "previous",
+        "token",
+    )
 
-    def __init__(self, client: int, key: str, previous: AcquireRecord | None) -> None:
+    def __init__(
+        self, client: int, keys: tuple[str, ...], caller: object, previous: AcquireRecord | None
+    ) -> None:
         self.client: int = client
-        self.key: str = key
+        self.keys: tuple[str, ...] = keys
+        self.caller: weakref.ref[object] = weakref.ref(caller)
         self.token: int | None = None
+        self.is_delegated: bool = False
+        """Whether a thread has made the call for a task. The thread's context may go on to serve other tasks."""
+        self.is_repeated: bool = False
+        """Whether the caller has requested the key again while it held it."""
         self.previous: AcquireRecord | None = previous
         self.count: int = 1 if previous is None else previous.count + 1
         if self.count > RECORDS_PER_CONTEXT_MAX:
             self._drop_oldest()
 
     def _drop_oldest(self) -> None:
-        each: AcquireRecord = self
+        last: AcquireRecord = self
         self.count = RECORDS_PER_CONTEXT_MAX // 2
         for _ in range(self.count - 1):
-            each = each.previous or each
-        each.previous = None
+            last = last.previous or last
+        dropped = last.previous
+        while dropped is not None:
+            if dropped.token is None:
+                dropped.remember_for_caller()
+            dropped = dropped.previous
+        last.previous = None
+
+    def remember_for_caller(self) -> None:
+        """Remember that the caller has requested these keys, in whichever context it asks later."""
+        if (caller := self.caller()) is None:
+            return
+        requested = _requested.setdefault(caller, OrderedDict())
+        for key in self.keys:
+            requested.pop((self.client, key), None)
+            requested[self.client, key] = None
+            if len(requested) > KEYS_PER_CALLER_MAX:
+                requested.popitem(last=False)
 
 
 _latest: Final[contextvars.ContextVar[AcquireRecord | None]] = contextvars.ContextVar(
     "holdfast acquire record", default=None
 )
+_requested: Final[weakref.WeakKeyDictionary[object, OrderedDict[tuple[int, str], None]]] = (
+    weakref.WeakKeyDictionary()
+)
 
 
-def record_acquire(client: int, key: str) -> AcquireRecord:
-    """Record in the current context that the caller requests `key`."""
-    record = AcquireRecord(client, key, _latest.get())
+def record_acquire(client: int, keys: tuple[str, ...], caller: object) -> AcquireRecord:
+    """Record in the current context that `caller` requests `keys`."""
+    record = AcquireRecord(client, keys, caller, _latest.get())
     _latest.set(record)
     return record
 
 
-def find_acquire_record(client: int, key: str) -> AcquireRecord | None:
+def find_acquire_record(client: int, key: str, caller: object) -> AcquireRecord | None:
     """Return the latest acquire record for `key` in the current or an inherited context, or None."""
     each = _latest.get()
-    while each is not None and not (each.key == key and each.client == client):
+    while each is not None:
+        is_match = key in each.keys and each.client == client
+        if is_match and not (each.is_delegated and isinstance(caller, asyncio.Task)):
+            break
         each = each.previous
     return each
+
+
+def is_remembered(client: int, key: str, caller: object) -> bool:
+    """Return whether a request of `caller` for `key` is remembered outside its context."""
+    return (client, key) in _requested.get(caller, ())

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import FirstAttempt
     from holdfast.results.granted import GrantResponse
     from holdfast.runtime.clock import Clock
+    from holdfast.sessions.caller_requests import AcquireRecord
     from holdfast.sessions.lease import HoldTimeLimit, Lease
     from holdfast.table.operations import ReleaseOutcome
     from holdfast.wire import AttemptMark
@@ -111,11 +112,14 @@ class Hold(Handover):
     """
 
     __slots__ = (
+        "__weakref__",
         "_clock",
         "_forks",
         "_has_worked",
         "_loss",
+        "caller",
         "checkpoint_number",
+        "client",
         "error_name",
         "error_type",
         "grant",
@@ -123,10 +127,12 @@ class Hold(Handover):
         "hooks",
         "is_attempt",
         "is_reentered",
+        "is_tied_to_context",
         "is_unclean_on_error",
         "lease",
         "on_end",
         "outcome",
+        "record",
         "request_id",
         "response",
         "session",
@@ -145,6 +151,14 @@ class Hold(Handover):
         self.session: HoldSession = session
         self.lease: Final = lease
         self.holder: Final = holder
+        """The task or thread that cannot go on while the acquire waits."""
+        self.caller: object = holder
+        """The task or thread whose lock it is. Under asyncio, the tasks of a blocking client share their thread as holder."""
+        self.is_tied_to_context: bool = False
+        self.record: AcquireRecord | None = None
+        """The `acquire_lock` call that has made the hold."""
+        self.client: object = None
+        """The client of that call, which must not be collected while it has the hold."""
         self.request_id: int = 0
         self.token: int = 0
         self.grant: object = None

@@ -1,6 +1,6 @@
 """Bookkeeping of which task or thread holds which lock of a client.
 
-A holder is a task or an object that stands for a thread, compared by identity. A manual hold comes from `acquire_lock`
+A holder or caller is a task or an object that stands for a thread, compared by identity. A manual hold comes from `acquire_lock`
 instead of a `with` block. This module sends no requests; a hold decides whether it is still valid.
 
 Blocking callers add and remove holds while the event loop reads them, without a mutex. So every change can be repeated, and
@@ -13,18 +13,22 @@ import asyncio
 import itertools
 import logging
 import weakref
+from collections import deque
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from holdfast.errors import NotAcquired
 from holdfast.grant import Grant, hold_of
 from holdfast.results.locks import Holder
-from holdfast.sessions.caller_requests import find_acquire_record
+from holdfast.sessions.caller_requests import find_acquire_record, is_remembered
+from holdfast.sessions.context_holds import is_in_context
 from holdfast.sessions.hold import MANUAL, Hold
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from holdfast.options import LockOptions
+    from holdfast.sessions.caller_requests import AcquireRecord
+    from holdfast.settings import Settings
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -32,6 +36,9 @@ K = TypeVar("K")
 
 LOST_REMEMBERED_MAX: Final = 100
 """The maximum number of loss reasons kept for later `release_lock` calls."""
+
+REFUSALS_REMEMBERED_MAX: Final = 1000
+"""The maximum number of refused keys kept for a release whose caller is unknown. A `finally` follows its refusal soon."""
 
 LOGGED_LOCKS_MAX: Final = 3
 """The maximum number of locks listed in one log message."""
@@ -41,7 +48,14 @@ NOT_HELD_AFTER_FORK_MESSAGE: Final = (
     "this process does not hold the lock; a forked child has none of its parent's locks"
 )
 
+HELD_BY_OTHER_CLIENT_MESSAGE: Final = (
+    "this client does not hold it, but another client of this process does, and goes on renewing it; "
+    "create one client for the program, and release a lock on the client that acquired it"
+)
+
 _client_ids: Final = itertools.count(1)
+_registries: Final[set[weakref.ref[HoldRegistry]]] = set()
+"""The registries of all clients. It is no `WeakSet`, which cannot be copied atomically."""
 
 
 _finished_holders: Final[
@@ -67,6 +81,9 @@ class HoldRegistry:
         self._by_holder: dict[object, dict[int, Hold]] = {}
         self._tasks: weakref.WeakSet[asyncio.Task[object]] = weakref.WeakSet()
         self._lost: dict[str, str] = {}  # loss reasons by key
+        self._refused_keys: deque[str] = deque(maxlen=REFUSALS_REMEMBERED_MAX)
+        self._has_warned_of_unclear_release = False
+        _registries.add(weakref.ref(self, _registries.discard))
 
     def __len__(self) -> int:
         """Return the number of held keys."""
@@ -86,15 +103,36 @@ class HoldRegistry:
             for key in hold.response.keys:
                 _add_to_index(self._by_key, key, hold)
 
-    def watch_manual_hold(self, hold: Hold) -> None:
-        """Forget earlier losses of the key of a new `acquire_lock` hold, and warn if its task ends with it."""
+    def finish_manual_acquire(self, hold: Hold, record: AcquireRecord, client: object) -> None:
+        """Give a new `acquire_lock` hold to its caller, keep its client alive, and warn if its task ends with it."""
+        hold.record, record.token, hold.client = record, hold.token, client
         if self._lost:
             self._lost.pop(hold.response.keys[0], None)
-        holder = hold.holder
-        if isinstance(holder, asyncio.Task) and holder not in self._tasks:
+        task = hold.caller
+        if isinstance(task, asyncio.Task) and task not in self._tasks:
             # Once for each task: one that lives long may acquire a million times.
-            self._tasks.add(holder)
-            holder.add_done_callback(self.warn_if_still_holding)
+            self._tasks.add(task)
+            if task is hold.holder:
+                task.add_done_callback(self.warn_if_still_holding)
+                return
+            try:
+                task.get_loop().call_soon_threadsafe(
+                    task.add_done_callback, self.warn_if_still_holding
+                )
+            except RuntimeError:
+                log.debug("a lock was acquired for a task whose event loop has closed")
+
+    def note_refusal(self, record: AcquireRecord) -> None:
+        """Note an `acquire_lock` call that has got no lock, because its caller may release the key all the same."""
+        for key in record.keys:
+            self._refused_keys.append(key)
+            for hold in self.manual_holds_on(key):
+                if (
+                    hold.record is not None
+                    and hold.caller is record.caller()
+                    and is_in_context(hold)
+                ):
+                    hold.record.is_repeated = True
 
     def manual_grants(self) -> list[Hold]:
         """Return the valid holds that were acquired by `acquire_lock`."""
@@ -112,53 +150,86 @@ class HoldRegistry:
             loop.call_soon(_warn_of_unreleased_locks, loop)
         ended.setdefault(self, set()).add(holder)
 
-    def find_manual_hold(self, key: str, holder: object) -> Hold | None:
-        """Return the `acquire_lock` hold of `holder` or of the current context for a key, or None.
+    def find_manual_hold(self, key: str, caller: object) -> Hold | None:
+        """Return the `acquire_lock` hold of `caller` or of the current context for a key, or None.
 
         Safe from any thread, because it reads an atomic copy of the key's holds.
         """
-        found = self._by_key.get(key)
-        if found is None:
+        if not (held := self.manual_holds_on(key)):
             return None
-        for hold in list(found.values()):
-            if hold.holder is holder and hold.is_manual:
+        record = find_acquire_record(self.client, key, caller)
+        for hold in held:
+            if record is not None and hold.token == record.token:
+                if hold.caller is caller or not is_remembered(self.client, key, caller):
+                    return hold
+            elif hold.caller is caller and (
+                # A thread of a pool may have acquired the lock for somebody else.
+                isinstance(caller, asyncio.Task) or record is None or is_in_context(hold)
+            ):
                 return hold
-        record = find_acquire_record(self.client, key)
-        if record is None:
-            return None
-        return next(
-            (each for each in self._manual_holds_on(key) if each.token == record.token), None
-        )
+        return None
 
-    def find_hold_to_release(self, key: str | Grant, holder: object) -> Hold | str:
+    def find_hold_to_release(self, key: str | Grant, caller: object) -> Hold | str:
         """Return the hold that the caller's `release_lock(key)` should release, or the reason why there is none."""
-        if not isinstance(key, Grant):
-            own = self.find_manual_hold(key, holder)
-            return self._find_other_callers_hold(key) if own is None else own
-        return hold_of(key) if hold_of(key) in self._holds else key.lost_reason or NOT_HELD_MESSAGE
-
-    def _find_other_callers_hold(self, key: str) -> Hold | str:
-        held = self._manual_holds_on(key)
-        if len(held) == 1 and find_acquire_record(self.client, key) is None:
+        if isinstance(key, Grant):
+            hold = hold_of(key)
+            return hold if hold in self._holds else key.lost_reason or NOT_HELD_MESSAGE
+        own = self.find_manual_hold(key, caller)
+        if own is not None and (isinstance(caller, asyncio.Task) or is_in_context(own)):
+            if own.record is not None and own.record.is_repeated:
+                self._warn_of_unclear_release(key)
+            return own
+        held = self.manual_holds_on(key)
+        has_requested = own is None and (
+            find_acquire_record(self.client, key, caller) or is_remembered(self.client, key, caller)
+        )
+        if len(held) == 1 and not has_requested and self._may_take_over(key, held[0]):
             return held[0]
         if held:
             return (
-                f"{describe_holder(held[0].holder)} holds the lock, and the caller's own acquire does not; to release "
+                f"{describe_holder(held[0].caller)} holds the lock, and the caller's own acquire does not; to release "
                 "another caller's lock, call release_lock with its grant"
             )
+        return self._explain_missing_hold(key)
+
+    def _may_take_over(self, key: str, hold: Hold) -> bool:
+        """Return whether a caller without a known request may release a hold, and warn if that is uncertain.
+
+        It was either handed the release, or was refused in a context that is gone, as in `to_thread(lambda: ...)`. The only
+        trace of such a request is the very string that it has passed as the key.
+        """
+        refused = [each for each in self._refused_keys.copy() if each == key]
+        is_refused_string = any(each is key for each in refused)
+        is_granted_string = hold.record is not None and hold.record.keys[0] is key
+        if is_refused_string == is_granted_string and refused:
+            self._warn_of_unclear_release(key)
+        return is_granted_string or not is_refused_string
+
+    def _warn_of_unclear_release(self, key: str) -> None:
+        if not self._has_warned_of_unclear_release:
+            self._has_warned_of_unclear_release = True
+            log.warning(
+                "release_lock(%r) frees a lock for which an acquire_lock was refused, and cannot tell which of the two calls it "
+                "belongs to; if it was the refused one, two workers may now run at once. Release only after acquire_lock has "
+                "returned True, or write `with client.lock(key)`. This is logged once",
+                key,
+            )
+
+    def _explain_missing_hold(self, key: str) -> str:
         for hold in [
             *self._first_blocks.copy().values(),
             *self._by_key.get(key, {}).copy().values(),
         ]:
             if key in hold.response.keys:
                 return (
-                    f"a block of {describe_holder(hold.holder)} holds the lock and releases it on exit; after "
+                    f"a block of {describe_holder(hold.caller)} holds the lock and releases it on exit; after "
                     "`lock.acquire()`, pass the grant to release_lock"
                 )
         lost = self._lost.pop(key, None)
         return NOT_HELD_MESSAGE if lost is None else f"it was lost: {lost}"
 
-    def _manual_holds_on(self, key: str) -> list[Hold]:
+    def manual_holds_on(self, key: str) -> list[Hold]:
+        """Return the holds of a key that were acquired by `acquire_lock`."""
         found = self._by_key.get(key)
         if found is None:
             return []
@@ -173,6 +244,7 @@ class HoldRegistry:
             for key in hold.response.keys:
                 _remove_from_index(self._by_key, key, hold)
             _remove_from_index(self._by_holder, holder, hold)
+        hold.client = None
         if not self._holds.pop(hold, False):
             return False
         if MANUAL in hold.users and hold.state == "lost" and (loss := hold.find_loss()):
@@ -193,25 +265,35 @@ class HoldRegistry:
         for hold in self._valid_holds_of_holder(keys[0], holder):
             granted = hold.response
             is_same_mode = (granted.mode, granted.limit) == (options.mode, options.limit)
-            if is_same_mode and hold.users and set(keys) <= set(granted.keys):
+            if (
+                is_same_mode
+                and hold.users
+                and is_in_context(hold)
+                and set(keys) <= set(granted.keys)
+            ):
                 return hold
         return None
 
     def raise_if_self_deadlock(
-        self, keys: tuple[str, ...], options: LockOptions, holder: object, owner: str | None
+        self, keys: tuple[str, ...], options: LockOptions, holder: object, settings: Settings
     ) -> None:
         """Raise `NotAcquired` if the holder would wait for its own lock. The cluster decides between two shared holds."""
         for key in keys:
             for hold in self._valid_holds_of_holder(key, holder):
                 if hold.response.mode == options.mode == "shared":
                     continue
-                itself = Holder(hold.token, None, owner, hold.response.mode, hold.remaining())
-                raise NotAcquired(
-                    f"{key!r} is held by the caller itself (a lock with reentrant=True can be entered again)",
-                    keys=keys,
-                    code="held",
-                    holders=(itself,),
+                message = f"{key!r} is held by the caller itself (a lock with reentrant=True can be entered again)"
+                if not is_in_context(hold):
+                    message = (
+                        f"{key!r} is held by another caller on this thread ({describe_holder(hold.caller)}), for which the "
+                        "blocking client cannot wait; under asyncio, use holdfast.connect and `await`"
+                    )
+                    if options.wait_seconds:
+                        log.warning("the wait was skipped: %s", message)
+                shown = Holder(
+                    hold.token, None, settings.shown_owner, hold.response.mode, hold.remaining()
                 )
+                raise NotAcquired(message, keys=keys, code="held", holders=(shown,))
 
     def _valid_holds_of_holder(self, key: str, holder: object) -> list[Hold]:
         found = list(self._by_key.get(key, {}).values())
@@ -241,16 +323,16 @@ def _warn_of_unreleased_locks(loop: asyncio.AbstractEventLoop) -> None:
         hold
         for holds, holders in _finished_holders.pop(loop).items()
         for hold in holds.manual_grants()
-        if hold.holder in holders
+        if hold.caller in holders
     ]
     if not held:
         return
     first = held[0]
-    others = len({hold.holder for hold in held}) - 1
+    others = len({hold.caller for hold in held}) - 1
     log.warning(
         "%s%s has ended and still holds %s, renewed until release_lock(%r) is called or the client is closed; "
         "`with client.lock(...)` releases automatically",
-        describe_holder(first.holder),
+        describe_holder(first.caller),
         f", like {others:,} more," if others else "",
         describe_grants(held),
         first.response.keys[0],
@@ -262,8 +344,17 @@ def log_nothing_released(key: str | Grant, reason: str) -> None:
 
     Call it on the caller's thread, where a signal handler may have interrupted the logger while it held its lock.
     """
+    if reason == NOT_HELD_MESSAGE and _is_held_by_any_client(key):
+        reason = HELD_BY_OTHER_CLIENT_MESSAGE
     argument = "a grant" if isinstance(key, Grant) else repr(key)
     log.warning("release_lock(%s) has released nothing: %s", argument, reason)
+
+
+def _is_held_by_any_client(key: str | Grant) -> bool:
+    if isinstance(key, Grant):
+        return key.remaining() > 0.0
+    registries = filter(None, (each() for each in _registries.copy()))
+    return any(hold.remaining() > 0.0 for each in registries for hold in each.manual_holds_on(key))
 
 
 def describe_grants(holds: Sequence[Hold]) -> str:

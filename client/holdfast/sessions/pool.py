@@ -3,7 +3,7 @@
 * The first acquire opens the shared session. Concurrent acquires await the same opening, even if the first is cancelled.
 * When an event loop ends, the sessions and their open requests resume on the next one.
 * Sessions do not keep their client alive. A garbage-collected client closes them; otherwise its locks would be renewed for
-  ever.
+  ever. Only a lock of `acquire_lock` keeps its client, because its caller has no other object to keep.
 """
 
 from __future__ import annotations
@@ -57,6 +57,9 @@ class SessionPool:
         """Whether an exception is closing the client."""
         self.closing_thread: threading.Thread | None = None
         """The thread that closes a blocking client. The other threads keep running."""
+        self.closing_caller: object = None
+        """The task or thread that has called `close` or `aclose`; None at exit and after a garbage collection."""
+        self.is_collected: bool = False
         self.on_all_closed: Callable[[], Awaitable[None]] | None = None
         """A callback that is awaited after all sessions and connections have closed."""
         self._ending: asyncio.Task[None] | None = None
@@ -105,7 +108,9 @@ class SessionPool:
     async def _open_session(self, ttl: float) -> Session:
         self._loop = asyncio.get_running_loop()
         session_id = self._new_session_id()
-        request = OpenSessionBody(round(ttl * MS_PER_SECOND), session_id, self._settings.owner)
+        request = OpenSessionBody(
+            round(ttl * MS_PER_SECOND), session_id, self._settings.shown_owner
+        )
         give_up_at = self._requester.clock.now() + self._settings.timeout
         response = (await self._requester.send_and_retry(request, give_up_at=give_up_at)).response
         if response.code is not None:
@@ -189,30 +194,59 @@ class SessionPool:
         # Not `is_alive`: after Ctrl-C in `thread.join()` it is False in Python 3.11, although the thread runs.
         running = set(threading.enumerate())
         has_failed = self.has_failed or terminated.is_set()
-        kept = []
+        kept, released = [], []
         for hold in lost:
-            thread = getattr(hold.holder, "thread", None)
-            if self.closing_thread is None or thread not in running:
-                is_at_work = False
-            else:
-                is_at_work = hold.is_attempt or thread is not self.closing_thread
-            if hold.users and is_at_work:
+            if hold.users and self._is_at_work(hold, running):
                 kept.append(hold)
-            elif hold.users and hold.outcome is None and (has_failed or not hold.is_manual):
-                hold.mark_failed()
+            elif hold.users:
+                released.append(hold)
+                if hold.outcome is None and (has_failed or not hold.is_manual):
+                    hold.mark_failed()
         if kept:
             log.warning(
-                "the client was closed while %s still runs and holds %s: left to expire, because a thread cannot be stopped",
-                describe_holder(kept[0].holder),
+                "the client was closed while %s still runs and holds %s: left to expire, because its work cannot be stopped",
+                describe_holder(kept[0].caller),
                 describe_grants(kept),
             )
+        if not has_failed:
+            self._warn_of_early_release(released)
         return kept
+
+    def _is_at_work(self, hold: Hold, running: set[threading.Thread]) -> bool:
+        """Return whether code may run under a hold of a blocking client after the close."""
+        if self.closing_thread is None:
+            return False
+        task = hold.caller
+        is_running = (
+            isinstance(task, asyncio.Task) and not task.done() and task.get_loop().is_running()
+        )
+        if is_running and not self.is_collected:
+            return hold.is_attempt or task is not self.closing_caller
+        thread = getattr(hold.holder, "thread", None)
+        return thread in running and (hold.is_attempt or thread is not self.closing_thread)
+
+    def _warn_of_early_release(self, released: list[Hold]) -> None:
+        """Warn of locks that end with their client, although their caller may count on them."""
+        manual = [each for each in released if each.is_manual]
+        if self.is_collected and released:
+            log.warning(
+                "a client was garbage-collected while it held %s, so other workers may take that now; "
+                "keep the client in a variable for as long as its locks are needed",
+                describe_grants(released),
+            )
+        elif self.closing_caller is not None and manual:
+            log.warning(
+                "the client was closed before release_lock was called for %s, so other workers may take that now; "
+                "keep the client open for as long as its locks are needed",
+                describe_grants(manual),
+            )
 
     def schedule_close_after_gc(self) -> None:
         """Schedule the closing of a garbage-collected client's sessions. It runs on any thread and never blocks."""
         loop = self._loop
         if loop is None or self.is_closed:
             return
+        self.is_collected = True
         try:
             loop.call_soon_threadsafe(self._start_closing)
         except RuntimeError:  # that loop is closed: nothing is renewed, and the locks expire

@@ -14,6 +14,7 @@ from holdfast.blocking import Client
 from holdfast.blocking.callbacks import wrap_threaded_callback
 from holdfast.client import TIMEOUT_SECONDS, TTL_SECONDS, AsyncClient, Ports, settings_of
 from holdfast.options import build_hooks
+from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.testing.clock import START_SECONDS, VirtualClock, VirtualTime
@@ -58,9 +59,9 @@ class Cluster:
     def connect(
         self,
         *,
-        ttl: float = TTL_SECONDS,
+        ttl: Duration = TTL_SECONDS,
         owner: str | None = None,
-        timeout: float = TIMEOUT_SECONDS,
+        timeout: Duration = TIMEOUT_SECONDS,
         on_at_risk: Callable[[Grant, float], object] | None = None,
         on_lost: Callable[[Grant], object] | None = None,
     ) -> AsyncClient:
@@ -68,7 +69,7 @@ class Cluster:
 
         Args:
             ttl: The lease in seconds, after which a crashed client's locks are freed.
-            owner: The holder name that other clients and operators see.
+            owner: The holder name that other clients and operators see; the default is `hostname:pid`.
             timeout: Seconds for which a call is retried, in addition to its `wait`.
             on_at_risk: Called with the grant and the seconds left when a lock is about to be lost.
             on_lost: Called with the grant when a lock is lost.
@@ -86,9 +87,9 @@ class Cluster:
     def connect_sync(
         self,
         *,
-        ttl: float = TTL_SECONDS,
+        ttl: Duration = TTL_SECONDS,
         owner: str | None = None,
-        timeout: float = TIMEOUT_SECONDS,
+        timeout: Duration = TIMEOUT_SECONDS,
         on_at_risk: Callable[[Grant, float], object] | None = None,
         on_lost: Callable[[Grant], object] | None = None,
     ) -> Client:
@@ -96,7 +97,7 @@ class Cluster:
 
         Args:
             ttl: The lease in seconds, after which a crashed client's locks are freed.
-            owner: The holder name that other clients and operators see.
+            owner: The holder name that other clients and operators see; the default is `hostname:pid`.
             timeout: Seconds for which a call is retried, in addition to its `wait`.
             on_at_risk: Called with the grant and the seconds left when a lock is about to be lost.
             on_lost: Called with the grant when a lock is lost.
@@ -117,15 +118,15 @@ class Cluster:
         """Return the current virtual time in seconds."""
         return self._time.now()
 
-    async def sleep(self, seconds: float) -> None:
+    async def sleep(self, seconds: Duration) -> None:
         """Sleep in virtual time, as a replacement for `asyncio.sleep` in the code under test.
 
         Args:
             seconds: How long to sleep.
         """
-        await self._clock.sleep_until(self._time.now() + seconds)
+        await self._clock.sleep_until(self._time.now() + to_seconds(seconds))
 
-    async def advance(self, seconds: float) -> None:
+    async def advance(self, seconds: Duration) -> None:
         """Advance the virtual time, running renewals, expiries and timeouts in order.
 
         Args:
@@ -139,7 +140,7 @@ class Cluster:
             self._time.move_to(instant)
             await self.settle()
 
-    def advance_sync(self, seconds: float) -> None:
+    def advance_sync(self, seconds: Duration) -> None:
         """Advance the virtual time from code without an event loop, for blocking clients.
 
         Args:
@@ -153,7 +154,7 @@ class Cluster:
             self._time.move_to(instant)
             self._run_ready_tasks_on_other_loops(None)
 
-    async def run(self, work: Awaitable[T], *, limit: float = RUN_SECONDS_MAX) -> T:
+    async def run(self, work: Awaitable[T], *, limit: Duration = RUN_SECONDS_MAX) -> T:
         """Await `work`, advancing the virtual time whenever all tasks are blocked.
 
         Args:
@@ -167,6 +168,7 @@ class Cluster:
             TimeoutError: `work` did not finish within `limit`.
         """
         task = asyncio.ensure_future(work)
+        limit = to_seconds(limit)
         end = self._time.now() + limit
         try:
             await self.settle()
@@ -357,11 +359,12 @@ class Cluster:
         link = None if client is None else self._link_state_of(client)
         self._losses += [ScheduledLoss(REQUEST_TYPES[call], direction, link)] * times
 
-    def _iter_timer_due_times(self, seconds: float) -> Iterable[float]:
+    def _iter_timer_due_times(self, seconds: Duration) -> Iterable[float]:
         """Yield the time of each timer within `seconds`, then the end time.
 
         Timers are looked up lazily, because the tasks of one step may set new ones.
         """
+        seconds = to_seconds(seconds)
         if not seconds >= 0:
             raise ValueError(f"cannot advance time by {seconds!r} s; pass 0 or more")
         end = self._time.now() + seconds

@@ -31,7 +31,14 @@ export class NotAcquired extends Refused {}
 export class AlreadyDone extends NotAcquired {}
 
 /** An earlier attempt may have had an effect. Pass `recover`, or let an operator resolve the key. */
-export class InDoubt extends NotAcquired {}
+export class InDoubt extends NotAcquired {
+  constructor(problem: Problem, subject: string) {
+    super(problem, subject);
+    this.message +=
+      "; find out whether its work happened, and record that with `holdfast resolve`;" +
+      " a `once` function does so by itself if it has `recover`";
+  }
+}
 
 /** The key was used with other arguments. Do not retry; find out which message is wrong. */
 export class PayloadMismatch extends Refused {}

@@ -13,6 +13,7 @@ A "body" is the application code that runs under a lock, or under `once`, the cl
 
 from __future__ import annotations
 
+import contextvars
 import functools
 import gc
 import logging
@@ -33,6 +34,7 @@ from holdfast.blocking import direct_stream, loop_thread, thread_streams
 from holdfast.blocking.lock import BlockingLock
 from holdfast.client import Ports, Settings
 from holdfast.options import build_hooks
+from holdfast.sessions import holds
 from holdfast.table.operations import ForceRelease, Release
 from holdfast_jepsen.threads.network import ENDPOINTS, LoopTransport, Network
 from holdfast_jepsen.threads.node import ObservedNode
@@ -106,7 +108,7 @@ def run_seed(seed: int) -> Report:
     gc.disable()  # a finalizer would run at a line that no seed determines
     logging.disable(logging.ERROR)
     try:
-        return _Run(seed).run()
+        return contextvars.Context().run(lambda: _Run(seed).run())  # without holds of earlier seeds
     finally:
         logging.disable(logging.NOTSET)
         if was_collecting:
@@ -221,6 +223,7 @@ class _Run:
             (loop_thread, "_new_loop", lambda: ScheduledLoop(scheduler)),
             (direct_stream, "_connect", self.network.connect),
             (thread_streams, "CALLS_BEFORE_OPENING", 0),
+            (holds, "_registries", set()),  # without the clients of earlier seeds
             (self.client, "_starting", ScheduledLock(scheduler)),
         ):
             stack.enter_context(patch.object(owner, name, value))

@@ -11,7 +11,7 @@ import pytest
 from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, hold_of
 from holdfast.options import DEFAULTS, LockOptions
-from holdfast.sessions.caller_requests import record_acquire
+from holdfast.sessions.caller_requests import AcquireRecord, record_acquire
 from holdfast.sessions.hold import MANUAL, Hold, Hooks
 from holdfast.sessions.holds import (
     LOGGED_LOCKS_MAX,
@@ -21,8 +21,10 @@ from holdfast.sessions.holds import (
     describe_grants,
 )
 from holdfast.sessions.lease import Lease
+from holdfast.settings import Settings
 
 ME, OTHER = threading.Thread(name="me"), threading.Thread(name="other")
+SETTINGS = Settings((), owner="worker")
 SHARED = LockOptions(mode="shared")
 
 
@@ -58,7 +60,7 @@ class Books(HoldRegistry):
         assert hold.enter(user)
         self.add(hold, user)
         if plain:
-            self.watch_manual_hold(hold)
+            self.finish_manual_acquire(hold, AcquireRecord(self.client, keys, holder, None), self)
         return hold
 
     def counts(self) -> dict[object, int]:
@@ -118,7 +120,7 @@ class TestWhatIsReleased:
         theirs = books.grant("k", holder=OTHER)
 
         def release(token: int | None) -> Hold | str:
-            record_acquire(books.client, "k").token = token
+            record_acquire(books.client, ("k",), ME).token = token
             return books.find_hold_to_release("k", ME)
 
         assert "thread 'other' holds the lock, and the caller's" in str(
@@ -177,17 +179,17 @@ class TestTheSameHolderAgain:
         books = Books()
         grant = books.grant("b")
         with pytest.raises(NotAcquired, match="'b' is held by the caller itself") as refused:
-            books.raise_if_self_deadlock(("a", "b"), DEFAULTS, ME, "worker")
+            books.raise_if_self_deadlock(("a", "b"), DEFAULTS, ME, SETTINGS)
         (holder,) = refused.value.holders
         assert (holder.token, holder.owner, holder.mode) == (grant.token, "worker", "exclusive")
-        books.raise_if_self_deadlock(("b",), DEFAULTS, OTHER, None)
-        books.raise_if_self_deadlock(("a",), DEFAULTS, ME, None)
+        books.raise_if_self_deadlock(("b",), DEFAULTS, OTHER, SETTINGS)
+        books.raise_if_self_deadlock(("a",), DEFAULTS, ME, SETTINGS)
         books.grant("c", mode="shared")
-        books.raise_if_self_deadlock(("c",), SHARED, ME, None)
+        books.raise_if_self_deadlock(("c",), SHARED, ME, SETTINGS)
         with pytest.raises(NotAcquired):
-            books.raise_if_self_deadlock(("c",), DEFAULTS, ME, None)
+            books.raise_if_self_deadlock(("c",), DEFAULTS, ME, SETTINGS)
         books.clock.time = 10.0
-        books.raise_if_self_deadlock(("b", "c"), DEFAULTS, ME, None)
+        books.raise_if_self_deadlock(("b", "c"), DEFAULTS, ME, SETTINGS)
 
 
 def test_describe_grants_truncates_long_lists() -> None:

@@ -1,0 +1,57 @@
+"""Durations in the arguments of the public API, which are seconds or a `timedelta`."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Final, TypeAlias, overload
+
+from holdfast.runtime.mistakes import warn_at_caller
+
+Duration: TypeAlias = float | timedelta
+"""A number of seconds, or a `timedelta`."""
+
+_HOUR: Final = 3_600
+_DAY: Final = 24 * _HOUR
+_MS_PER_SECOND: Final = 1_000
+_ROUND_MS: Final = 500
+"""People write milliseconds in steps of half a second, and seconds in steps of a minute."""
+
+
+class Seconds(float):
+    """A duration whose unit is settled, so that it gets no warning, or no second one."""
+
+    __slots__ = ()
+
+
+@overload
+def to_seconds(duration: Duration) -> float: ...
+@overload
+def to_seconds(duration: Duration | None) -> float | None: ...
+def to_seconds(duration: Duration | None) -> float | None:
+    """Convert a `timedelta` to seconds, and return any other value as it is, for the caller to check."""
+    return Seconds(duration.total_seconds()) if isinstance(duration, timedelta) else duration
+
+
+@overload
+def confirm_seconds(name: str, duration: Duration) -> float: ...
+@overload
+def confirm_seconds(name: str, duration: Duration | None) -> float | None: ...
+def confirm_seconds(name: str, duration: Duration | None) -> float | None:
+    """Return an argument in seconds, and warn if it is a number that looks like milliseconds. Check its range first."""
+    seconds = to_seconds(duration)
+    if seconds is None or not looks_like_milliseconds(seconds):
+        return seconds
+    warn_at_caller(
+        f"{name}={seconds:.0f} is in seconds, which is {seconds / _HOUR:,.1f} hours; "
+        f"if you mean milliseconds, write {seconds / _MS_PER_SECOND:g}, and otherwise timedelta(seconds={seconds:.0f})"
+    )
+    return Seconds(seconds)
+
+
+def looks_like_milliseconds(number: float) -> bool:
+    """Return whether a number is round as milliseconds of up to a day, and not as hours of a day or as days."""
+    if not _MS_PER_SECOND <= number <= _DAY * _MS_PER_SECOND or type(number) is Seconds:
+        return False
+    unit = _HOUR if number <= _DAY else _DAY
+    is_round_as_seconds = number % unit == 0 and number <= 366 * _DAY
+    return number % _ROUND_MS == 0 and not is_round_as_seconds

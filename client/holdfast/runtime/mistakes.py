@@ -1,0 +1,157 @@
+"""Guards for objects that act only when they are awaited or entered, and that Python would otherwise take as true.
+
+    if hf.acquire_lock(key):    # without `await`: a coroutine, which is true although nothing was requested
+    if hf.lock(key):            # a lock that was never entered, which is true as well
+
+The first raises. The second only warns, because `if lock:` is also how a program tests an optional lock.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import sys
+import warnings
+from collections.abc import Coroutine
+from types import CoroutineType, MethodType
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar, cast
+
+from holdfast.runtime.functions import FunctionProxy
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator
+
+log: Final = logging.getLogger("holdfast")
+
+C = TypeVar("C", bound=type)
+T = TypeVar("T")
+
+_OWN_PACKAGES: Final = ("holdfast", "holdfast_ledger")
+
+
+def warn_at_caller(message: str) -> None:
+    """Issue a `RuntimeWarning` for the line of the program that has called Holdfast."""
+    frame, level = inspect.currentframe(), 1
+    while frame and str(frame.f_globals.get("__name__")).partition(".")[0] in _OWN_PACKAGES:
+        frame, level = frame.f_back, level + 1
+    warnings.warn(message, RuntimeWarning, stacklevel=level)
+
+
+def refuse_plain_with(what: str) -> NoReturn:
+    """Raise the `TypeError` for `with` on an object that needs `async with`."""
+    raise TypeError(
+        f"this {what} is asynchronous: write `async with`, or use a client from holdfast.connect_sync"
+    )
+
+
+class AlwaysTrue:
+    """The base of an object whose truth is easily taken for an answer. Testing it warns, with the class's `_truth_remedy`."""
+
+    __slots__ = ()
+
+    _truth_remedy: ClassVar[str]
+
+    def __bool__(self) -> bool:
+        warn_at_caller(
+            f"a {type(self).__name__} is always true: {self._truth_remedy}. To test an optional one, write `is not None`"
+        )
+        return True
+
+
+class ActsWhenUsed(AlwaysTrue):
+    """The base of a lock or a decorator, which protects nothing until it is used. The first of a class to go unused is logged."""
+
+    _is_used = False
+    _has_logged: ClassVar[bool] = False
+
+    def __del__(self) -> None:
+        if not (self._is_used or self._has_logged or sys.is_finalizing()):
+            type(self)._has_logged = True  # noqa: SLF001 - its own class
+            log.warning(
+                "a %s was created and never used: %s. This is logged once",
+                type(self).__name__,
+                self._truth_remedy,
+            )
+
+
+class LockDecorator(ActsWhenUsed):
+    """The result of `locked` or `once`, which decorates a function."""
+
+    _truth_remedy = (
+        "`locked` and `once` act only as decorators of a function; to acquire a lock call acquire_lock(key), "
+        "and to see whether it is held call is_locked(key)"
+    )
+
+    def __init__(self, decorate: Callable[[Any], Any]) -> None:
+        self._decorate = decorate
+
+    def __call__(self, function: Any) -> Any:
+        """Return the decorated function."""
+        self._is_used = True
+        return self._decorate(function)
+
+
+class UnawaitedCall(Coroutine[Any, Any, T]):
+    """A coroutine that raises if it is tested before it has started. Otherwise it passes for the coroutine that it wraps."""
+
+    __slots__ = ("__weakref__", "_call", "_name")
+
+    def __init__(self, call: Coroutine[Any, Any, T], name: str) -> None:
+        self._call = call
+        self._name = name
+
+    @property  # type: ignore[misc]  # `inspect.iscoroutine` reads it, and nothing sets it
+    def __class__(self) -> type:
+        return CoroutineType
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_call"), name)
+
+    def __await__(self) -> Generator[Any, None, T]:
+        return self._call.__await__()
+
+    def send(self, value: Any) -> Any:
+        """Resume the coroutine."""
+        return self._call.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        """Raise an error in the coroutine."""
+        return self._call.throw(*error)
+
+    def close(self) -> None:
+        """Close the coroutine."""
+        self._call.close()
+
+    def __bool__(self) -> bool:
+        if inspect.getcoroutinestate(self._call) != inspect.CORO_CREATED:
+            return True
+        self._call.close()  # Python's own warning would only repeat the error
+        raise TypeError(
+            f"{self._name}() was not awaited, so it has done nothing: write `await` before the call, "
+            "or use the blocking API, as in holdfast.connect_sync"
+        )
+
+    def __eq__(self, other: object) -> bool:
+        return bool(self) is other if isinstance(other, bool) else self is other
+
+    __hash__ = object.__hash__
+
+    def __repr__(self) -> str:
+        return repr(self._call)
+
+
+class _GuardedMethod(FunctionProxy):
+    def __get__(self, instance: object, owner: type | None = None) -> Callable[..., object]:
+        return self.__wrapped__ if instance is None else MethodType(self, instance)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> UnawaitedCall[Any]:
+        method = self.__wrapped__
+        return UnawaitedCall(method(*args, **kwargs), method.__name__)
+
+
+def guard_unawaited_calls(cls: C) -> C:
+    """Decorate a class so that each of its public `async def` methods returns an `UnawaitedCall`."""
+    for name, member in list(vars(cls).items()):
+        if not name.startswith("_") and inspect.iscoroutinefunction(member):
+            setattr(cls, name, cast("Any", _GuardedMethod(member)))
+    return cls

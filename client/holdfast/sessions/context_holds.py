@@ -1,0 +1,57 @@
+"""The holds of a blocking client that belong to the running code, which alone may enter them again.
+
+Being on the holder's thread is not enough. An event loop runs all its tasks on one thread, and a thread of a pool serves one
+request after the other:
+
+    time 0  task A acquires k, and awaits the provider
+    time 1  task B, on the same thread, asks for k with `reentrant=True`; it must be refused
+    time 2  a task that A has started asks the same; it works under A's lock, and may enter
+
+So a hold is listed in the context (`contextvars`) that acquired it, which later child tasks inherit.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import weakref
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+if TYPE_CHECKING:
+    from holdfast.sessions.hold import Hold
+
+ACQUIRES_BETWEEN_SWEEPS_MIN: Final = 64
+"""The number of acquires after which a context drops its ended holds. It grows with the active ones, to keep sweeps cheap."""
+
+_HoldList: TypeAlias = "tuple[weakref.ref[Hold], _HoldList, int] | None"
+"""A hold, the earlier ones, and the number of holds that may follow before the ended ones are removed."""
+
+_holds: Final[contextvars.ContextVar[_HoldList]] = contextvars.ContextVar(
+    "holdfast holds", default=None
+)
+
+
+def add_to_context(hold: Hold) -> None:
+    """Tie a thread's hold to the current context, and to the tasks that are started from it."""
+    earlier = _holds.get()
+    room = ACQUIRES_BETWEEN_SWEEPS_MIN if earlier is None else earlier[2] - 1
+    if not room:
+        active = [each for each in _list_context_holds() if each.is_active]
+        earlier, room = None, ACQUIRES_BETWEEN_SWEEPS_MIN + len(active)
+        for each in active:
+            earlier = weakref.ref(each), earlier, room
+    _holds.set((weakref.ref(hold), earlier, room))
+    hold.is_tied_to_context = True
+
+
+def is_in_context(hold: Hold) -> bool:
+    """Return whether the running code may count a hold of its task or thread as its own."""
+    return not hold.is_tied_to_context or hold in _list_context_holds()
+
+
+def _list_context_holds() -> list[Hold]:
+    found, rest = [], _holds.get()
+    while rest is not None:
+        reference, rest, _ = rest
+        if (hold := reference()) is not None:
+            found.append(hold)
+    return found

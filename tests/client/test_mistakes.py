@@ -1,0 +1,299 @@
+"""Calls that would silently do nothing, or something else than it seems, raise or warn; their correct forms stay silent."""
+
+import asyncio
+import contextvars
+import inspect
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import timedelta
+from unittest.mock import create_autospec
+
+import pytest
+
+import holdfast
+from holdfast.blocking.lock import BlockingLock
+from holdfast.contrib.leading import Leadership
+from holdfast.runtime.mistakes import LockDecorator
+from holdfast.sessions import context_holds
+
+SECOND = timedelta(seconds=1)
+
+
+@pytest.fixture
+def hf(holdfast_cluster):
+    return holdfast_cluster.connect_sync()
+
+
+@pytest.fixture
+async def client(holdfast_cluster):
+    async with holdfast_cluster.connect() as connected:
+        yield connected
+
+
+@pytest.fixture
+def pool():
+    """Run each call as a web framework does: on the same thread, in a new context."""
+    with ThreadPoolExecutor(1) as threads:
+        yield lambda *call: threads.submit(contextvars.Context().run, *call).result(10)
+
+
+class TestUnawaitedCalls:
+    async def test_every_coroutine_of_the_client_a_lock_and_a_grant_refuses_a_truth_test(
+        self, client
+    ):
+        async with client.election("leader").campaign() as leadership:
+            methods = [
+                method
+                for each in (client, client.lock("k"), leadership, leadership.grant)
+                for name in dir(type(each))
+                if name[0] != "_" and inspect.iscoroutinefunction(getattr(type(each), name))
+                for method in [getattr(each, name)]
+            ]
+        assert len(methods) > 20
+        for method in methods:
+            assert inspect.iscoroutinefunction(method)
+            required = {
+                name: None
+                for name, each in inspect.signature(method).parameters.items()
+                if each.default is each.empty and each.kind is each.KEYWORD_ONLY
+            }
+            count = method.__code__.co_argcount - 1 - len(method.__defaults__ or ())
+            with pytest.raises(TypeError, match=r"write `await`.*connect_sync"):
+                bool(method(*[None] * count, **required))
+
+    async def test_comparison_of_an_unawaited_call_with_false_raises(self, client):
+        with pytest.raises(TypeError, match="was not awaited"):
+            _ = client.acquire_lock("k") == False  # noqa: E712 - the mistake
+
+    async def test_guarded_call_works_wherever_a_coroutine_does(self, client):
+        call = client.acquire_lock("a")
+        assert inspect.iscoroutine(call)
+        task = asyncio.create_task(call)
+        assert "acquire" in repr(task)
+        assert await asyncio.gather(task, client.acquire_lock("b")) == [True, True]
+        assert call
+        waiting = asyncio.create_task(client.is_locked("a"))
+        waiting.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await waiting
+
+    async def test_clients_can_be_mocked_with_autospec(self):
+        blocking = create_autospec(holdfast.Client, instance=True)
+        blocking.acquire_lock("k")
+        blocking.acquire_lock.assert_called_once_with("k")
+        asynchronous = create_autospec(holdfast.AsyncClient, instance=True)
+        await asynchronous.read_lock("k")
+        asynchronous.read_lock.assert_awaited_once_with("k")
+
+    async def test_plain_with_on_an_asynchronous_object_names_connect_sync(self, client):
+        for each in (client, client.lock("k"), client.election("k").campaign(), client.watch()):
+            with pytest.raises(TypeError, match=r"`async with`.*connect_sync"), each:
+                pytest.fail("entered")
+
+    def test_blocking_locked_function_that_returns_a_coroutine_raises(self, hf):
+        async def charge():
+            pytest.fail("ran without the lock")
+
+        with pytest.raises(TypeError, match="returned a coroutine"):
+            hf.locked("k")(lambda: charge())()  # noqa: PLW0108 - it hides the `async def`
+
+
+class TestObjectsThatAreAlwaysTrue:
+    def test_truth_test_warns_at_the_programs_line(self, hf):
+        election = hf.election("leader")
+        pages = (hf.list_locks(), hf.closures(), hf.history_page("k"), hf.read_records())
+        locks = (hf.shared("k"), hf.semaphore("k", 2), hf.once("k"), hf.explain("k"))
+        with election.campaign() as leadership:
+            for each in (election, election.campaign(), leadership, Leadership(), *pages, *locks):
+                with pytest.warns(RuntimeWarning, match="always true") as warned:
+                    assert each
+                assert warned[0].filename == __file__
+
+    @pytest.mark.parametrize(("call", "kind"), [("lock", BlockingLock), ("locked", LockDecorator)])
+    def test_lock_that_is_never_used_is_logged_once(self, hf, call, kind, caplog, monkeypatch):
+        monkeypatch.setattr(kind, "_has_logged", False)
+        with hf.lock("k"):
+            hf.locked("k")(lambda: None)
+        assert caplog.text == ""
+        for _ in range(2):
+            getattr(hf, call)("k")
+        assert caplog.text.count("created and never used") == 1
+
+
+class TestCallers:
+    def test_close_before_the_release_is_logged(self, hf, caplog):
+        with hf:
+            assert hf.acquire_lock("k")
+        assert "closed before release_lock was called for 'k'" in caplog.text
+
+    async def test_close_leaves_the_lock_of_another_running_task_to_expire(
+        self, hf, holdfast_cluster
+    ):
+        inside, end = asyncio.Event(), asyncio.Event()
+
+        async def work():
+            with suppress(holdfast.LockLost), hf.lock("other"):
+                inside.set()
+                await end.wait()
+
+        working = asyncio.create_task(work())
+        await inside.wait()
+        assert await asyncio.to_thread(hf.acquire_lock, "own")
+        hf.close()
+        assert list(holdfast_cluster.held()) == ["other"]
+        end.set()
+        await working
+
+    async def test_blocking_wait_for_a_task_of_the_same_loop_ends_at_once_and_is_logged(
+        self, hf, caplog
+    ):
+        async def wait():
+            return hf.acquire_lock("k", wait=None)
+
+        sibling = asyncio.create_task(wait())
+        with hf.lock("k"):
+            assert await sibling is False
+        assert "the wait was skipped" in caplog.text
+
+    async def test_task_that_ends_with_a_lock_of_the_blocking_client_is_logged(
+        self, hf, caplog, holdfast_cluster
+    ):
+        async def forgetful():
+            return await asyncio.to_thread(hf.acquire_lock, "k")
+
+        assert await asyncio.create_task(forgetful(), name="forgetful")
+        await holdfast_cluster.settle()
+        assert "task 'forgetful' has ended and still holds 'k'" in caplog.text
+
+    def test_tasks_inside_a_threads_block_can_reenter_after_many_other_locks(self, hf):
+        async def enter():
+            with hf.lock("k", reentrant=True) as grant:
+                return grant
+
+        with hf.lock("k") as outer:
+            for _ in range(context_holds.ACQUIRES_BETWEEN_SWEEPS_MIN * 2):
+                with hf.lock("other"):
+                    assert len(context_holds._list_context_holds()) < 70
+            assert asyncio.run(enter()) is outer
+
+    def test_next_request_on_the_same_pool_thread_neither_reenters_nor_releases(self, hf, pool):
+        def careless():
+            return hf.acquire_lock("k"), hf.grant_of("k"), hf.release_lock("k")
+
+        assert pool(hf.acquire_lock, "k")
+        with pytest.raises(holdfast.NotAcquired, match="another caller"):
+            pool(hf.lock("k", reentrant=True).acquire)
+        assert pool(careless) == (False, None, False)
+        assert hf.is_locked("k")
+
+    def test_refusal_in_a_lost_context_is_recognized_by_its_key_string(self, hf, pool, caplog):
+        winner, refused = (f"payments/{number}" for number in (1, 1))
+        assert pool(hf.acquire_lock, winner)
+        assert pool(hf.acquire_lock, refused) is False
+        assert pool(hf.release_lock, refused) is False
+        assert pool(hf.release_lock, winner)
+        assert "cannot tell" not in caplog.text
+
+    @pytest.mark.parametrize("is_same_caller", [False, True])
+    def test_release_that_may_belong_to_a_refused_acquire_is_logged_once(
+        self, hf, pool, caplog, is_same_caller
+    ):
+        run = (lambda call, key: call(key)) if is_same_caller else pool
+        assert run(hf.acquire_lock, "k")
+        assert run(hf.release_lock, "k")
+        assert caplog.text == ""
+        for _ in range(2):
+            assert [run(hf.acquire_lock, "k") for _ in range(2)] == [True, False]
+            assert run(hf.release_lock, "k")
+        assert caplog.text.count("cannot tell which of the two calls") == 1
+
+    def test_refusal_at_the_start_of_a_large_batch_is_remembered(self, hf, pool):
+        assert pool(hf.acquire_lock, "0")
+        assert sum(hf.acquire_lock(str(number)) for number in range(200)) == 199
+        assert sum(hf.release_lock(f"{number:d}") for number in range(200)) == 199
+        assert hf.is_locked("0")
+
+    async def test_failed_acquire_of_a_shared_lock_object_cannot_release_it(self, hf, client):
+        async def call(method):
+            return await result if inspect.isawaitable(result := method()) else result
+
+        async def careless(lock):
+            with pytest.raises(RuntimeError, match="in use"):
+                await call(lock.acquire)
+            with pytest.raises(RuntimeError, match="nothing to release"):
+                await call(lock.release)
+
+        for lock in (hf.lock("k"), client.lock("k")):
+            await call(lock.acquire)
+            await asyncio.create_task(careless(lock))
+            assert hf.is_locked("k")
+            await asyncio.create_task(call(lock.release))
+            assert not hf.is_locked("k")
+
+    def test_in_doubt_names_its_remedies(self, hf):
+        work = hf.once("k")(lambda: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            work()
+        with pytest.raises(holdfast.InDoubt, match=r"`holdfast resolve`.*recover="):
+            work()
+
+
+DURATIONS = {
+    "client ttl": lambda hf, value: holdfast.connect("memory://", ttl=value),
+    "client timeout": lambda hf, value: holdfast.connect_sync("memory://", timeout=value),
+    "wait": lambda hf, value: hf.lock("k", wait=value).acquire(),
+    "ttl": lambda hf, value: hf.lock("k", ttl=value).acquire(),
+    "max_hold": lambda hf, value: hf.acquire_lock("k", max_hold=value),
+    "acquire_lock": lambda hf, value: hf.acquire_lock("k", value),
+    "progress_within": lambda hf, value: hf.locked("k", progress_within=value)(lambda: 1)(),
+    "delay": lambda hf, value: hf.lock("k", on_unclean="delay", delay=value).acquire(),
+    "once": lambda hf, value: hf.once("k", wait=value)(lambda: 1)(),
+    "retain": lambda hf, value: hf.once("k", retain=value)(lambda: 1)(),
+    "older_than": lambda hf, value: hf.reconcile(recoverable(hf), older_than=value),
+    "reopen_after": lambda hf, value: hf.reconcile(recoverable(hf), reopen_after=value),
+    "safe_for": lambda hf, value: hf.lock("k").acquire().safe_for(value),
+    "guard": lambda hf, value: hf.lock("k", ttl=7200).acquire().guard(value),
+    "watch": lambda hf, value: hf.watch(timeout=value),
+    "observe": lambda hf, value: hf.election("k").observe(timeout=value),
+    "start": lambda hf, value: hf.start_verification(reason="r", operator="o", duration=value),
+    "end": lambda hf, value: hf.end_verification(reason="r", operator="o", after=value),
+}
+
+
+def recoverable(hf):
+    return hf.once("k", recover=lambda: 1)(lambda: 1)
+
+
+class TestDurations:
+    @pytest.mark.parametrize("call", DURATIONS.values(), ids=DURATIONS)
+    @pytest.mark.parametrize("value", [3000, 3000 * SECOND], ids=["number", "timedelta"])
+    def test_milliseconds_warn_once_and_a_timedelta_does_not(self, hf, call, value, recwarn):
+        call(hf, value)
+        warned = [each for each in recwarn if "milliseconds, write 3," in str(each.message)]
+        assert [each.filename for each in warned] == ([__file__] if value == 3000 else [])
+
+    @pytest.mark.parametrize(
+        ("seconds", "is_suspect"),
+        [
+            *(
+                (each, True)
+                for each in (1000, 1500, 30_000, 30_000.0, 90_000, 3_600_000, 86_400_000)
+            ),
+            *((each, False) for each in (0, 600, 1200, 3600, 18_000, 86_400, 2_592_000, 1e9)),
+        ],
+    )
+    def test_only_round_milliseconds_warn(self, hf, seconds, is_suspect, recwarn):
+        hf.lock("k", wait=seconds).acquire()
+        assert any("milliseconds" in str(each.message) for each in recwarn) is is_suspect
+
+    def test_timedelta_counts_as_its_seconds(self, hf, holdfast_cluster):
+        hf.lock("done").acquire().complete("result", retain=timedelta(minutes=2))
+        assert hf.read_lock("done").closed.remaining == pytest.approx(120, abs=1)
+        grant = hf.lock("k", max_hold=timedelta(milliseconds=2500)).acquire()
+        assert (grant.safe_for(2 * SECOND), grant.safe_for(3 * SECOND)) == (True, False)
+        holdfast_cluster.advance_sync(3 * SECOND)
+        assert grant.lost_code is holdfast.LossCode.MAX_HOLD
+
+    def test_negative_timedelta_is_refused(self, hf):
+        with pytest.raises(ValueError, match="wait must be"):
+            hf.lock("k", wait=-SECOND)

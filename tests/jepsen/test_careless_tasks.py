@@ -1,0 +1,39 @@
+"""Tasks that share a blocking client exclude each other in every order, and planted mistakes are found."""
+
+from collections import Counter
+
+import pytest
+
+from holdfast.blocking import calling_task, client
+from holdfast.sessions import caller_requests, holds
+from holdfast_jepsen.threads.careless_tasks import ROUTES, run_seed
+
+SEEDS = range(40)
+
+pytestmark = pytest.mark.slow
+
+
+def test_no_order_of_careless_tasks_breaks_an_invariant():
+    reached = Counter()
+    for seed in SEEDS:
+        report = run_seed(seed)
+        assert report.violations == [], f"seed {seed}"
+        reached += report.reached
+    expected = [*ROUTES, "release after a refusal", "refused block", "re-entry"]
+    assert [each for each in expected if not reached[each]] == []
+    assert run_seed(0) == run_seed(0)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "mistake", "violation"),
+    [
+        (client, "find_calling_task", lambda: None, "a refused task has released"),
+        (calling_task, "call_with_value", lambda _, __, call, *args: call(*args), "a refused task"),
+        (caller_requests.AcquireRecord, "remember_for_caller", lambda _: None, "a refused task"),
+        (holds, "is_in_context", lambda _: True, "without having the key to itself"),
+        (holds, "is_in_context", lambda _: False, "child task could not enter"),
+    ],
+)
+def test_careless_tasks_expose_each_injected_bug(monkeypatch, owner, name, mistake, violation):
+    monkeypatch.setattr(owner, name, mistake)
+    assert any(violation in each for seed in SEEDS for each in run_seed(seed).violations)
