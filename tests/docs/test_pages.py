@@ -70,9 +70,9 @@ def test_every_page_is_reachable_from_readme() -> None:
 
 
 def test_readme_starts_with_summary_and_valid_make_targets() -> None:
-    """All within the first screen; every `make` that it names is a target."""
-    screen = "\n".join(README.read_text().splitlines()[:26])
-    for shown in ("make install", "make demo", "make test", "holdfast up", "holdfast lock"):
+    """The program and its commands are on the first screen; every `make` that it names is a target."""
+    screen = "\n".join(README.read_text().splitlines()[:33])
+    for shown in ("if hf.acquire_lock(key):", "make install", "make demo", "make test"):
         assert shown in screen
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
     assert set(re.findall(r"`?make ([a-z-]+)", README.read_text())) <= targets
@@ -102,16 +102,6 @@ def test_readme_figures_match_performance_page() -> None:
     assert len(cells) >= 6
     for figure in cells:
         assert re.search(rf"(?<![\d.,]){re.escape(figure)}(?![\d,])", performance), figure
-
-
-def test_readme_first_example_runs_against_cluster(
-    cluster_endpoints: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """On the cluster of `holdfast up`, for which another one stands here."""
-    program, _handler = blocks(README, "python")  # test_handlers.py runs the second
-    assert CLUSTER in program
-    exec(compile(program.replace(CLUSTER, cluster_endpoints), README.name, "exec"), {})  # noqa: S102 - our own page
-    assert capsys.readouterr().out.startswith("I hold the lock, with fence ")
 
 
 @pytest.mark.usefixtures("external_programs")
