@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "guide" / "frameworks.md"
+RECIPES = {"APScheduler", "FastAPI"}
+"""The headings of the programs that test_recipes.py runs."""
 
 
 class CardDeclined(Exception):
@@ -40,6 +42,8 @@ def programs(locks: Locks) -> Iterator[dict[str, dict[str, Any]]]:
     before = set(_state._on_app_finalizers)
     found: dict[str, dict[str, Any]] = {}
     for section in PAGE.read_text().split("\n## ")[1:]:
+        if section.partition(":")[0] in RECIPES:
+            continue
         for source in re.findall(
             r"^```python\n(.*?)^```$", section, flags=re.MULTILINE | re.DOTALL
         ):

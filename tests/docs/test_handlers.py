@@ -89,6 +89,9 @@ class Trial:
         code, self.unreached = handler.instrument()
         exec(code, names)  # noqa: S102 - our own page
         self.function: Any = names[handler.name]
+        self.arguments = {"session": self.session}
+        if "Order" in names:  # the body of a request
+            self.arguments["order"] = names["Order"](amount=AMOUNT)
         if isinstance(self.function, Task):
             stack.enter_context(client_of(self.function.app))
         if handler.name.startswith("make_"):
@@ -132,7 +135,7 @@ class Trial:
     def deliver(self, message: dict[str, Any]) -> object:
         try:
             with nullcontext() if self.session is None else self.session.begin():
-                result = call(self.function, message | {"session": self.session})
+                result = call(self.function, message | self.arguments)
             return self.runner.run(result) if self.handler.is_async else result
         except holdfast.InDoubt:
             return IN_DOUBT
