@@ -18,7 +18,7 @@ ALLOWED = {
     "other lock services": "ETCD_LOCK_REV NewMutex add_listener max_leases",
     "Redis clients": "DisableCache LockNotOwnedError PUB_SUB_LOCK",
     "Redisson": "RFairLock RFencedLock RReadWriteLock RSemaphore",
-    "placeholders": "CONTROL_FILE GATE_FD LINK_FD OLDER_CHECKOUT cli/commands/NAME.py",
+    "placeholders": "CONTROL_FILE GATE_FD LINK_FD OLDER_CHECKOUT cli/commands/NAME.py pay.py",
 }
 """Names that belong to other software, or stand for a value of the reader's."""
 
