@@ -184,7 +184,7 @@ async def _acquire_and_run(
                 request.command, environment, relay, grace=request.grace, stopping=stopping
             )
             # A command that is asked to stop may clean up and exit with 0 without having finished its work.
-            if status != 0 or relay.forwarded_stop is not None:
+            if status != 0 or relay.stopped_by is not None:
                 grant.mark_failed()
             ended.append(exit_codes.from_child_return_code(status))
             return ended[-1]

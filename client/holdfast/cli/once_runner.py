@@ -156,14 +156,14 @@ class _OnceRun:
             self._token = grant.token
 
         try:
-            status = await self._run_child(self._lock.command, started)
+            status = await self._run_child(self._lock.command, started, inherits_input=True)
         except OSError as error:
             if self._token is not None:
                 raise
             self._ended.append(lock_runner.report_start_failure(self._lock, error))
             raise NoEffect from error
         # A command that is asked to stop may clean up and exit with 0 without having finished its work.
-        stop = self._relay.forwarded_stop
+        stop = self._relay.stopped_by
         self._ended.append(exit_codes.from_child_return_code(status or -(stop or 0)))
         if status == 0 and stop is None:
             self._has_succeeded = True
@@ -181,18 +181,19 @@ class _OnceRun:
     async def _run_lookup(self, key: str) -> str | holdfast.NotDone:
         self._notice_timer.cancel()
         await self._outwait_previous_command(holdfast.current_grant())
+        lookup = (SHELL, "-c", str(self._request.recover))
         try:
-            status = await self._run_child((SHELL, "-c", str(self._request.recover)))
+            status = await self._run_child(lookup, inherits_input=False)
         except OSError as error:
             ending = f"failed ({error.strerror})"
         else:
-            if self._relay.forwarded_stop is None and status == 0:
+            if self._relay.stopped_by is None and status == 0:
                 self._is_recovered = True
                 return self._request.result
-            if self._relay.forwarded_stop is None and status == NOT_DONE_EXIT_CODE:
+            if self._relay.stopped_by is None and status == NOT_DONE_EXIT_CODE:
                 return holdfast.NOT_DONE
             ending = self._describe_exit(status)
-        stop = self._relay.forwarded_stop
+        stop = self._relay.stopped_by
         self._ended.append(exit_codes.FAILED if stop is None else 128 + stop)
         print_notice(
             f"--recover {ending}, so {key!r} is not settled and the command was not run; "
@@ -218,7 +219,11 @@ class _OnceRun:
             await asyncio.sleep(seconds)
 
     async def _run_child(
-        self, command: Sequence[str], started: Callable[[], None] = lambda: None
+        self,
+        command: Sequence[str],
+        started: Callable[[], None] = lambda: None,
+        *,
+        inherits_input: bool,
     ) -> int:
         self._notice_timer.cancel()
         key, grant = self._lock.key, holdfast.current_grant()
@@ -231,9 +236,14 @@ class _OnceRun:
             **lock_runner.build_child_environment(key, grant),
             "HOLDFAST_IDEMPOTENCY_KEY": grant.idempotency_key,
         }
-        grace = self._lock.grace
         return await run_child(
-            command, environment, self._relay, grace=grace, stopping=stopping, started=started
+            command,
+            environment,
+            self._relay,
+            grace=self._lock.grace,
+            inherits_input=inherits_input,
+            stopping=stopping,
+            started=started,
         )
 
     # -- outcomes
@@ -296,7 +306,7 @@ class _OnceRun:
     def _describe_exit(self, status: int) -> str:
         if status < 0:
             return f"was killed by signal {-status}"
-        stop = self._relay.forwarded_stop
+        stop = self._relay.stopped_by
         return f"exited with {status}" + ("" if stop is None else f" after {stop.name}")
 
 

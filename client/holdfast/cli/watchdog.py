@@ -2,7 +2,7 @@
 
     time 0   a shell starts and reads from a pipe whose write end only this process holds
     time 1   the child starts, and the shell receives its process group
-    time 2   either this process reports the child's exit and the shell exits, or this process dies and the pipe closes:
+    time 2   either this process reports the end of the group and the shell exits, or this process dies and the pipe closes:
              the shell then sends SIGTERM to the group, and SIGKILL after the grace period
 
 The alternative, PR_SET_PDEATHSIG, works only on Linux, misses grandchildren, is reset by setuid programs, and must be
