@@ -65,6 +65,22 @@ Shell completion (use zsh_source or fish_source for those shells):
 _COMMON_OPTIONS: Final = ("--endpoints", "--ca", "--cert", "--key", "--bearer-file", "--json")
 """Options that most subcommands accept."""
 
+_ADVICE_BY_GUESS: Final = {
+    guess: advice
+    for guesses, advice in (
+        ("release unlock free break delete del remove rm", "'holdfast force' ends another owner's hold."),
+        ("acquire trylock run exec hold", "'holdfast lock KEY -- COMMAND' holds a lock while COMMAND runs."),
+        ("list locks keys ps", "'holdfast ls' lists the locks."),
+        ("get info inspect describe", "'holdfast show KEY' shows a lock."),
+        ("reopen reset retry", "'holdfast resolve' reopens a key that is done or in doubt."),
+        ("start server", "'holdfast up' starts a cluster on this machine, and 'holdfast serve' one node."),
+        ("health check", "'holdfast doctor' checks the cluster."),
+        ("log logs", "'holdfast history KEY' shows a lock's past holders."),
+    )
+    for guess in guesses.split()
+}  # fmt: skip
+"""Advice for the commands of other tools, for which the closest spelling misleads, as `reload` does for `release`."""
+
 
 class _LazyCommands(Mapping[str, click.Command]):
     """All subcommands by name, each imported on first use to keep start-up fast."""
@@ -112,6 +128,17 @@ class _RootGroup(click.Group):
                 f"{error.option_name} must follow the subcommand, as in: holdfast ls {error.option_name} ...",
                 ctx,
             ) from None
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the subcommand, with advice if its name is a usual guess."""
+        try:
+            return super().resolve_command(ctx, args)
+        except click.NoSuchCommand as error:
+            if (advice := _ADVICE_BY_GUESS.get(error.command_name.lower())) is None:
+                raise
+            raise click.UsageError(f"{error.message} {advice}", ctx) from None
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the subcommand, turning Ctrl-C and operating system errors into exit codes without a traceback."""

@@ -32,6 +32,8 @@ ENDPOINTS_DEFAULT: Final = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://1
 REQUEST_TIMEOUT_SECONDS: Final = 5.0
 """Timeout of a command's request: long enough for a leader election, short enough not to look hung."""
 
+_STORE_CREATING_COMMANDS: Final = ("lock", "once", "elect", "import", "start")
+"""The commands that may create a SQLite store. `records import` and `verification start` prepare one for its first workers."""
 
 _CREDENTIALS_META_KEY: Final = "holdfast.cli.credentials"
 """The key under which the credential options are stored in click's `Context.meta`."""
@@ -86,7 +88,7 @@ def load_credentials() -> Credentials:
 
 
 def connect(endpoints: str, *, ttl: float = 10.0, owner: str | None = None) -> holdfast.AsyncClient:
-    """Create a client for `endpoints`, or exit if the address is invalid or an in-memory store."""
+    """Create a client for `endpoints`, or exit if the address is invalid, an in-memory store, or a missing SQLite store."""
     return _create_client(holdfast.connect, endpoints, ttl=ttl, owner=owner)
 
 
@@ -101,6 +103,9 @@ def _create_client(create: Callable[..., Result], endpoints: str, **options: obj
             "--endpoints: in-memory locks are invisible to other processes; use a shared store such as sqlite:///locks.db",
             exit_codes.USAGE,
         )
+    is_sqlite = find_store_kind(endpoints) == "sqlite"
+    if is_sqlite and click.get_current_context().command.name not in _STORE_CREATING_COMMANDS:
+        require_existing_store(endpoints)
     try:
         is_cluster = parse_store_address(endpoints) is None
         credentials = load_credentials() if is_cluster else Credentials()
@@ -157,7 +162,7 @@ def require_existing_store(endpoints: str) -> None:
     if _lacks_store(endpoints):
         fail(
             f"--endpoints: there is no store in {mask_passwords(endpoints)}; check the address, or create the store with "
-            "`holdfast ls`",
+            "`holdfast lock KEY true`",
             exit_codes.USAGE,
         )
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import shlex
 import signal
 import sys
@@ -36,6 +37,10 @@ GRACE_SECONDS_DEFAULT: Final = 5.0
 GRACE_SECONDS_MAX: Final = 24 * 3600.0
 WAIT_NOTICE_SECONDS: Final = 2.0
 """Delay before a terminal user is notified that the command is waiting for the lock."""
+_EMPTY_KEY_PART: Final = re.compile(r"(^|[-/:._=@|,#])([-/:._=@|,#]|$)")
+"""A separator at an end of a key, or beside another one."""
+_HARMLESS_SEPARATORS: Final = re.compile(r"(?<=\w)://(?=\w)|(?<=[A-Za-z0-9+/]{16})==?$")
+"""The scheme separator of a URL, and the padding of a Base64 digest."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,8 +132,18 @@ def parse_child_command(command: tuple[str, ...]) -> tuple[str, ...]:
     return command[1:]
 
 
+def warn_of_empty_key_part(key: str) -> None:
+    """Print a warning if `key` looks as if a shell variable in it was unset. `--quiet` does not suppress it."""
+    if key and _EMPTY_KEY_PART.search(_HARMLESS_SEPARATORS.sub("x", key)):
+        print_notice(
+            f"warning: the key {key!r} has an empty part, so unrelated runs may share it; "
+            "if a variable is unset, write ${NAME:?} to stop the script"
+        )
+
+
 async def run_under_lock(request: LockCommandArguments) -> int:
     """Run the requested command under its lock, handling signals, and return the exit code."""
+    warn_of_empty_key_part(request.key)
     return await run_with_signals(lambda relay, ended: _acquire_and_run(request, relay, ended))
 
 

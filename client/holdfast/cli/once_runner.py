@@ -84,6 +84,7 @@ class _CommandFunction(OnceFunction):
 
 async def run_once(request: OnceCommandArguments) -> int:
     """Run the requested command unless its key is done or in doubt, handling signals, and return the exit code."""
+    lock_runner.warn_of_empty_key_part(request.lock.key)
     # One signal just after the command's exit must not turn a known outcome into a doubt.
     return await lock_runner.run_with_signals(
         lambda relay, ended: _OnceRun(request, relay, ended).run(), late_signals_ignored=1
