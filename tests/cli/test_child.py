@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from holdfast.cli import exit_codes, watchdog
+from holdfast.cli import child, exit_codes, process_group, watchdog
 from holdfast.cli.child import SignalRelay, run_child
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -87,7 +88,7 @@ def hangup() -> Iterator[None]:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1])
 async def test_signals_are_forwarded_to_child(line: Any, number: signal.Signals) -> None:
     """What a service manager sends to the wrapper reaches the command, which may answer it in its own way."""
-    script = f'trap "kill $!; exit 42" {number.value}; {STAND_STILL}'
+    script = f"trap 'kill -KILL $!; exit 42' {number.value}; {STAND_STILL}"
     task = asyncio.ensure_future(run(script, line))
     assert await line.said() == "up"
     os.kill(os.getpid(), number)
@@ -214,12 +215,71 @@ async def test_grandchildren_exit_when_wrapper_is_killed(line: Any) -> None:
     await (await killed_wrapper_of(line, 0.1, sys.executable, "-c", WITH_GRANDCHILD))
 
 
-async def test_background_process_survives_normal_child_exit(line: Any) -> None:
-    """The command has ended, so the watch over it has, too."""
-    script = '(read nothing < "$NEVER") > /dev/null 2>&1 & echo $! > "$SAID"'
-    assert await run(["/bin/sh", "-c", script], line, grace=0.1) == 0
-    left = int(await line.said())
-    os.kill(left, signal.SIGKILL)  # raises if there is no such process
+async def test_daemon_that_leaves_the_group_is_neither_awaited_nor_stopped(line: Any) -> None:
+    code = """
+import os, subprocess
+daemon = subprocess.Popen(["cat", os.environ["NEVER"]], start_new_session=True)
+print(daemon.pid, file=open(os.environ["SAID"], "w"), flush=True)
+"""
+    assert await run([sys.executable, "-c", code], line, grace=0.1) == 0
+    os.kill(int(await line.said()), signal.SIGKILL)  # raises if there is no such process
+
+
+@pytest.mark.parametrize("has_proc", [True, False])
+async def test_background_process_is_awaited(
+    line: Any, monkeypatch: pytest.MonkeyPatch, has_proc: bool
+) -> None:
+    """Without /proc, as on macOS, the notice names the group."""
+    notices: list[str] = []
+    monkeypatch.setattr(child, "print_notice", notices.append)
+    monkeypatch.setattr(child, "LEFTOVER_NOTICE_SECONDS", 0.02)
+    if not has_proc:
+        monkeypatch.setattr(process_group, "PROC", line.path / "absent")
+    task = asyncio.ensure_future(run('echo $$ > "$SAID"; read go < "$NEVER"; exit 3', line))
+    group = int(await line.said())
+    # A child of the test, so that nothing depends on how soon the system reaps orphans.
+    leftover = await asyncio.create_subprocess_exec(
+        "cat", stdin=asyncio.subprocess.PIPE, process_group=group
+    )
+    line.never.write_text("go\n")
+    (notice,) = await until(lambda: notices)
+    assert not task.done()
+    leftover.kill()
+    await leftover.communicate()
+    assert await task == 3
+    assert f"[{leftover.pid}]" in notice or f"in group {group}" in notice
+
+
+@pytest.mark.skipif(not hasattr(signal, "sigwaitinfo"), reason="needs the sender of a signal")
+async def test_script_that_ends_its_helpers_with_kill_0_is_not_interrupted(line: Any) -> None:
+    script = """trap '' TERM; echo up > "$SAID"; read go < "$NEVER"; kill 0"""
+    with SignalRelay(no_interruption) as relay:
+        task = asyncio.ensure_future(
+            run_child(["sh", "-c", script], line.environment, relay, grace=1)
+        )
+        assert await line.said() == "up"
+        line.never.write_text("go\n")
+        assert (await task, relay.stopped_by) == (0, None)
+
+
+async def test_suspended_child_is_resumed_to_handle_a_stop_signal(line: Any) -> None:
+    task = asyncio.ensure_future(run('echo $$ > "$SAID"; read nothing < "$NEVER"', line))
+    group = int(await line.said())
+    os.killpg(group, signal.SIGSTOP)
+    await asyncio.to_thread(os.waitpid, group, os.WUNTRACED)
+    os.kill(os.getpid(), signal.SIGTERM)
+    assert await task == -signal.SIGTERM
+
+
+async def test_child_runs_with_a_notice_if_the_witness_cannot_start(
+    line: Any, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(sys, "executable", "/nonexistent/python")
+    task = asyncio.ensure_future(run('echo up > "$SAID"; read go < "$NEVER"; exit 3', line))
+    assert await line.said() == "up"
+    line.never.write_text("go\n")
+    assert await task == 3
+    assert "Ctrl-C may go unnoticed" in capsys.readouterr().err
 
 
 async def test_child_still_runs_on_a_system_without_a_shell(

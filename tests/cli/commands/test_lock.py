@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 import holdfast
-from holdfast.cli import lock_runner
+from holdfast.cli import child, lock_runner
 from holdfast.cli.app import command
 
 if TYPE_CHECKING:
@@ -331,4 +331,21 @@ async def test_command_ignoring_sigterm_is_killed_after_grace_period(
     )
     assert await line.said() == "up"
     client.lose()
+    assert await task == 75
+
+
+async def test_lock_lost_while_only_a_leftover_process_runs_stops_it_and_exits_75(
+    client: FakeClient, line: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    notices: asyncio.Queue[str] = asyncio.Queue()
+    monkeypatch.setattr(child, "print_notice", notices.put_nowait)
+    monkeypatch.setattr(child, "LEFTOVER_NOTICE_SECONDS", 0)
+    trap = f"trap 'kill -KILL $!; echo cleaned > {line.path}' TERM"
+    script = f"({trap}; cat {line.never} & echo up > {line.path}; wait) &"
+    task = asyncio.ensure_future(lock_runner.run_under_lock(request("/bin/sh", "-c", script)))
+    assert await line.said() == "up"
+    assert "leftover processes" in await notices.get()
+    assert not client.released
+    client.lose()
+    assert await line.said() == "cleaned"
     assert await task == 75

@@ -84,9 +84,10 @@ def lock(
       holdfast lock -w 30 -E 99 payments/1234/collect -- python collect.py 1234
       holdfast lock --holders 3 psp -- python reconcile.py
 
-    COMMAND runs in its own process group, and signals are forwarded to it. A signal that arrives before the lock is
-    acquired cancels the wait. The hold is recorded as failed unless COMMAND exits with 0 without having been signalled
-    to stop.
+    COMMAND runs in its own process group, and signals are forwarded to it. The lock is held until the last process of
+    that group has ended; a daemon that leaves the group is not covered. A signal that arrives before the lock is
+    acquired cancels the wait. The hold is recorded as failed unless COMMAND exits with 0 without having been interrupted
+    (Ctrl-C, SIGQUIT, SIGHUP or SIGTERM).
 
     COMMAND receives these environment variables:
 
@@ -98,7 +99,7 @@ def lock(
       HOLDFAST_PREVIOUS  how the last hold ended: released, completed, failed, expired or forced (empty if unknown)
 
     \b
-    Exit codes: that of COMMAND (128+n if signal n killed it), or:
+    Exit codes: that of COMMAND (128+n if signal n killed it, or stopped its leftover processes), or:
       1 (or -E)  KEY is held (or -w timed out), closed, in doubt or already done; COMMAND was not run
       1          KEY was declined, whatever -E says; COMMAND was not run
       2          invalid arguments, or no permission for KEY; COMMAND was not run

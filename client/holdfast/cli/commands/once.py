@@ -118,7 +118,8 @@ def once(
       holdfast once --no-effect 75 --recover ./find-payout.sh payouts/1234 -- ./pay.sh
 
     KEY alone names the work; command lines are not compared. A duplicate waits for a running COMMAND, and then reports
-    its outcome. If COMMAND fails, is signalled to stop or is killed, or this process is, KEY is in doubt: nothing runs
+    its outcome. If COMMAND fails, is interrupted (Ctrl-C, SIGQUIT, SIGHUP or SIGTERM) or is killed, or this process is,
+    KEY is in doubt: nothing runs
     for it until `holdfast resolve` or --recover settles it. A COMMAND that cannot be started leaves no doubt.
 
     \b
@@ -127,8 +128,9 @@ def once(
       199    the work was not done: COMMAND runs
       other  unknown: KEY stays as it is, and COMMAND does not run
 
-    Both get the signals, the terminal and the environment variables of `holdfast lock`, such as HOLDFAST_FENCE, and
-    HOLDFAST_IDEMPOTENCY_KEY: a UUID for the provider, the same in every run for KEY. Redis cannot be the store.
+    Both get the signals and the environment variables of `holdfast lock`, such as HOLDFAST_FENCE, and
+    HOLDFAST_IDEMPOTENCY_KEY: a UUID for the provider, the same in every run for KEY. Each ends with the last process of
+    its group. Only COMMAND gets standard input and inherited descriptors. Redis cannot be the store.
 
     \b
     Exit codes: that of COMMAND (128+n if signal n killed or stopped it), or:
