@@ -248,7 +248,11 @@ async def test_racing_processes_run_the_command_once(job, fork_servers, tmp_path
 async def test_killed_holdfast_or_lost_lock_stops_the_command_and_leaves_doubt(
     job, endpoints, fork_servers, tmp_path, line, fault
 ):
-    script = f"trap 'echo stopped > {line.path}; exit 0' TERM; cat {line.never} & echo on > {line.path}; wait"
+    # The forwarded SIGUSR1 shows that holdfast has finished starting the command, and has told its watchdog.
+    script = (
+        f"trap 'echo stopped > {line.path}; exit 0' TERM; trap '' USR1; cat {line.never} &"
+        f" trap 'echo on > {line.path}' USR1; kill -USR1 $PPID; wait; wait"
+    )
     log = tmp_path / "log"
     first = await fork_servers[0].start(job.words("--ttl=3", then=script), log)
     assert await line.said() == "on"
