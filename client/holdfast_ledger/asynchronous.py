@@ -12,12 +12,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Self
 
 from holdfast.runtime.forks import ProcessLocal
+from holdfast.runtime.mistakes import guard_unawaited_calls
 from holdfast_ledger.database import LOCK_WAIT_MS, Target
 from holdfast_ledger.ledger import PAGE_SIZE, Ledger
 from holdfast_ledger.schema import CAPTURE
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from datetime import timedelta
     from uuid import UUID
 
     from holdfast.fencing import Stale
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
     from holdfast_ledger.schema import Books, Payment
 
 
+@guard_unawaited_calls
 class AsyncLedger:
     """The asyncio version of `Ledger`, used with `async with` and safe to share between tasks.
 
@@ -41,7 +44,7 @@ class AsyncLedger:
         self,
         ledger: Target | Ledger,
         *,
-        lock_wait_ms: int = LOCK_WAIT_MS,
+        lock_wait_ms: int | timedelta = LOCK_WAIT_MS,
         on_refused: Callable[[Stale], object] | None = None,
     ) -> None:
         self._owns_ledger = not isinstance(ledger, Ledger)

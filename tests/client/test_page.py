@@ -1,18 +1,19 @@
-"""docs/guide/client.md: every piece of code on the page runs, in order, against a real store in memory."""
+"""docs/guide/client.md: every piece of code on the page runs, in order, against a real store."""
 
 from __future__ import annotations
 
-import ast
+import asyncio
 import inspect
 import re
 import signal
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 import holdfast
-from holdfast_ledger import AsyncLedger
+from holdfast_ledger import Ledger
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,9 +29,9 @@ class Recorder:
         self.calls: list[tuple[str, Any]] = []
 
     def __getattr__(self, name: str) -> Any:
-        async def call(*args: Any, **kwargs: Any) -> None:
+        def call(*args: Any, **kwargs: Any) -> None:
             if name == "capture":  # as the ledger takes it
-                inspect.signature(AsyncLedger.capture).bind(self, *args, **kwargs)
+                inspect.signature(Ledger.capture).bind(self, *args, **kwargs)
             self.calls.append((name, kwargs.get("fence")))
 
         return call
@@ -44,35 +45,33 @@ def sigterm() -> Iterator[None]:
     signal.signal(signal.SIGTERM, before)
 
 
-async def test_every_code_block_of_client_guide_runs() -> None:
-    """And does what it says: two captures with rising fences, an upload, batches."""
-    ledger, storage, stored = Recorder(), Recorder(), []
-
-    async def store(batch: int) -> None:
-        stored.append(batch)
-
-    names: dict[str, Any] = {
-        "ledger": ledger,
-        "storage": storage,
-        "store": store,
-        "batches": [1, 2, 3],
-    }
+def test_every_code_block_of_client_guide_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """And does what it says: two holds, a capture with a higher fence, an upload, batches, two charges."""
+    monkeypatch.chdir(tmp_path)
+    ledger, storage, stored, charge = Recorder(), Recorder(), [], AsyncMock()
+    names: dict[str, Any] = {}
     assert len(BLOCKS) == 6
     for block in BLOCKS:
-        code = compile(block, str(PAGE), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-        outcome = eval(code, names)  # noqa: S307 - our own page
-        if inspect.isawaitable(outcome):
-            await outcome
-    await names["hf"].aclose()
-    assert [name for name, _ in ledger.calls] == ["capture", "capture"]
-    assert ledger.calls[0][1] < ledger.calls[1][1]
+        exec(compile(block, str(PAGE), "exec"), names)  # noqa: S102 - our own page
+        # Only now: the first block is a complete program.
+        names.update(
+            ledger=ledger, storage=storage, store=stored.append, batches=[1, 2, 3], charge=charge
+        )
+    names["hf"].close()
+    asyncio.run(names["main"]())
+    first, second = capsys.readouterr().out.splitlines()
+    ((call, fence),) = ledger.calls
+    assert (first, call) == ("only one worker is here at a time", "capture")
+    assert fence > int(second.split()[-1])
     assert [name for name, _ in storage.calls] == ["upload"]
-    assert stored == [1, 2, 3]
+    assert (stored, charge.await_count) == ([1, 2, 3], 2)
     assert names["is_ours"] is True
 
 
 def test_names_in_client_guide_exist_in_library() -> None:
     """Every exception and function that it names is a name of the library."""
     named = set(re.findall(r"`(?:holdfast\.)?([A-Z]\w+)`", PAGE.read_text()))
-    for name in named - {"None", "SystemExit", "RuntimeError"}:
+    for name in named - {"None", "SystemExit", "RuntimeError", "TypeError"}:
         assert hasattr(holdfast, name), name

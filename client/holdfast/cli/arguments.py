@@ -16,7 +16,9 @@ from typing import Any, Final
 import click
 from click.types import FloatRange, StringParamType
 
+from holdfast.cli.output import print_notice
 from holdfast.reading.spelling import normalize_text
+from holdfast.runtime.durations import Seconds, describe_milliseconds, looks_like_milliseconds
 
 DATE_DIGITS: Final = 8
 SECOND_DIGITS: Final = (9, 10)
@@ -69,7 +71,7 @@ class SecondsRange(FloatRange):
             seconds = math.nan
         if math.isnan(seconds):
             self.fail(f"{value!r} is not a number of seconds, such as 30 or 0.5", param, ctx)
-        return float(super().convert(seconds, param, ctx))
+        return _confirm_seconds(float(super().convert(seconds, param, ctx)), param)
 
 
 class DurationType(click.ParamType[float]):
@@ -85,14 +87,22 @@ class DurationType(click.ParamType[float]):
     ) -> float:
         """Parse the argument into seconds, or raise a usage error."""
         text = normalize_text(str(value)).lower()
-        text += "s" if text.replace(".", "", 1).isdecimal() else ""
+        is_number = text.replace(".", "", 1).isdecimal()
+        text += "s" if is_number else ""
         if text.endswith("ago") or not _DURATION.fullmatch(text):
             self.fail(f"{value!r} is not a duration, such as 90m, 12h or 7d", param, ctx)
         seconds = _sum_duration(text)
         if not self._seconds_min <= seconds <= self._seconds_max:
             days_max = self._seconds_max // _UNIT_SECONDS["d"]
             self.fail(f"{value!r} is not between {self._seconds_min}s and {days_max}d", param, ctx)
-        return seconds
+        return _confirm_seconds(seconds, param) if is_number else Seconds(seconds)
+
+
+def _confirm_seconds(seconds: float, param: click.Parameter | None) -> Seconds:
+    """Warn of a number that looks like milliseconds. The library then does not warn again."""
+    if param is not None and looks_like_milliseconds(seconds):
+        print_notice(f"warning: {param.opts[-1]} {describe_milliseconds(seconds)}")
+    return Seconds(seconds)
 
 
 def _sum_duration(text: str) -> float:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
@@ -195,11 +194,6 @@ def connect_cluster(endpoints: str) -> holdfast.AsyncClient:
     """Create a client for a command that works only against a cluster."""
     require_cluster_address(endpoints)
     return connect(endpoints)
-
-
-def default_owner() -> str:
-    """Return the default lock owner, `hostname:pid`, which identifies the process but not the user."""
-    return f"{socket.gethostname()}:{os.getpid()}"
 
 
 def call_client_or_exit(

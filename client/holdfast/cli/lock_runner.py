@@ -29,6 +29,7 @@ from holdfast.cli.formatting import describe_ending, format_resolve_command
 from holdfast.cli.options import CommandFunction
 from holdfast.cli.output import print_notice
 from holdfast.options import LockKeywords
+from holdfast.results.refusals import describe_doubt
 from holdfast.runtime.boot_clock import boot_seconds
 
 TTL_SECONDS_DEFAULT: Final = 10.0
@@ -57,7 +58,7 @@ class LockCommandArguments:
     conflict_exit_code: int
     ttl: float
     grace: float
-    owner: str
+    owner: str | None
     options: LockKeywords = field(default_factory=LockKeywords)
     """Additional keyword arguments for `client.lock`."""
     quiet: bool = False
@@ -291,13 +292,14 @@ def describe_conflict(key: str, error: holdfast.NotAcquired) -> str:
     if isinstance(error, holdfast.AlreadyDone):
         return f"{error}: {error.result}"
     if isinstance(error, holdfast.InDoubt):
+        doubt = describe_doubt(error.keys, error.closed)
         if error.closed is not None and error.closed.by == "pending":
-            return f"{error}; a webhook or `holdfast reconcile` settles it"
+            return f"{doubt}; a webhook or `holdfast reconcile` settles it"
         command_line = format_resolve_command(
             key, None if error.closed is None else error.closed.token
         )
         return (
-            f"{error}. `holdfast explain` gives the cause, and `holdfast reconcile` settles the keys of `once`. "
+            f"{doubt}. `holdfast explain` gives the cause, and `holdfast reconcile` settles the keys of `once`. "
             f"To run the work again: {command_line} (if it was done, add --result TEXT)"
         )
     if isinstance(error, holdfast.KeyClosed):

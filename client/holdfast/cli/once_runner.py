@@ -24,6 +24,7 @@ from holdfast.flows import run_flow
 from holdfast.grant import hold_of
 from holdfast.once import OnceFunction, OnceKeywords
 from holdfast.once.serialization.results import ResultCodec
+from holdfast.results.refusals import describe_doubt
 
 NOT_DONE_EXIT_CODE: Final = 199
 """The exit code by which `--recover` allows another run. Shells, signals, interpreters and common tools do not fail with it."""
@@ -288,7 +289,7 @@ class _OnceRun:
         closed = getattr(error, "closed", None)
         if isinstance(error, holdfast.InDoubt) and not (closed and closed.by == "pending"):
             remedy = _format_remedy(key, closed and closed.token)
-            print_notice(f"{error}; the command was not run. {remedy}")
+            print_notice(f"{describe_doubt(error.keys, closed)}; the command was not run. {remedy}")
         elif isinstance(error, holdfast.InDoubt | holdfast.Pending):
             print_notice(f"{key!r} is pending at the provider; the command was not run")
         elif isinstance(error, holdfast.ResultNotReadable) and closed:

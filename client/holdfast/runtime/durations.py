@@ -42,10 +42,17 @@ def confirm_seconds(name: str, duration: Duration | None) -> float | None:
     if seconds is None or not looks_like_milliseconds(seconds):
         return seconds
     warn_at_caller(
-        f"{name}={seconds:.0f} is in seconds, which is {seconds / _HOUR:,.1f} hours; "
-        f"if you mean milliseconds, write {seconds / _MS_PER_SECOND:g}, and otherwise timedelta(seconds={seconds:.0f})"
+        f"{name}={describe_milliseconds(seconds)}, and otherwise timedelta(seconds={seconds:.0f})"
     )
     return Seconds(seconds)
+
+
+def describe_milliseconds(number: float) -> str:
+    """Return the warning for a number that looks like milliseconds, to follow the name of its option."""
+    return (
+        f"{number:.0f} is in seconds, which is {number / _HOUR:,.1f} hours; "
+        f"if you mean milliseconds, write {number / _MS_PER_SECOND:g}"
+    )
 
 
 def looks_like_milliseconds(number: float) -> bool:

@@ -2,4 +2,5 @@
 
 `scheduler.py` runs one real thread at a time, `node.py` is the in-memory lock table that the client calls, and `network.py`
 simulates the network between the two. `workload.py` has the calling threads, the faults and the invariants.
+`careless_tasks.py` is a workload of its own, for asyncio tasks that share the client.
 """

@@ -8,7 +8,7 @@ import click
 
 from holdfast.cli import exit_codes, lock_runner
 from holdfast.cli.arguments import SecondsRange
-from holdfast.cli.connection import default_owner, endpoints_option
+from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import owner_option
 
 
@@ -57,6 +57,6 @@ def elect(
         conflict_exit_code=exit_codes.CONFLICT,
         ttl=ttl,
         grace=grace,
-        owner=owner if owner is not None else default_owner(),
+        owner=owner,
     )
     raise click.exceptions.Exit(asyncio.run(lock_runner.run_under_lock(request)))

@@ -10,7 +10,7 @@ import click
 from holdfast import wire
 from holdfast.cli import lock_runner
 from holdfast.cli.arguments import SecondsRange
-from holdfast.cli.connection import default_owner, endpoints_option
+from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import owner_option
 from holdfast.options import LockKeywords
 
@@ -136,7 +136,7 @@ def lock(
         conflict_exit_code=conflict_exit_code,
         ttl=ttl,
         grace=grace,
-        owner=owner if owner is not None else default_owner(),
+        owner=owner,
         options=options,
         quiet=quiet,
     )

@@ -11,7 +11,7 @@ import msgspec
 from holdfast import wire
 from holdfast.cli import exit_codes, lock_runner, once_runner
 from holdfast.cli.arguments import DurationType
-from holdfast.cli.connection import default_owner, endpoints_option
+from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import owner_option
 from holdfast.keys import invalid_key_reason
 
@@ -160,7 +160,7 @@ def once(
         conflict_exit_code=conflict_exit_code,
         ttl=ttl,
         grace=grace,
-        owner=owner if owner is not None else default_owner(),
+        owner=owner,
         quiet=quiet,
     )
     request = once_runner.OnceCommandArguments(
