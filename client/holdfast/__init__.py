@@ -11,15 +11,7 @@ library is loaded when a client is made.
 from __future__ import annotations
 
 import importlib
-import os
-import sys
 from typing import TYPE_CHECKING
-
-if os.name != "posix":
-    # Checked first, because the imports below need POSIX clocks, signals and fork handlers.
-    raise ImportError(
-        f"Holdfast supports Linux and macOS, not {sys.platform}; use WSL or a Linux container"
-    )
 
 from holdfast import _moved
 from holdfast._version import __version__

@@ -1,4 +1,4 @@
-"""Entry points of the `holdfast` and `holdfast-jepsen` commands, which name any missing dependency."""
+"""Entry points of the `holdfast` and `holdfast-jepsen` commands, which name any missing dependency or unsupported system."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import sys
 from typing import Final
 
 from holdfast.extras import install_command
+from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
 
 GC_THRESHOLD: Final = 20_000
 """New objects between two garbage collections. With the default, revisiting imported objects takes a tenth of a start."""
@@ -18,6 +19,7 @@ GC_THRESHOLD: Final = 20_000
 
 def main() -> None:
     """Run the `holdfast` command and exit with its status."""
+    _exit_without_posix("holdfast")
     missing = [name for name in ("click", "rich") if importlib.util.find_spec(name) is None]
     if missing:
         sys.exit(
@@ -39,6 +41,7 @@ def main() -> None:
 
 def jepsen() -> None:
     """Run the test harness command and exit with its status."""
+    _exit_without_posix("holdfast-jepsen")
     if importlib.util.find_spec("holdfast_jepsen") is None:
         sys.exit(
             _print_error(
@@ -48,6 +51,12 @@ def jepsen() -> None:
         )
     # By name: as an import, everything that the harness imports would count as an import of the client.
     sys.exit(importlib.import_module("holdfast_jepsen.command").main())
+
+
+def _exit_without_posix(program: str) -> None:
+    if not HAS_POSIX:
+        remedy = "on this system, use the Python client, or a node's web console at /ui/"
+        sys.exit(_print_error(explain_missing_posix(f"{program}: the command", remedy)))
 
 
 def _print_error(message: str) -> int:

@@ -70,7 +70,8 @@ class Ledger:
 
         Raises:
             UnsafeFile: Other processes could open the SQLite file without seeing the writes of this one.
-            Unsuitable: The PostgreSQL role may not use or create the tables, or several schemas could be meant.
+            Unsuitable: The PostgreSQL role may not use or create the tables, or several schemas could be meant; or
+                the target is a SQLite file on Windows.
             ValueError: The URL names an asynchronous driver, or a table of the application conflicts with the ledger's.
         """
         self._warned_currencies: set[str] = set()

@@ -27,6 +27,7 @@ from websockets.uri import parse_uri
 
 from holdfast.connection.stream_frames import decode_frame
 from holdfast.protocol import stream_wire
+from holdfast.runtime.posix import HAS_POSIX
 from holdfast.runtime.signals import is_from_signal_handler
 
 try:
@@ -85,7 +86,8 @@ class DirectStream:
         self._protocol = ClientProtocol(uri, max_size=RESPONSE_BYTES_MAX, logger=_SILENT_LOGGER)
         tls = (settings.tls or _default_tls_context()) if uri.secure else None
         self._socket = _connect(parent.peer_address, tls, uri.host, seconds)
-        self._descriptor = self._socket.fileno() if tls is None else None
+        # On Windows a socket's number is no file descriptor, so `os.write` could reach an unrelated file.
+        self._descriptor = self._socket.fileno() if tls is None and HAS_POSIX else None
         self.close: Final = weakref.finalize(self, self._socket.close)
         """A function that closes the socket. It also runs when the stream is dropped, as at the end of its thread."""
         self.close.atexit = False

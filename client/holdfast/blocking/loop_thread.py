@@ -20,7 +20,7 @@ import functools
 import logging
 import threading
 import weakref
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast.blocking.driver import BlockingDriver
@@ -29,6 +29,7 @@ from holdfast.client import AsyncClient
 from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
 from holdfast.runtime.clock import BootClock
+from holdfast.runtime.posix import HAS_POSIX
 from holdfast.runtime.threads import CALLBACK_EXECUTOR, DNS_EXECUTOR, is_patched_by_gevent
 
 if TYPE_CHECKING:
@@ -47,6 +48,8 @@ T = TypeVar("T")
 
 SHUTDOWN_SECONDS: Final = 10.0
 """How long closing waits for the event loop thread to end before leaving it to die with the process."""
+INTERRUPT_CHECK_SECONDS: Final = 0.1
+"""The longest delay of Ctrl-C during a blocking call on Windows."""
 
 CLOSED_MESSAGE: Final = "the client was closed"
 FORKED_MESSAGE: Final = (
@@ -70,7 +73,7 @@ class LoopThread:
         if is_patched_by_gevent():
             self._start_under_gevent(prepare)
         else:
-            self._start(prepare)
+            self._start(prepare, settings)
         _threads.add(self)
 
     def _create_client(
@@ -81,9 +84,11 @@ class LoopThread:
         self.core: ClientCore = self.client._current_core()  # noqa: SLF001 - both APIs drive one core
         self.driver: BlockingDriver = BlockingDriver(self, self.core)
 
-    def _start(self, prepare: Callable[[asyncio.AbstractEventLoop], None]) -> None:
+    def _start(
+        self, prepare: Callable[[asyncio.AbstractEventLoop], None], settings: Settings
+    ) -> None:
         CALLBACK_EXECUTOR.prestart_thread()
-        prepare(_new_loop())
+        prepare(_new_loop() if HAS_POSIX else _new_windows_loop(settings))
         # A daemon: a process that ends without `close` must not hang on it; its session ends by the TTL.
         self._thread = threading.Thread(target=self._run_loop, name="holdfast", daemon=True)
         try:
@@ -127,7 +132,7 @@ class LoopThread:
         call = CrossThreadCall(work, undo_result, self._calls, self._new_queue)
         try:
             self._submit_call(call)
-            outcome, error = call.done.get()
+            outcome, error = call.done.get() if HAS_POSIX else _wait_in_slices(call.done)
         except BaseException:
             self.call_soon(CrossThreadCall.cancel_or_undo, call)
             raise
@@ -202,9 +207,29 @@ class LoopThread:
             self._loop.close()
 
 
+def _wait_in_slices(done: OutcomeQueue) -> Outcome:
+    """Wait for the outcome of a call on Windows, where Python handles a signal only after a wait has returned."""
+    while True:
+        try:
+            return done.get(timeout=INTERRUPT_CHECK_SECONDS)
+        except Empty:
+            continue
+
+
 def _new_loop() -> asyncio.AbstractEventLoop:
-    """Create an event loop whose default executor keeps working after the main thread has ended."""
-    loop = asyncio.new_event_loop()
+    return _replace_default_executor(asyncio.new_event_loop())
+
+
+def _new_windows_loop(settings: Settings) -> asyncio.AbstractEventLoop:
+    if settings.store is not None:
+        # psycopg listens only on a selector. Windows limits that to 512 sockets, too few for the waiters of a cluster on HTTP.
+        return _replace_default_executor(asyncio.SelectorEventLoop())
+    # Created on the main thread, the default loop would take the signal wake-ups away from the program's own loop.
+    return DNS_EXECUTOR.submit(_new_loop).result()
+
+
+def _replace_default_executor(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop:
+    """Give an event loop a default executor that keeps working after the main thread has ended."""
     plain = loop.run_in_executor
 
     def run_in_executor(executor: Any, work: Any, *arguments: Any) -> asyncio.Future[Any]:

@@ -20,6 +20,7 @@ import aiohttp
 from holdfast.connection import credentials
 from holdfast.connection.transport import NotSent
 from holdfast.reading.certificate_dates import earliest_expiry_ms
+from holdfast.runtime.posix import HAS_POSIX
 
 _NO_SUCH_NAME: Final = {
     getattr(socket, name) for name in ("EAI_NONAME", "EAI_NODATA") if hasattr(socket, name)
@@ -51,7 +52,7 @@ def classify_connect_error(endpoint: str, error: Exception) -> NotSent:
         return NotSent(message, is_tls_failure=True)
     if isinstance(cause, socket.gaierror):
         return NotSent(message, is_lasting=cause.errno in _NO_SUCH_NAME, may_be_starting=True)
-    if isinstance(cause, OSError) and cause.errno == errno.ECONNREFUSED:
+    if _is_refused(cause):
         return NotSent(
             message, is_lasting=True, may_be_starting=True, remedy=local_cluster_hint(endpoint)
         )
@@ -76,6 +77,13 @@ def is_closed_after_handshake(endpoint: str, error: Exception) -> bool:
     is_reset = isinstance(error, aiohttp.ClientOSError) and error.errno == errno.ECONNRESET
     return endpoint.startswith("https:") and (
         is_disconnect or is_reset or _is_tls_alert(error.__cause__)
+    )
+
+
+def _is_refused(error: object) -> bool:
+    """Return whether a connection was refused. On Windows only the class may say so, with the number of another error."""
+    return isinstance(error, ConnectionRefusedError) or (
+        isinstance(error, OSError) and error.errno == errno.ECONNREFUSED
     )
 
 
@@ -107,9 +115,11 @@ def describe_connect_error(error: Exception) -> str:
         return f"TLS handshake failed: {(cause.reason or str(cause)).replace('_', ' ').lower()}"
     if not isinstance(cause, OSError):
         return str(error) or "the connection timed out"
-    if cause.errno is not None and cause.errno > 0:
+    if _is_refused(cause):
+        return "Connection refused"
+    if HAS_POSIX and cause.errno is not None and cause.errno > 0:
         return os.strerror(cause.errno)
-    return cause.strerror or str(cause)  # resolver errors have their own error numbers
+    return cause.strerror or str(cause)  # resolvers and Windows have their own error numbers
 
 
 def local_cluster_hint(endpoint: str) -> str:
@@ -119,4 +129,5 @@ def local_cluster_hint(endpoint: str) -> str:
         is_local = host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
         is_local = False
-    return "`holdfast up` starts a cluster on this machine" if is_local else ""
+    where = "on this machine" if HAS_POSIX else "on Linux or macOS, or in WSL"
+    return f"`holdfast up` starts a cluster {where}" if is_local else ""

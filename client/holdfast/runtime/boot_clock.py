@@ -1,7 +1,10 @@
 """The monotonic clock of client and server, which keeps running while the machine is suspended.
 
-Linux uses CLOCK_BOOTTIME, because CLOCK_MONOTONIC stops in suspend. On macOS, CLOCK_MONOTONIC keeps running. The epoch is
-arbitrary, so use the clock for durations only.
+Linux uses CLOCK_BOOTTIME, because CLOCK_MONOTONIC stops in suspend. On macOS, CLOCK_MONOTONIC keeps running. Windows uses
+`perf_counter`, which is QueryPerformanceCounter and counts standby and hibernation. Its `monotonic` would not do: before
+Python 3.13 it advances in steps of 15.6 ms, which is most of the margin of a short lease.
+
+The epoch is arbitrary, so use the clock for durations only.
 """
 
 from __future__ import annotations
@@ -10,13 +13,23 @@ import time
 from functools import partial
 from typing import Final
 
-BOOT_CLOCK_ID: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""The `time.clock_gettime` id of the boot clock, whose readings are comparable between processes on one machine."""
+BOOT_CLOCK_ID: Final[int | None] = getattr(
+    time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None)
+)
+"""The `time.clock_gettime` id of the boot clock, or None on Windows. Readings are comparable between processes on one machine."""
 
 
 # `partial` avoids a Python frame; the clock is read dozens of times per log entry.
-boot_seconds: Final[partial[float]] = partial(time.clock_gettime, BOOT_CLOCK_ID)
+boot_seconds: Final[partial[float]] = (
+    partial(time.perf_counter)
+    if BOOT_CLOCK_ID is None
+    else partial(time.clock_gettime, BOOT_CLOCK_ID)
+)
 """A function that returns the seconds since boot."""
 
-boot_ns: Final[partial[int]] = partial(time.clock_gettime_ns, BOOT_CLOCK_ID)
+boot_ns: Final[partial[int]] = (
+    partial(time.perf_counter_ns)
+    if BOOT_CLOCK_ID is None
+    else partial(time.clock_gettime_ns, BOOT_CLOCK_ID)
+)
 """A function that returns the nanoseconds since boot."""

@@ -59,7 +59,7 @@ class _Process:
 
 def _map_fork_marker() -> mmap.mmap | None:
     """Return memory that the kernel clears in every forked child, or None if it cannot."""
-    if sys.platform != "linux":
+    if sys.platform != "linux" or not hasattr(mmap, "MAP_PRIVATE"):
         return None
     marker = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE)
     # An emulator may accept any advice without following it, so invalid advice must fail.
@@ -142,5 +142,6 @@ class ProcessLocal(Generic[T]):
         prevent_garbage_collection(*self._values.values())
 
 
-os.register_at_fork(after_in_child=count_forks)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=count_forks)
 atexit.register(count_forks)  # a child forked in C may exit without having called Holdfast

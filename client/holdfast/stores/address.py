@@ -20,7 +20,9 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, unquote_plus
 
 from holdfast import wire
+from holdfast.errors import Unsuitable
 from holdfast.extras import install_command
+from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
 from holdfast.stores import capabilities
 from holdfast.stores.store_address import (
     SqlEngine,
@@ -54,6 +56,10 @@ _HOSTS: Final = re.compile(r"(?P<before>[^:]+://([^:/]*(:[^@]*)?@)?)(?P<hosts>[^
 _HOST: Final = re.compile(r"(\[(?P<ipv6>[^\]]+)\]|(?P<name>[^:\[\]]+))(:(?P<port>[0-9]{1,5}))?")
 
 EXAMPLES: Final = "http://host:7601, memory://, sqlite:///locks.db, postgresql+psycopg://host/name, redis://host:6379/0"
+_REMEDY_WITHOUT_POSIX: Final = (
+    "on this system, use memory:// for the threads and tasks of one process, or postgresql://host/name, redis://host:6379/0 "
+    "or a cluster (http://host:7601) for several processes"
+)
 
 
 def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> StoreAddress | None:
@@ -63,6 +69,7 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
         ValueError: The scheme is unknown, or the address is invalid for its store.
         TypeError: `endpoints` is not an address.
         ModuleNotFoundError: The store needs an extra that is not installed.
+        Unsuitable: The store does not run on this operating system.
     """
     engine = None
     if isinstance(endpoints, SqlUrl | SqlEngine):
@@ -96,8 +103,10 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
             "direct= applies only to PostgreSQL behind a pooler; remove it from this address"
         )
     fence_floor = 0 if floor is None else _parse_fence_floor(floor)
+    has_file = kind == "memory" and parse_memory_store_path(url) is not None
+    if not HAS_POSIX and (has_file or kind in ("sqlite", "unix")):
+        raise Unsuitable(explain_missing_posix(mask_passwords(url), _REMEDY_WITHOUT_POSIX))
     if kind == "memory":
-        has_file = parse_memory_store_path(url) is not None
         memory = capabilities.MEMORY_WITH_FILE if has_file else capabilities.MEMORY
         return StoreAddress(url, mask_passwords(url), memory, fence_floor)
     if kind == "sqlite":
@@ -293,6 +302,7 @@ def capabilities_of(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> Capa
     Raises:
         ValueError: The address is invalid.
         ModuleNotFoundError: The store needs an extra that is not installed.
+        Unsuitable: The store does not run on this operating system.
     """
     address = parse_store_address(endpoints)
     return capabilities.CLUSTER if address is None else address.capabilities

@@ -205,7 +205,8 @@ POSTGRESQL: Final = Capabilities(
         "renewal; until then a key can have two holders.",
         "fairness": "In the order of arrival. A waiter that died is skipped when its session expires.",
         "waiting": "LISTEN/NOTIFY with the driver psycopg. Behind a pooler such as PgBouncer a waiter polls every 50 ms, "
-        "unless the address names the server itself: `?direct=host:port`.",
+        "unless the address names the server itself: `?direct=host:port`. So does the asynchronous client on the default event "
+        "loop of Windows.",
     },
 )
 REDIS: Final = Capabilities(

@@ -8,11 +8,14 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 from typing import TYPE_CHECKING, Final
 
+from holdfast.runtime.posix import HAS_POSIX
 from holdfast.stores.fence_recovery import next_fence
+
+if HAS_POSIX:  # otherwise the address is refused
+    import fcntl
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, Final
@@ -18,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import Engine, event
 
 from holdfast.errors import Unsuitable
+from holdfast.runtime.posix import HAS_POSIX
 from holdfast.stores.sql import poolers
 from holdfast.stores.sql.engines import describe_driver_error
 
@@ -65,7 +65,7 @@ def _apply_defaults(connection: Any, named: dict[str, Any]) -> None:
     """
     if named.get("prepare_threshold", 0) is None:
         connection.prepare_threshold = None
-    if sys.platform != "linux" or "tcp_user_timeout" not in named:
+    if not hasattr(socket, "TCP_USER_TIMEOUT") or "tcp_user_timeout" not in named:
         return
     with socket.socket(fileno=os.dup(connection.fileno())) as line:
         tcp = socket.IPPROTO_TCP
@@ -161,6 +161,13 @@ def _probe_async_engine(given: Engine) -> tuple[dict[str, Any], list[tuple[str, 
         finally:
             await copy.dispose()
 
+    def run_probe() -> tuple[dict[str, Any], list[tuple[str, ...]]]:
+        # psycopg refuses the default event loop of Windows.
+        with asyncio.Runner(
+            loop_factory=None if HAS_POSIX else asyncio.SelectorEventLoop
+        ) as runner:
+            return runner.run(probe())
+
     # The caller's thread may be running a loop.
     with _report_hook_errors(given), ThreadPoolExecutor(1) as thread:
-        return thread.submit(lambda: asyncio.run(probe())).result()
+        return thread.submit(run_probe).result()

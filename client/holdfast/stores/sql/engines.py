@@ -20,7 +20,9 @@ from urllib.parse import unquote
 from sqlalchemy import create_engine, event
 from sqlalchemy.exc import DisconnectionError
 
+from holdfast.errors import Unsuitable
 from holdfast.runtime import forks
+from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
 from holdfast.stores.sql import files, sqlite_pool
 
 if TYPE_CHECKING:
@@ -110,11 +112,14 @@ def open_sqlite(
 
     `lock_ms` is the busy timeout, and `refuse` builds the exception for an unsafe file. If the file is replaced, the engine
     calls `on_replaced` and opens the new file. If `on_replaced` is None, it refuses all further use, because data has been
-    lost.
+    lost. Without POSIX calls, a file raises `Unsuitable`.
     """
     file = _sqlite_path_from_url(url)
     if file is None:
         options["pool_size"] = 1  # an in-memory database is private to its connection
+    elif not HAS_POSIX:
+        remedy = "on this system, use postgresql://host/name, or :memory: for a ledger in tests"
+        raise Unsuitable(explain_missing_posix(f"the SQLite file {file}", remedy))
     engine = create_engine(
         url,
         poolclass=sqlite_pool.SqlitePool,

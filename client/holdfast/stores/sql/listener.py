@@ -2,6 +2,7 @@
 
 Notifications are only an optimization: while the connection is down, waiters poll. The listener uses the engine's settings.
 Behind a pooler it needs `?direct=` with the server's address, because LISTEN would otherwise stay on a shared connection.
+psycopg cannot listen on the proactor event loop, which is the default of Windows, so waiters on that loop always poll.
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ class NotificationListener:
 
     async def ensure_listening(self) -> bool:
         """Start listening if necessary, and return whether notifications are being received."""
+        if isinstance(asyncio.get_running_loop(), getattr(asyncio, "ProactorEventLoop", ())):
+            return False
         if self._task is None:
             self._task = asyncio.create_task(self._listen_with_reconnect(), name="holdfast: listen")
         await self._connect_attempted.wait()

@@ -15,7 +15,6 @@ Invariants:
 
 from __future__ import annotations
 
-import fcntl
 import os
 import struct
 import sys
@@ -29,6 +28,10 @@ from sqlalchemy import event
 from sqlalchemy.pool import QueuePool
 
 from holdfast.runtime.forks import ProcessLocal
+from holdfast.runtime.posix import HAS_POSIX
+
+if HAS_POSIX:  # otherwise only databases in memory are opened
+    import fcntl
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -228,4 +231,5 @@ def _try_set_reader_lock(descriptor: int, *, is_locked: bool) -> bool:
     return True
 
 
-os.register_at_fork(before=_pause_for_fork, after_in_parent=_resume_after_fork)
+if HAS_POSIX:
+    os.register_at_fork(before=_pause_for_fork, after_in_parent=_resume_after_fork)

@@ -1,0 +1,18 @@
+"""Detection of the POSIX calls that Windows lacks, and the refusal of the features that need them.
+
+The calls are detected, not the name of the system, so that tests can remove them on Linux.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+from typing import Final
+
+HAS_POSIX: Final = hasattr(os, "register_at_fork") and importlib.util.find_spec("fcntl") is not None
+"""Whether the system has forks and file locks. `fcntl` alone proves nothing: some programs install a stub of it on Windows."""
+
+
+def explain_missing_posix(feature: str, remedy: str) -> str:
+    """Return the message that refuses a feature on a system without POSIX calls."""
+    return f"{feature} needs Linux or macOS (on Windows: WSL or a Linux container); {remedy}"
