@@ -232,8 +232,11 @@ class _LockLossInterrupter:
             if self._is_running:
                 self._has_interrupted = True
                 grant.mark_failed()  # the interrupt is suppressed before it reaches the lock
-                # A real signal also interrupts blocking system calls, such as socket reads.
-                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+                if hasattr(signal, "pthread_kill"):
+                    # A real signal also interrupts blocking system calls, such as socket reads.
+                    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
+                else:  # Windows ends a sleep, but lets other system calls finish first
+                    signal.raise_signal(signal.SIGINT)
 
     @contextmanager
     def allow_interrupt(self) -> Iterator[None]:

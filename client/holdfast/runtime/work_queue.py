@@ -7,7 +7,7 @@ Python's fork hooks clear that table:
     time 1  the process forks in C, as uWSGI does; the child's new threads reuse that thread's stack
     time 2  a lock is released in the child, the interpreter follows the overwritten record, and the child crashes
 
-So idle threads wait on a pipe there.
+So idle threads wait on a pipe there. Windows has no forks, and its pipes are too small for a full queue.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ import sys
 import weakref
 from collections import deque
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+
+from holdfast.runtime.posix import HAS_POSIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -44,7 +46,8 @@ def has_greenlets() -> bool:
 
 def new_work_queue(standard: Callable[[], WorkQueue[T]]) -> WorkQueue[T]:
     """Return a `PipeQueue` where it is needed, or else a `standard` one. A greenlet must not block on a pipe."""
-    return PipeQueue() if sys.version_info >= (3, 13) and not has_greenlets() else standard()
+    may_crash_after_fork = HAS_POSIX and sys.version_info >= (3, 13)
+    return PipeQueue() if may_crash_after_fork and not has_greenlets() else standard()
 
 
 class PipeQueue(Generic[T]):
