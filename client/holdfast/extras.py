@@ -6,6 +6,7 @@ installed distribution and fetches only what the extra adds.
 
 from __future__ import annotations
 
+import importlib.util
 from typing import Final
 
 DISTRIBUTION: Final = "holdfast-locks"
@@ -14,3 +15,23 @@ DISTRIBUTION: Final = "holdfast-locks"
 def install_command(extras: str) -> str:
     """Return the pip command that installs the given comma-separated extras."""
     return f"pip install '{DISTRIBUTION}[{extras}]'"
+
+
+def advise_default_driver(database: str, address: str) -> str:
+    """Return the advice to write `address`, which names no driver, and to install Holdfast's driver if it is missing."""
+    is_missing = database == "postgresql" and importlib.util.find_spec("psycopg") is None
+    return f"write {address}" + (f" and run {install_command('postgres')}" if is_missing else "")
+
+
+def missing_driver_error(database: str, driver: str) -> ModuleNotFoundError:
+    """Return the error for a SQL address whose driver is not installed. Only psycopg comes with an extra."""
+    if driver == "psycopg":
+        remedy = install_command("postgres")
+    else:
+        remedy = f"in its place, {advise_default_driver(database, f'{database}://')}"
+    if driver == "psycopg2":
+        remedy += ", or keep the address and run pip install psycopg2-binary"
+    return ModuleNotFoundError(
+        f"{database}+{driver}:// needs the driver {driver}, which is not installed: {remedy}",
+        name=driver,
+    )

@@ -76,6 +76,7 @@ class Database:
         Raises:
             NotImplementedError: The database is neither SQLite nor PostgreSQL.
             ValueError: The driver is asynchronous, or the address is invalid.
+            ModuleNotFoundError: The driver is not installed.
             TypeError: `target` names no database.
         """
         given = None
@@ -103,6 +104,7 @@ class Database:
             raise NotImplementedError(
                 f"the ledger runs on sqlite and postgresql, not on {self.dialect}"
             )
+        engines.require_driver(url)
         open_engine = _open_postgresql if self.dialect == "postgresql" else _open_sqlite
         self._engine: Final[Engine] = open_engine(url, lock_wait_ms)
         if given is not None:

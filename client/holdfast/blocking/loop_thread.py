@@ -88,7 +88,12 @@ class LoopThread:
         self, prepare: Callable[[asyncio.AbstractEventLoop], None], settings: Settings
     ) -> None:
         CALLBACK_EXECUTOR.prestart_thread()
-        prepare(_new_loop() if HAS_POSIX else _new_windows_loop(settings))
+        loop = _new_loop() if HAS_POSIX else _new_windows_loop(settings)
+        try:
+            prepare(loop)
+        except Exception:  # such as an unusable address
+            loop.close()
+            raise
         # A daemon: a process that ends without `close` must not hang on it; its session ends by the TTL.
         self._thread = threading.Thread(target=self._run_loop, name="holdfast", daemon=True)
         try:

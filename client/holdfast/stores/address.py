@@ -21,7 +21,7 @@ from urllib.parse import quote, unquote_plus
 
 from holdfast import wire
 from holdfast.errors import Unsuitable
-from holdfast.extras import install_command
+from holdfast.extras import advise_default_driver, install_command, missing_driver_error
 from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
 from holdfast.stores import capabilities
 from holdfast.stores.store_address import (
@@ -49,6 +49,7 @@ SCHEMA_BYTES_MAX: Final = 63
 _PASSWORD: Final = re.compile(r"(?<=://)([^:/?@]*):(.*)@")
 _PASSWORD_IN_QUERY: Final = re.compile(r"(?<=[?&])((?:ssl)?password)=[^&]*")
 _CREDENTIALS: Final = re.compile(r"(?<=://)([^:/?@]*):([^?]*)@")
+_ASYNCPG_SSL: Final = re.compile(r"(?<=[?&])ssl=")
 _DIRECT: Final = re.compile(
     r"(?P<host>\[[^\]]+\]|[^:/\[\]]+)(:(?P<port>\d{1,5}))?(/(?P<database>[^/]+))?"
 )
@@ -121,13 +122,13 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
     if kind == "postgresql":
         url = normalize_sql_url(url)
         shown = mask_passwords(url)
-        _require_package("sqlalchemy", "postgres", shown)
         driver = _scheme(url).partition("+")[2] or "psycopg"
         if driver not in POSTGRES_DRIVERS:
-            raise ValueError(
-                f"{scheme}:// is not supported: write postgresql://{_strip_scheme(shown)}"
-            )
+            raise ValueError(f"{scheme}:// is not supported: {_advise_plain_address(url)}")
+        if driver == "psycopg2" and importlib.util.find_spec(driver) is None:
+            raise missing_driver_error(kind, driver)
         _require_package(driver, "postgres", shown)
+        _require_package("sqlalchemy", "postgres", shown)
         url, schema = split_postgres_url(f"postgresql+{driver}://{_strip_scheme(url)}")
         where = None if direct is None else _parse_pooler_bypass_address(direct)
         return StoreAddress(url, shown, capabilities.POSTGRESQL, fence_floor, where, schema, engine)
@@ -189,7 +190,7 @@ def unpack_sqlalchemy_object(given: SqlUrl | SqlEngine) -> tuple[str, Any]:
         if schema is not None:
             rest += f"{'&' if '?' in rest else '?'}schema={quote(schema, safe='')}"
     if driver == "asyncpg":
-        rest = re.sub(r"(?<=[?&])ssl=", "sslmode=", rest)
+        rest = _ASYNCPG_SSL.sub("sslmode=", rest)
     scheme = kind if driver in ("", *ASYNCIO_DRIVERS) else f"{kind}+{driver}"
     return f"{scheme}://{rest}", engine
 
@@ -251,8 +252,8 @@ def normalize_sql_url(url: str) -> str:
     kind, _, driver = scheme.partition("+")
     if driver in ASYNCIO_DRIVERS:
         raise ValueError(
-            f"{scheme}:// names an asyncio driver, which Holdfast does not use, even in asyncio programs: write "
-            f"{kind}://{_strip_scheme(mask_passwords(url))}"
+            f"{scheme}:// names an asyncio driver, which Holdfast does not use, even in asyncio programs: "
+            f"{_advise_plain_address(url)}"
         )
     if scheme == "postgresql" and importlib.util.find_spec("psycopg") is not None:
         url = f"postgresql+psycopg://{_strip_scheme(url)}"  # SQLAlchemy's default driver varies
@@ -265,6 +266,13 @@ def normalize_sql_url(url: str) -> str:
     if name and not name.startswith(("/", ":memory:")):
         name = str(Path.cwd() / name)
     return before + slashes + prefix + name + question + query
+
+
+def _advise_plain_address(url: str) -> str:
+    """Return the advice to write a SQL address without its driver, and with libpq's name for asyncpg's TLS option."""
+    kind = _scheme(url).partition("+")[0]
+    rest = _ASYNCPG_SSL.sub("sslmode=", _strip_scheme(mask_passwords(url)))
+    return advise_default_driver(kind, f"{kind}://{rest}")
 
 
 def mask_passwords(url: str) -> str:
@@ -315,8 +323,9 @@ def _scheme(address: str) -> str:
 
 
 def _normalize_postgres_scheme(url: str) -> str:
-    """Rewrite the common `postgres://` scheme to `postgresql://`, which SQLAlchemy requires."""
-    return f"postgresql://{_strip_scheme(url)}" if _scheme(url) == "postgres" else url
+    """Rewrite the common `postgres://` and `postgres+driver://` to `postgresql`, which SQLAlchemy requires."""
+    kind, plus, driver = _scheme(url).partition("+")
+    return f"postgresql{plus}{driver}://{_strip_scheme(url)}" if kind == "postgres" else url
 
 
 def _strip_scheme(url: str) -> str:

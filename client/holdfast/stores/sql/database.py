@@ -113,6 +113,7 @@ class Database:
     def __init__(self, address: StoreAddress, pool_size: Callable[[str], int]) -> None:
         """Create the engine without connecting. `pool_size` gives the number of connections for a dialect."""
         url = make_url(address.url)
+        engines.require_driver(url)
         self._address = address
         self._shown = address.shown
         self._pool_size = pool_size(url.get_backend_name())

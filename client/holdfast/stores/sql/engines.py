@@ -18,9 +18,10 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 from sqlalchemy import create_engine, event
-from sqlalchemy.exc import DisconnectionError
+from sqlalchemy.exc import DisconnectionError, NoSuchModuleError
 
 from holdfast.errors import Unsuitable
+from holdfast.extras import advise_default_driver, missing_driver_error
 from holdfast.runtime import forks
 from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
 from holdfast.stores.sql import files, sqlite_pool
@@ -61,6 +62,22 @@ Not 40003, which says "unknown", and not 57P01: a server that is stopped while i
 _SQLITE_BUSY: Final = 5
 _SQLITE_FULL: Final = 13
 """The SQLite error code for a full disk. Like "busy", it means that a COMMIT had no effect."""
+
+
+def require_driver(url: URL) -> None:
+    """Load the driver of a URL. Raise `ValueError` if it is unknown, or `ModuleNotFoundError` if it is not installed."""
+    database, _, driver = url.drivername.partition("+")
+    try:
+        url.get_dialect().import_dbapi()
+    except NoSuchModuleError as error:
+        advice = advise_default_driver(database, f"{database}://")
+        raise ValueError(
+            f"{url.drivername}:// names an unknown driver: in its place, {advice}"
+        ) from error
+    except ModuleNotFoundError as error:
+        if not driver and database == "sqlite":
+            raise  # this Python was built without sqlite3
+        raise missing_driver_error(database, driver or "psycopg") from error
 
 
 def default_libpq_parameters(url: URL, *, connect_seconds: int, silence_ms: int) -> dict[str, Any]:

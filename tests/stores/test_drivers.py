@@ -1,0 +1,93 @@
+"""The remedy for a SQL address that names a driver, in the store and in the ledger."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+
+import pytest
+
+import holdfast
+from holdfast.stores.address import parse_store_address
+from holdfast_ledger.database import Database
+
+EXTRA = "pip install 'holdfast-locks[postgres]'"
+PSYCOPG2 = ", or keep the address and run pip install psycopg2-binary"
+ON_STORE_AND_LEDGER = pytest.mark.parametrize("open_database", [holdfast.connect, Database])
+"""Neither connects to the address."""
+
+
+@ON_STORE_AND_LEDGER
+@pytest.mark.parametrize(
+    ("address", "missing", "kind", "remedy"),
+    [
+        (
+            "postgresql+psycopg2://h/n",
+            "psycopg2",
+            ModuleNotFoundError,
+            f"write postgresql://{PSYCOPG2}",
+        ),
+        (
+            "postgres+psycopg2://h/n",
+            "psycopg2",
+            ModuleNotFoundError,
+            f"write postgresql://{PSYCOPG2}",
+        ),
+        (
+            "postgresql+psycopg2://h/n",
+            "psycopg2 psycopg",
+            ModuleNotFoundError,
+            f"write postgresql:// and run {EXTRA}{PSYCOPG2}",
+        ),
+        ("postgresql+psycopg://h/n", "psycopg", ModuleNotFoundError, f"not installed: {EXTRA}"),
+        ("postgres://h/n", "psycopg psycopg2", ModuleNotFoundError, f"not installed: {EXTRA}"),
+        (
+            "postgresql+asyncpg://u:pw@h/n?ssl=require",
+            "",
+            ValueError,
+            "write postgresql://u:***@h/n?sslmode=require",
+        ),
+        (
+            "postgres+asyncpg://h/n",
+            "psycopg",
+            ValueError,
+            f"write postgresql://h/n and run {EXTRA}",
+        ),
+        ("sqlite+aiosqlite:///a.db", "psycopg", ValueError, "write sqlite:///a.db"),
+        ("sqlite+typo:///a.db", "", ValueError, "write sqlite://"),
+        (
+            "sqlite+pysqlcipher:///a.db",
+            "sqlcipher3 pysqlcipher3",
+            ModuleNotFoundError,
+            "write sqlite://",
+        ),
+    ],
+)
+def test_unusable_driver_is_refused_with_the_exact_remedy(
+    monkeypatch, open_database, address, missing, kind, remedy
+):
+    for module in missing.split():
+        monkeypatch.setitem(sys.modules, module, None)
+    with pytest.raises(kind) as raised:
+        open_database(address)
+    assert str(raised.value).endswith(remedy)
+
+
+@ON_STORE_AND_LEDGER
+@pytest.mark.parametrize("driver", ["pg8000", "typo"])
+def test_other_postgres_driver_is_refused_with_the_plain_scheme(monkeypatch, open_database, driver):
+    monkeypatch.setitem(sys.modules, driver, None)
+    with pytest.raises((ValueError, ModuleNotFoundError), match=r"write postgresql://(h/n)?$"):
+        open_database(f"postgresql+{driver}://h/n")
+
+
+def test_short_postgres_scheme_keeps_its_driver():
+    assert parse_store_address("postgres+psycopg2://h/n").url == "postgresql+psycopg2://h/n"
+
+
+def test_blocking_client_closes_its_event_loop_if_the_driver_is_unusable(monkeypatch):
+    loop = asyncio.new_event_loop()
+    monkeypatch.setattr(asyncio, "new_event_loop", lambda: loop)
+    with pytest.raises(ValueError, match="unknown driver"):
+        holdfast.connect_sync("sqlite+typo:///a.db").acquire_lock("k")
+    assert loop.is_closed()
