@@ -9,12 +9,15 @@ from __future__ import annotations
 import importlib.util
 from typing import Final
 
+from holdfast.runtime.posix import HAS_POSIX
+
 DISTRIBUTION: Final = "holdfast-locks"
 
 
 def install_command(extras: str) -> str:
     """Return the pip command that installs the given comma-separated extras."""
-    return f"pip install '{DISTRIBUTION}[{extras}]'"
+    quote = "'" if HAS_POSIX else '"'  # cmd.exe passes single quotes on
+    return f"pip install {quote}{DISTRIBUTION}[{extras}]{quote}"
 
 
 def advise_default_driver(database: str, address: str) -> str:

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import aiohttp
 import pytest
 
+from holdfast import extras
 from holdfast.connection import connect_errors
 
 PROGRAM = Path(__file__).with_name("windows_program.py")
@@ -88,6 +89,11 @@ def test_libraries_work_and_files_and_server_are_refused_without_posix_calls(tmp
     ]
     assert all("postgresql://" in remedy for _, remedy in refusals[:-1])
     assert not list(tmp_path.iterdir())
+
+
+def test_install_advice_has_double_quotes_without_posix_calls(monkeypatch):
+    monkeypatch.setattr(extras, "HAS_POSIX", False)
+    assert extras.install_command("redis") == 'pip install "holdfast-locks[redis]"'
 
 
 def test_command_is_refused_without_posix_calls():

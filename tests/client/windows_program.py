@@ -1,6 +1,7 @@
 """Programs that use Holdfast without the calls that Windows lacks: `python windows_program.py SCENARIO ARGUMENT...`.
 
-`tests/` must be on the PYTHONPATH. A scenario fails by an exception. On Windows, or under Wine, the programs run with nothing removed.
+`tests/` must be on the PYTHONPATH. A scenario fails by an exception.
+On Windows, or under Wine, the programs run with nothing removed.
 """
 
 from __future__ import annotations
@@ -84,6 +85,11 @@ def remove_posix_calls():
     asyncio.new_event_loop = asyncio.events.new_event_loop = ProactorEventLoop
 
 
+def wait_for_fence(client, key):
+    with client.lock(key, wait=WITHIN_SECONDS) as grant:
+        return grant.fence
+
+
 def use_blocking_client(address, key, **options):
     import holdfast
 
@@ -99,13 +105,9 @@ def use_blocking_client(address, key, **options):
         assert fences == sorted(set(fences))
         assert signal.set_wakeup_fd(-1) == -1, "the client has taken the signal wake-ups"
 
-        def wait_for_lock():
-            with other.lock(key, wait=WITHIN_SECONDS) as grant:
-                return grant.fence
-
         assert hf.acquire_lock(key)
         assert not other.acquire_lock(key, wait=0.05)
-        waiter = pool.submit(wait_for_lock)
+        waiter = pool.submit(wait_for_fence, other, key)
         assert hf.release_lock(key)
         assert waiter.result() > fences[-1]
         if not address.startswith("redis"):
@@ -184,9 +186,9 @@ def use_postgres(address):
             guard.raise_floor(connection, "engine", grant.fence)
             assert guard.highest(connection, "engine") == grant.fence
         with hf.lock("engine"):
-            waiter = pool.submit(other.acquire_lock, "engine", wait=WITHIN_SECONDS)
+            waiter = pool.submit(wait_for_fence, other, "engine")
             block_until(lambda: connection.execute(listeners).fetchall())
-        assert waiter.result()
+        assert waiter.result() > grant.fence
 
 
 def use_ledger(target):
