@@ -54,6 +54,7 @@ class ProactorEventLoop(asyncio.SelectorEventLoop):
         super().close()
 
     def add_reader(self, *_):
+        logging.getLogger(__name__).error("a descriptor was added to the proactor event loop")
         raise NotImplementedError
 
     add_writer = add_signal_handler = add_reader
@@ -134,7 +135,10 @@ async def use_async_client(address, key, **options):
                 return grant.fence
 
         async with hf.lock(key) as first:
-            assert not await other.acquire_lock(key, wait=0.05)
+            assert not await other.acquire_lock(
+                key
+            )  # connects, so that the next call has time to wait
+            assert not await other.acquire_lock(key, wait=0.1)
             waiter = asyncio.create_task(wait_for_lock())
         assert await waiter > first.fence
         if not str(address).startswith("redis"):

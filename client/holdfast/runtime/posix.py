@@ -5,11 +5,19 @@ The calls are detected, not the name of the system, so that tests can remove the
 
 from __future__ import annotations
 
-import importlib.util
 import os
 from typing import Final
 
-HAS_POSIX: Final = hasattr(os, "register_at_fork") and importlib.util.find_spec("fcntl") is not None
+
+def _has_file_locks() -> bool:
+    try:
+        import fcntl
+    except ImportError:
+        return False
+    return hasattr(fcntl, "flock")
+
+
+HAS_POSIX: Final = hasattr(os, "register_at_fork") and _has_file_locks()
 """Whether the system has forks and file locks. `fcntl` alone proves nothing: some programs install a stub of it on Windows."""
 
 
