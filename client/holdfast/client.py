@@ -104,6 +104,8 @@ def connect(
 ) -> AsyncClient:
     """Create an asynchronous client for use with `async with`. No connection is opened yet.
 
+    Every duration of the client and its locks is a number of seconds or a `timedelta`.
+
     With asyncio, the client calls the callbacks on its event loop.
 
     Args:
@@ -129,7 +131,7 @@ def connect(
     Raises:
         ValueError: An argument is invalid.
         TypeError: `endpoints` is None or no address, or is omitted while `HOLDFAST_ENDPOINTS` is not set.
-        Unsuitable: The store does not meet `require`.
+        Unsuitable: The store does not meet `require`, or needs Linux or macOS.
     """
     return AsyncClient(
         settings_of(

@@ -10,6 +10,7 @@ The ledger needs no connection to the cluster and stores no timestamps.
 from __future__ import annotations
 
 import logging
+from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Final, Self
 
@@ -57,7 +58,7 @@ class Ledger:
         self,
         target: Target,
         *,
-        lock_wait_ms: int = LOCK_WAIT_MS,
+        lock_wait_ms: int | timedelta = LOCK_WAIT_MS,
         on_refused: Callable[[Stale], object] | None = None,
     ) -> None:
         """Open the ledger, create its tables if they are missing, and migrate those of an earlier release.
@@ -75,6 +76,8 @@ class Ledger:
             ValueError: The URL names an asynchronous driver, or a table of the application conflicts with the ledger's.
         """
         self._warned_currencies: set[str] = set()
+        if isinstance(lock_wait_ms, timedelta):
+            lock_wait_ms = round(lock_wait_ms / timedelta(milliseconds=1))
         self._database = Database(target, lock_wait_ms=lock_wait_ms)
         try:
             self._guard = SqlGuard(self._database.prepare(), on_refused=on_refused)

@@ -74,3 +74,12 @@ def test_advice_for_guesses_names_only_existing_commands():
     advised = re.findall(r"'holdfast (\w+)", " ".join(app._ADVICE_BY_GUESS.values()))
     assert set(advised) <= commands
     assert commands.isdisjoint(app._ADVICE_BY_GUESS)
+
+
+@pytest.mark.parametrize(
+    ("option", "count"),
+    [("--ttl=30000", 1), ("--retain=60000", 1), ("--retain=50m", 0), ("--ttl=3600", 0)],
+)
+def test_duration_that_looks_like_milliseconds_is_warned_of_once(option, count, tmp_path):
+    result = run("once", "-q", f"--endpoints=sqlite:///{tmp_path}/locks.db", option, "k", "true")
+    assert (result.exit_code, result.stderr.count("if you mean milliseconds")) == (0, count)

@@ -15,6 +15,7 @@ from holdfast.blocking.lock import BlockingLock
 from holdfast.contrib.leading import Leadership
 from holdfast.runtime.mistakes import LockDecorator
 from holdfast.sessions import context_holds
+from holdfast_ledger import AsyncLedger
 
 SECOND = timedelta(seconds=1)
 
@@ -60,6 +61,12 @@ class TestUnawaitedCalls:
             count = method.__code__.co_argcount - 1 - len(method.__defaults__ or ())
             with pytest.raises(TypeError, match=r"write `await`.*connect_sync"):
                 bool(method(*[None] * count, **required))
+
+    async def test_unawaited_lookup_in_the_ledger_does_not_count_as_a_payment(self):
+        async with AsyncLedger(":memory:", lock_wait_ms=SECOND) as ledger:
+            with pytest.raises(TypeError, match="was not awaited"):
+                bool(ledger.payment("p-1"))
+            assert not await ledger.payment("p-1")
 
     async def test_comparison_of_an_unawaited_call_with_false_raises(self, client):
         with pytest.raises(TypeError, match="was not awaited"):
