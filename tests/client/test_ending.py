@@ -42,12 +42,13 @@ def is_quiet() -> bool:
 async def test_a_dropped_client_is_closed_when_it_is_collected(cluster: Any) -> None:
     """Forgotten without `aclose`: its session must not be renewed for ever by tasks that nobody can reach."""
     client = holdfast.connect(cluster.urls)
-    await client.lock("k").acquire()
+    assert await client.acquire_lock("k")
+    assert await client.release_lock("k")
     gone = weakref.ref(client)
     del client
     gc.collect()
     assert gone() is None
-    await until(lambda: not cluster.holds)
+    await until(lambda: cluster.calls("sessions/close"))
     await until(is_quiet)
 
 

@@ -233,7 +233,7 @@ def test_cli_ignores_credential_variables_for_sqlite_url(
 ) -> None:
     """Whoever has a credential in the environment can use `sqlite://` all the same."""
     url = f"sqlite:///{tmp_path}/locks.db"
-    done = CliRunner().invoke(command, ["ls", "--endpoints", url, "--json"], env=files)
+    done = CliRunner().invoke(command, ["lock", "--endpoints", url, "k", "true"], env=files)
     assert done.exit_code == 0, done.output
 
 
