@@ -52,6 +52,11 @@ OWN_RELEASE_SECONDS: Final = 0.05
 STARTUP_RETRY_SECONDS: Final = 0.5
 """The delay between attempts to reach a cluster that may still be starting."""
 
+MISSING_VALUE_MESSAGE: Final = (
+    "the key %r seems to be built from None or from an object without an id, so workers may lock different keys for the same "
+    "work; check the values in it"
+)
+
 
 class BlockingAcquire(NamedTuple):
     """An acquire of a blocking caller, which takes delivery on its own thread, and the attempt that it has made there."""
@@ -93,6 +98,8 @@ class Acquirer:
         for key in keys:
             if (reason := invalid_key_reason(key)) is not None:
                 raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
+            if "None" in key or " at 0x" in key:
+                self._holds.warn_once(MISSING_VALUE_MESSAGE, key)
         is_holding = self._holds.is_holding(holder)
         if is_holding:
             self._holds.raise_if_self_deadlock(keys, options, holder, self._settings)

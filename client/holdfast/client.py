@@ -495,7 +495,7 @@ class AsyncClient(ClusterCalls):
         """
         client, holder = self._current_core().holds.client, self._task_holder()
         record = record_acquire(client, to_key_tuple(key), holder)
-        call = self._acquire_without_block(record, wait, max_hold, holder)
+        call = self._acquire_lock(record, wait, max_hold, holder)
         return UnawaitedCall(call, "acquire_lock")
 
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> Coroutine[Any, Any, bool]:
@@ -516,7 +516,7 @@ class AsyncClient(ClusterCalls):
         found = core.holds.find_hold_to_release(key, self._task_holder())
         if failed and not isinstance(found, str):
             found.mark_failed()
-        return UnawaitedCall(self._release_or_log_reason(key, found), "release_lock")
+        return UnawaitedCall(self._release_lock(key, found), "release_lock")
 
     def grant_of(self, key: str) -> AsyncGrant | None:
         """Look up the caller's grant from `acquire_lock`, for example to read its fence.
@@ -584,7 +584,7 @@ class AsyncClient(ClusterCalls):
             core.sessions.closing_caller = self._task_holder()
         await core.sessions.aclose()
 
-    async def _acquire_without_block(
+    async def _acquire_lock(
         self,
         record: AcquireRecord,
         wait: Duration | None,
@@ -605,7 +605,7 @@ class AsyncClient(ClusterCalls):
         core.holds.finish_manual_acquire(hold, record, self)
         return True
 
-    async def _release_or_log_reason(self, key: str | Grant, found: Hold | str) -> bool:
+    async def _release_lock(self, key: str | Grant, found: Hold | str) -> bool:
         if isinstance(found, str):
             log_nothing_released(key, found)
             return False

@@ -23,7 +23,16 @@ def test_key_with_an_empty_part_is_warned_of(key, capsys):
 
 
 @pytest.mark.parametrize(
-    "key", ["k", "a/2026-12-27T03:00.csv", "a_b:c=d", "s3://b/c", "a/1B2M2Y8AsgTpgAmY7PhCfg=="]
+    "key",
+    [
+        "k",
+        "a/2026-12-27T03:00.csv",
+        "a_b:c=d",
+        "s3://b/c",
+        "h/[::1]",
+        "pi_3Ab-_x",
+        "a/1B2M2Y8AsgTpgAmY7PhCfg==",
+    ],
 )
 def test_key_without_an_empty_part_is_not_warned_of(key, capsys):
     lock_runner.warn_of_empty_key_part(key)

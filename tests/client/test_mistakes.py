@@ -201,9 +201,12 @@ class TestCallers:
         assert pool(hf.release_lock, winner)
         assert "cannot tell" not in caplog.text
 
-    @pytest.mark.parametrize("is_same_caller", [False, True])
+    @pytest.mark.parametrize(
+        ("is_same_caller", "warning"),
+        [(False, "cannot tell whether"), (True, "itself still holds")],
+    )
     def test_release_that_may_belong_to_a_refused_acquire_is_logged_once(
-        self, hf, pool, caplog, is_same_caller
+        self, hf, pool, caplog, is_same_caller, warning
     ):
         run = (lambda call, key: call(key)) if is_same_caller else pool
         assert run(hf.acquire_lock, "k")
@@ -212,7 +215,35 @@ class TestCallers:
         for _ in range(2):
             assert [run(hf.acquire_lock, "k") for _ in range(2)] == [True, False]
             assert run(hf.release_lock, "k")
-        assert caplog.text.count("cannot tell which of the two calls") == 1
+        assert [warning in each for each in caplog.messages] == [True]
+
+    def test_release_after_an_ignored_refusal_says_that_the_work_was_unprotected(
+        self, hf, holdfast_cluster, caplog
+    ):
+        with holdfast_cluster.connect_sync().lock("k"):
+            assert (hf.acquire_lock("k"), hf.release_lock("k")) == (False, False)
+        assert "has run without the lock" in caplog.text
+
+    @pytest.mark.parametrize("value", [None, object()], ids=["None", "object"])
+    def test_key_from_a_missing_value_is_logged_once(self, hf, caplog, value):
+        for key in ("payments/1", f"payments/{value}", f"{value}collectPayment"):
+            with hf.lock(key):
+                pass
+        assert [f"'payments/{value}' seems" in each for each in caplog.messages] == [True]
+
+    @pytest.mark.parametrize("is_annotated", [False, True])
+    def test_empty_value_from_recover_is_logged_unless_an_annotation_allows_it(
+        self, hf, caplog, is_annotated
+    ):
+        def charge():
+            raise ConnectionError
+
+        charge.__annotations__ = {"return": bool} if is_annotated else {}
+        work = hf.once("k", recover=lambda: False)(charge)
+        with pytest.raises(ConnectionError):
+            work()
+        assert work() is False
+        assert ("recover returned False" in caplog.text) is not is_annotated
 
     def test_refusal_at_the_start_of_a_large_batch_is_remembered(self, hf, pool):
         assert pool(hf.acquire_lock, "0")

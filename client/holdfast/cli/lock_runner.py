@@ -40,8 +40,10 @@ WAIT_NOTICE_SECONDS: Final = 2.0
 """Delay before a terminal user is notified that the command is waiting for the lock."""
 _EMPTY_KEY_PART: Final = re.compile(r"(^|[-/:._=@|,#])([-/:._=@|,#]|$)")
 """A separator at an end of a key, or beside another one."""
-_HARMLESS_SEPARATORS: Final = re.compile(r"(?<=\w)://(?=\w)|(?<=[A-Za-z0-9+/]{16})==?$")
-"""The scheme separator of a URL, and the padding of a Base64 digest."""
+_HARMLESS_SEPARATORS: Final = re.compile(
+    r"(?<=\w)://(?=\w)|(?<=[A-Za-z0-9+/]{16})==?$|\[[0-9a-f:]+\]|(?<=[A-Za-z0-9])(-_|_-)(?=[A-Za-z0-9])"
+)
+"""The scheme separator of a URL, the padding of a Base64 digest, an IPv6 address, and a mixed pair inside a random id."""
 
 
 @dataclass(frozen=True, slots=True)

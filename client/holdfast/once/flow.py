@@ -78,6 +78,9 @@ class OnceDefinition(Protocol):
     def warn_of_unverified_attempt(self, key: str, period: int) -> None:
         """Log, once for each verification period, that the body runs for a key whose record may be missing."""
 
+    def warn_of_empty_finding(self, key: str, found: object) -> None:
+        """Log that an empty value from `recover` counts as a result, unless the function has a return annotation."""
+
     def build_recover_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Return the call of `recover` for the arguments of the body."""
 
@@ -246,6 +249,8 @@ class OnceCall:
                 f"recover returned {found!r}, which {function.name} cannot return, so {self.keys[0]!r} is not settled; "
                 "return holdfast.NOT_DONE if the work did not happen"
             )
+        if not found:
+            function.warn_of_empty_finding(self.keys[0], found)
         return found
 
     def _raise_if_pending(self) -> None:

@@ -264,6 +264,17 @@ class OnceFunction:
                 key,
             )
 
+    def warn_of_empty_finding(self, key: str, found: object) -> None:
+        """Log that an empty value from `recover` counts as a result, unless the function has a return annotation."""
+        if signature_of(self.body).return_annotation is inspect.Signature.empty:
+            log.warning(
+                "recover returned %r, so %r counts as done and %s will not run; if the work did not happen, return "
+                "holdfast.NOT_DONE and resolve the key, and otherwise give the function a return annotation",
+                found,
+                key,
+                self.name,
+            )
+
     @property
     def has_recover(self) -> bool:
         """Whether the function can look up what an attempt did."""

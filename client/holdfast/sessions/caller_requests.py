@@ -36,7 +36,6 @@ class AcquireRecord:
         "client",
         "count",
         "is_delegated",
-        "is_repeated",
         "keys",
         "previous",
         "token",
@@ -51,8 +50,6 @@ class AcquireRecord:
         self.token: int | None = None
         self.is_delegated: bool = False
         """Whether a thread has made the call for a task. The thread's context may go on to serve other tasks."""
-        self.is_repeated: bool = False
-        """Whether the caller has requested the key again while it held it."""
         self.previous: AcquireRecord | None = previous
         self.count: int = 1 if previous is None else previous.count + 1
         if self.count > RECORDS_PER_CONTEXT_MAX:

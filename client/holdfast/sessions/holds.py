@@ -52,6 +52,18 @@ HELD_BY_OTHER_CLIENT_MESSAGE: Final = (
     "this client does not hold it, but another client of this process does, and goes on renewing it; "
     "create one client for the program, and release a lock on the client that acquired it"
 )
+REFUSED_CALLER_MESSAGE: Final = (
+    "this client does not hold it, because the caller's acquire_lock failed; any work since then has run without the lock, "
+    "so work and release only after True"
+)
+REPEATED_ACQUIRE_MESSAGE: Final = (
+    "acquire_lock(%r) failed because the caller itself still holds the lock, which its next release_lock frees; "
+    "if an earlier release is missing, write `with client.lock(key)`"
+)
+UNCLEAR_RELEASE_MESSAGE: Final = (
+    "release_lock(%r) cannot tell whether its caller acquired the lock or was refused, and releases it. That is safe if your code "
+    "releases only after acquire_lock has returned True; otherwise two workers may now run at once"
+)
 
 _client_ids: Final = itertools.count(1)
 _registries: Final[set[weakref.ref[HoldRegistry]]] = set()
@@ -82,7 +94,7 @@ class HoldRegistry:
         self._tasks: weakref.WeakSet[asyncio.Task[object]] = weakref.WeakSet()
         self._lost: dict[str, str] = {}  # loss reasons by key
         self._refused_keys: deque[str] = deque(maxlen=REFUSALS_REMEMBERED_MAX)
-        self._has_warned_of_unclear_release = False
+        self._warnings: set[str] = set()
         _registries.add(weakref.ref(self, _registries.discard))
 
     def __len__(self) -> int:
@@ -127,12 +139,14 @@ class HoldRegistry:
         for key in record.keys:
             self._refused_keys.append(key)
             for hold in self.manual_holds_on(key):
-                if (
-                    hold.record is not None
-                    and hold.caller is record.caller()
-                    and is_in_context(hold)
-                ):
-                    hold.record.is_repeated = True
+                if hold.caller is record.caller() and is_in_context(hold):
+                    self.warn_once(REPEATED_ACQUIRE_MESSAGE, key)
+
+    def warn_once(self, message: str, key: str) -> None:
+        """Log a likely mistake with a key, unless this client has logged one of its kind. A correct program may look the same."""
+        if message not in self._warnings:
+            self._warnings.add(message)
+            log.warning("%s. This is logged once", message % (key,))
 
     def manual_grants(self) -> list[Hold]:
         """Return the valid holds that were acquired by `acquire_lock`."""
@@ -176,13 +190,10 @@ class HoldRegistry:
             return hold if hold in self._holds else key.lost_reason or NOT_HELD_MESSAGE
         own = self.find_manual_hold(key, caller)
         if own is not None and (isinstance(caller, asyncio.Task) or is_in_context(own)):
-            if own.record is not None and own.record.is_repeated:
-                self._warn_of_unclear_release(key)
             return own
         held = self.manual_holds_on(key)
-        has_requested = own is None and (
-            find_acquire_record(self.client, key, caller) or is_remembered(self.client, key, caller)
-        )
+        record = find_acquire_record(self.client, key, caller)
+        has_requested = own is None and (record or is_remembered(self.client, key, caller))
         if len(held) == 1 and not has_requested and self._may_take_over(key, held[0]):
             return held[0]
         if held:
@@ -190,7 +201,9 @@ class HoldRegistry:
                 f"{describe_holder(held[0].caller)} holds the lock, and the caller's own acquire does not; to release "
                 "another caller's lock, call release_lock with its grant"
             )
-        return self._explain_missing_hold(key)
+        reason = self._explain_missing_hold(key)
+        is_refused = record is not None and record.token is None
+        return REFUSED_CALLER_MESSAGE if is_refused and reason == NOT_HELD_MESSAGE else reason
 
     def _may_take_over(self, key: str, hold: Hold) -> bool:
         """Return whether a caller without a known request may release a hold, and warn if that is uncertain.
@@ -202,18 +215,8 @@ class HoldRegistry:
         is_refused_string = any(each is key for each in refused)
         is_granted_string = hold.record is not None and hold.record.keys[0] is key
         if is_refused_string == is_granted_string and refused:
-            self._warn_of_unclear_release(key)
+            self.warn_once(UNCLEAR_RELEASE_MESSAGE, key)
         return is_granted_string or not is_refused_string
-
-    def _warn_of_unclear_release(self, key: str) -> None:
-        if not self._has_warned_of_unclear_release:
-            self._has_warned_of_unclear_release = True
-            log.warning(
-                "release_lock(%r) frees a lock for which an acquire_lock was refused, and cannot tell which of the two calls it "
-                "belongs to; if it was the refused one, two workers may now run at once. Release only after acquire_lock has "
-                "returned True, or write `with client.lock(key)`. This is logged once",
-                key,
-            )
 
     def _explain_missing_hold(self, key: str) -> str:
         for hold in [
