@@ -580,8 +580,6 @@ class AsyncClient(ClusterCalls):
             core.loop.bind_running_loop()
         self._is_closed = True
         self._finalizer.detach()
-        if core.sessions.closing_thread is None:  # a blocking client knows its own caller
-            core.sessions.closing_caller = self._task_holder()
         await core.sessions.aclose()
 
     async def _acquire_lock(

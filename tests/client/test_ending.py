@@ -214,7 +214,6 @@ _, status = os.waitpid(pid, 0)
 
 told = {"status": status, "again": hf.acquire_lock("again"), "release": hf.release_lock("parent"),
         "failed": hf.grant_of("again").renewals_failed}
-hf.release_lock("again")
 hf.close()
 print(json.dumps(told))
 """
@@ -283,7 +282,6 @@ _, status = os.waitpid(pid, 0)
 
 async def go_on():
     assert await hf.acquire_lock("again")
-    assert await hf.release_lock("again") and await hf.release_lock("parent")
     await hf.aclose()
 
 loop.run_until_complete(go_on())
@@ -313,7 +311,7 @@ async def parent():
         if pid == 0:
             os._exit(in_child(grant))
         _, status = os.waitpid(pid, 0)
-        held = await hf.acquire_lock("of-the-child") and await hf.release_lock("of-the-child")
+        held = await hf.acquire_lock("of-the-child")
         print(json.dumps({"child": status, "remaining": grant.remaining() > 5, "own": held}))
     await hf.aclose()
 
@@ -322,7 +320,7 @@ def in_child(grant):
         assert grant.remaining() == 0.0
         assert grant.lost_code is holdfast.LossCode.FORKED
         assert await hf.acquire_lock("parent") is False
-        assert await hf.acquire_lock("of-the-child") and await hf.release_lock("of-the-child")
+        assert await hf.acquire_lock("of-the-child")
         await hf.aclose()
         return 0
     asyncio.events._set_running_loop(None)  # what is left of the parent's loop

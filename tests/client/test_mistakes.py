@@ -128,10 +128,14 @@ class TestObjectsThatAreAlwaysTrue:
 
 
 class TestCallers:
-    def test_close_before_the_release_is_logged(self, hf, caplog):
-        with hf:
-            assert hf.acquire_lock("k")
-        assert "closed before release_lock was called for 'k'" in caplog.text
+    def test_release_after_the_acquiring_client_was_closed_names_that_cause(
+        self, hf, holdfast_cluster, caplog
+    ):
+        with holdfast_cluster.connect_sync() as for_one_call:
+            assert for_one_call.acquire_lock("closed early")
+        assert caplog.text == ""
+        assert hf.release_lock("closed early") is False
+        assert "a client that did was closed" in caplog.text
 
     async def test_close_leaves_the_lock_of_another_running_task_to_expire(
         self, hf, holdfast_cluster

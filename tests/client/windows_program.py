@@ -221,7 +221,6 @@ def interrupt_wait():
             waiter.acquire_lock("k", wait=None)
         except KeyboardInterrupt:
             block_until(lambda: cluster.waiting("k") == 0)
-            assert holder.release_lock("k")
         else:
             raise AssertionError("the wait ended without an interrupt")
 

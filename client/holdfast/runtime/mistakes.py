@@ -134,7 +134,8 @@ class UnawaitedCall(Coroutine[Any, Any, T]):
     def __eq__(self, other: object) -> bool:
         return bool(self) is other if isinstance(other, bool) else self is other
 
-    __hash__ = object.__hash__
+    def __hash__(self) -> int:
+        return hash(self._call)
 
     def __repr__(self) -> str:
         return repr(self._call)

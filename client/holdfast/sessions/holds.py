@@ -16,7 +16,7 @@ import weakref
 from collections import deque
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from holdfast.errors import NotAcquired
+from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, hold_of
 from holdfast.results.locks import Holder
 from holdfast.sessions.caller_requests import find_acquire_record, is_remembered
@@ -52,6 +52,10 @@ HELD_BY_OTHER_CLIENT_MESSAGE: Final = (
     "this client does not hold it, but another client of this process does, and goes on renewing it; "
     "create one client for the program, and release a lock on the client that acquired it"
 )
+CLOSED_EARLY_MESSAGE: Final = (
+    "this client does not hold it, and a client that did was closed, which ended the lock; any work since then has run without it, "
+    "so keep one client open for the whole program"
+)
 REFUSED_CALLER_MESSAGE: Final = (
     "this client does not hold it, because the caller's acquire_lock failed; any work since then has run without the lock, "
     "so work and release only after True"
@@ -68,6 +72,8 @@ UNCLEAR_RELEASE_MESSAGE: Final = (
 _client_ids: Final = itertools.count(1)
 _registries: Final[set[weakref.ref[HoldRegistry]]] = set()
 """The registries of all clients. It is no `WeakSet`, which cannot be copied atomically."""
+_keys_of_closed_clients: Final[deque[str]] = deque(maxlen=LOST_REMEMBERED_MAX)
+"""The latest keys of `acquire_lock` whose client was closed before their release."""
 
 
 _finished_holders: Final[
@@ -252,6 +258,8 @@ class HoldRegistry:
             return False
         if MANUAL in hold.users and hold.state == "lost" and (loss := hold.find_loss()):
             self._remember_loss(hold.response.keys[0], loss[1])
+            if loss[0] is LossCode.CLOSED:
+                _keys_of_closed_clients.append(hold.response.keys[0])
         if hold.on_end is not None:
             hold.on_end(hold)
         return True
@@ -349,6 +357,8 @@ def log_nothing_released(key: str | Grant, reason: str) -> None:
     """
     if reason == NOT_HELD_MESSAGE and _is_held_by_any_client(key):
         reason = HELD_BY_OTHER_CLIENT_MESSAGE
+    elif reason == NOT_HELD_MESSAGE and key in _keys_of_closed_clients:
+        reason = CLOSED_EARLY_MESSAGE
     argument = "a grant" if isinstance(key, Grant) else repr(key)
     log.warning("release_lock(%s) has released nothing: %s", argument, reason)
 

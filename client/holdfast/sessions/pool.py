@@ -58,7 +58,7 @@ class SessionPool:
         self.closing_thread: threading.Thread | None = None
         """The thread that closes a blocking client. The other threads keep running."""
         self.closing_caller: object = None
-        """The task or thread that has called `close` or `aclose`; None at exit and after a garbage collection."""
+        """The task or thread that has called `close` of a blocking client."""
         self.is_collected: bool = False
         self.on_all_closed: Callable[[], Awaitable[None]] | None = None
         """A callback that is awaited after all sessions and connections have closed."""
@@ -208,8 +208,12 @@ class SessionPool:
                 describe_holder(kept[0].caller),
                 describe_grants(kept),
             )
-        if not has_failed:
-            self._warn_of_early_release(released)
+        if self.is_collected and released:
+            log.warning(
+                "a client was garbage-collected while it held %s, so other workers may take that now; "
+                "keep the client in a variable for as long as its locks are needed",
+                describe_grants(released),
+            )
         return kept
 
     def _is_at_work(self, hold: Hold, running: set[threading.Thread]) -> bool:
@@ -225,28 +229,11 @@ class SessionPool:
         thread = getattr(hold.holder, "thread", None)
         return thread in running and (hold.is_attempt or thread is not self.closing_thread)
 
-    def _warn_of_early_release(self, released: list[Hold]) -> None:
-        """Warn of locks that end with their client, although their caller may count on them."""
-        manual = [each for each in released if each.is_manual]
-        if self.is_collected and released:
-            log.warning(
-                "a client was garbage-collected while it held %s, so other workers may take that now; "
-                "keep the client in a variable for as long as its locks are needed",
-                describe_grants(released),
-            )
-        elif self.closing_caller is not None and manual:
-            log.warning(
-                "the client was closed before release_lock was called for %s, so other workers may take that now; "
-                "keep the client open for as long as its locks are needed",
-                describe_grants(manual),
-            )
-
     def schedule_close_after_gc(self) -> None:
         """Schedule the closing of a garbage-collected client's sessions. It runs on any thread and never blocks."""
         loop = self._loop
         if loop is None or self.is_closed:
             return
-        self.is_collected = True
         try:
             loop.call_soon_threadsafe(self._start_closing)
         except RuntimeError:  # that loop is closed: nothing is renewed, and the locks expire
