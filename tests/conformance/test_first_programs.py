@@ -86,8 +86,11 @@ async def test_task_can_hand_its_release_to_another_task_or_thread(hf, key):
     async def release(route):
         return await route(hf.release_lock, key)
 
+    assert hf.acquire_lock(key)  # the tasks inherit this context
+    assert hf.release_lock(key)
     for route in ROUTES:
         assert await asyncio.create_task(acquire())
+        assert hf.release_lock(key) is False
         assert await asyncio.create_task(release(route))
         assert not hf.is_locked(key)
 

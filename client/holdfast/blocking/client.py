@@ -61,7 +61,7 @@ from holdfast.runtime.functions import function_name, is_coroutine_or_generator
 from holdfast.runtime.mistakes import LockDecorator
 from holdfast.runtime.threads import new_caller_local
 from holdfast.sessions import holds
-from holdfast.sessions.caller_requests import record_acquire
+from holdfast.sessions.caller_requests import record_acquire, record_release
 from holdfast.sessions.hold import MANUAL, Hold
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
@@ -296,7 +296,7 @@ class Client(BlockingClusterCalls):
             record.remember_for_caller()
             if find_running_task() is None:
                 # A thread of a pool is not blocked by the holds of its earlier calls.
-                holder, record.is_delegated = ThreadHolderIdentity(), True
+                holder, record.is_hidden_from_tasks = ThreadHolderIdentity(), True
         options = manual_lock_options(wait, max_hold)
         hold = None
         try:
@@ -328,6 +328,8 @@ class Client(BlockingClusterCalls):
             return False
         if failed:
             found.mark_failed()
+        if found.record is not None:
+            record_release(found.record, self._find_caller())
         return thread.driver.release_innermost(found)
 
     @acts_for_task

@@ -35,7 +35,8 @@ class AcquireRecord:
         "caller",
         "client",
         "count",
-        "is_delegated",
+        "is_ended_by_close",
+        "is_hidden_from_tasks",
         "keys",
         "previous",
         "token",
@@ -48,8 +49,9 @@ class AcquireRecord:
         self.keys: tuple[str, ...] = keys
         self.caller: weakref.ref[object] = weakref.ref(caller)
         self.token: int | None = None
-        self.is_delegated: bool = False
-        """Whether a thread has made the call for a task. The thread's context may go on to serve other tasks."""
+        self.is_ended_by_close: bool = False
+        self.is_hidden_from_tasks: bool = False
+        """Whether the record says nothing about a task that meets it: it is in a pool thread's context, or notes a release."""
         self.previous: AcquireRecord | None = previous
         self.count: int = 1 if previous is None else previous.count + 1
         if self.count > RECORDS_PER_CONTEXT_MAX:
@@ -94,15 +96,28 @@ def record_acquire(client: int, keys: tuple[str, ...], caller: object) -> Acquir
     return record
 
 
+def record_release(granted: AcquireRecord, caller: object) -> None:
+    """Record that `caller` releases its own lock, so that its later child tasks may be handed other releases of the key."""
+    if granted.caller() is caller:
+        record = record_acquire(granted.client, granted.keys, caller)
+        record.token, record.is_hidden_from_tasks = granted.token, True
+
+
 def find_acquire_record(client: int, key: str, caller: object) -> AcquireRecord | None:
     """Return the latest acquire record for `key` in the current or an inherited context, or None."""
     each = _latest.get()
-    while each is not None:
-        is_match = key in each.keys and each.client == client
-        if is_match and not (each.is_delegated and isinstance(caller, asyncio.Task)):
-            break
+    while each is not None and not (key in each.keys and each.client == client):
         each = each.previous
-    return each
+    is_hidden = each is not None and each.is_hidden_from_tasks and isinstance(caller, asyncio.Task)
+    return None if is_hidden else each
+
+
+def is_ended_by_close(key: object) -> bool:
+    """Return whether the lock of this context's latest request for `key`, on any client, ended because that client was closed."""
+    each = _latest.get()
+    while each is not None and key not in each.keys:
+        each = each.previous
+    return each is not None and each.is_ended_by_close
 
 
 def is_remembered(client: int, key: str, caller: object) -> bool:

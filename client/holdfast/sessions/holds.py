@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, hold_of
 from holdfast.results.locks import Holder
-from holdfast.sessions.caller_requests import find_acquire_record, is_remembered
+from holdfast.sessions.caller_requests import find_acquire_record, is_ended_by_close, is_remembered
 from holdfast.sessions.context_holds import is_in_context
 from holdfast.sessions.hold import MANUAL, Hold
 
@@ -72,8 +72,6 @@ UNCLEAR_RELEASE_MESSAGE: Final = (
 _client_ids: Final = itertools.count(1)
 _registries: Final[set[weakref.ref[HoldRegistry]]] = set()
 """The registries of all clients. It is no `WeakSet`, which cannot be copied atomically."""
-_keys_of_closed_clients: Final[deque[str]] = deque(maxlen=LOST_REMEMBERED_MAX)
-"""The latest keys of `acquire_lock` whose client was closed before their release."""
 
 
 _finished_holders: Final[
@@ -258,8 +256,8 @@ class HoldRegistry:
             return False
         if MANUAL in hold.users and hold.state == "lost" and (loss := hold.find_loss()):
             self._remember_loss(hold.response.keys[0], loss[1])
-            if loss[0] is LossCode.CLOSED:
-                _keys_of_closed_clients.append(hold.response.keys[0])
+            if hold.record is not None:
+                hold.record.is_ended_by_close = loss[0] is LossCode.CLOSED
         if hold.on_end is not None:
             hold.on_end(hold)
         return True
@@ -357,7 +355,7 @@ def log_nothing_released(key: str | Grant, reason: str) -> None:
     """
     if reason == NOT_HELD_MESSAGE and _is_held_by_any_client(key):
         reason = HELD_BY_OTHER_CLIENT_MESSAGE
-    elif reason == NOT_HELD_MESSAGE and key in _keys_of_closed_clients:
+    elif reason == NOT_HELD_MESSAGE and is_ended_by_close(key):
         reason = CLOSED_EARLY_MESSAGE
     argument = "a grant" if isinstance(key, Grant) else repr(key)
     log.warning("release_lock(%s) has released nothing: %s", argument, reason)

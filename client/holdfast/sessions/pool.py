@@ -3,7 +3,7 @@
 * The first acquire opens the shared session. Concurrent acquires await the same opening, even if the first is cancelled.
 * When an event loop ends, the sessions and their open requests resume on the next one.
 * Sessions do not keep their client alive. A garbage-collected client closes them; otherwise its locks would be renewed for
-  ever. Only a lock of `acquire_lock` keeps its client, because its caller has no other object to keep.
+  ever. A lock of `acquire_lock` keeps its client, because its caller has no other object to keep.
 """
 
 from __future__ import annotations

@@ -224,7 +224,6 @@ class _Run:
             (direct_stream, "_connect", self.network.connect),
             (thread_streams, "CALLS_BEFORE_OPENING", 0),
             (holds, "_registries", set()),  # without the clients of earlier seeds
-            (holds, "_keys_of_closed_clients", []),
             (self.client, "_starting", ScheduledLock(scheduler)),
         ):
             stack.enter_context(patch.object(owner, name, value))
