@@ -13,7 +13,7 @@ import logging
 import sys
 import warnings
 from collections.abc import Coroutine
-from types import CoroutineType, MethodType
+from types import CoroutineType, FrameType, MethodType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar, cast
 
 from holdfast.runtime.functions import FunctionProxy
@@ -32,9 +32,13 @@ _OWN_PACKAGES: Final = ("holdfast", "holdfast_ledger")
 def warn_at_caller(message: str) -> None:
     """Issue a `RuntimeWarning` for the line of the program that has called Holdfast."""
     frame, level = inspect.currentframe(), 1
-    while frame and str(frame.f_globals.get("__name__")).partition(".")[0] in _OWN_PACKAGES:
+    while frame and _package_of(frame) in _OWN_PACKAGES:
         frame, level = frame.f_back, level + 1
     warnings.warn(message, RuntimeWarning, stacklevel=level)
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def refuse_plain_with(what: str) -> NoReturn:
@@ -123,7 +127,10 @@ class UnawaitedCall(Coroutine[Any, Any, T]):
         self._call.close()
 
     def __bool__(self) -> bool:
-        if inspect.getcoroutinestate(self._call) != inspect.CORO_CREATED:
+        frame = inspect.currentframe()
+        # In newer versions of Python, the `repr` of a task tests its coroutine, which may not have started yet.
+        is_asyncio = frame and frame.f_back and _package_of(frame.f_back) == "asyncio"
+        if is_asyncio or inspect.getcoroutinestate(self._call) != inspect.CORO_CREATED:
             return True
         self._call.close()  # Python's own warning would only repeat the error
         raise TypeError(
