@@ -170,7 +170,10 @@ class _Run:
         ports = Ports(self.scheduler, rng.random, sessions.__next__, LoopTransport(self.network))
         self.client = holdfast.Client(settings, lambda: ports)
         recover = self.recover if rng.random() < 0.5 else None
-        once = self.client.once("{key}", wait=WAIT_SECONDS, recover=recover, no_effect=Declined)
+        # Without `transaction=False`, a seed would run differently in a process that has imported Django.
+        once = self.client.once(
+            "{key}", wait=WAIT_SECONDS, recover=recover, no_effect=Declined, transaction=False
+        )
         self.charge = once(self.charge_body)
         self.locked = self.client.locked("{key}", wait=WAIT_SECONDS)(self.locked_body)
 
