@@ -316,20 +316,20 @@ class Client(BlockingClusterCalls):
     @share_docstring(AsyncClient.release_lock)
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> bool:
         """Release a lock that `acquire_lock` acquired, from any thread or signal handler."""
-        thread = self._loop_thread_if_running()
+        thread, caller = self._loop_thread_if_running(), self._find_caller()
         if thread is None:
             found: Hold | str = (
                 holds.NOT_HELD_MESSAGE if not self._is_child else holds.NOT_HELD_AFTER_FORK_MESSAGE
             )
         else:
-            found = thread.core.holds.find_hold_to_release(key, self._find_caller())
+            found = thread.core.holds.find_hold_to_release(key, caller)
         if thread is None or isinstance(found, str):
             holds.log_nothing_released(key, str(found))
             return False
         if failed:
             found.mark_failed()
         if found.record is not None:
-            record_release(found.record, self._find_caller())
+            record_release(found.record, caller)
         return thread.driver.release_innermost(found)
 
     @acts_for_task

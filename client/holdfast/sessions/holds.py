@@ -193,7 +193,10 @@ class HoldRegistry:
             hold = hold_of(key)
             return hold if hold in self._holds else key.lost_reason or NOT_HELD_MESSAGE
         own = self.find_manual_hold(key, caller)
-        if own is not None and (isinstance(caller, asyncio.Task) or is_in_context(own)):
+        # The context lists all of a thread's holds, so it is searched only if a refused caller could be meant.
+        if own is not None and (
+            isinstance(caller, asyncio.Task) or key not in self._refused_keys or is_in_context(own)
+        ):
             return own
         held = self.manual_holds_on(key)
         record = find_acquire_record(self.client, key, caller)
