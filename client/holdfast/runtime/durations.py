@@ -6,13 +6,13 @@ from datetime import timedelta
 from typing import Final, TypeAlias, overload
 
 from holdfast.runtime.mistakes import warn_at_caller
+from holdfast.wire import MS_PER_SECOND
 
 Duration: TypeAlias = float | timedelta
 """A number of seconds, or a `timedelta`."""
 
 _HOUR: Final = 3_600
 _DAY: Final = 24 * _HOUR
-_MS_PER_SECOND: Final = 1_000
 _ROUND_MS: Final = 500
 """People write milliseconds in steps of half a second, and seconds in steps of a minute."""
 
@@ -51,13 +51,16 @@ def describe_milliseconds(number: float) -> str:
     """Return the warning for a number that looks like milliseconds, to follow the name of its option."""
     return (
         f"{number:.0f} is in seconds, which is {number / _HOUR:,.1f} hours; "
-        f"if you mean milliseconds, write {number / _MS_PER_SECOND:g}"
+        f"if you mean milliseconds, write {number / MS_PER_SECOND:g}"
     )
 
 
 def looks_like_milliseconds(number: float) -> bool:
-    """Return whether a number is round as milliseconds of up to a day, and not as hours of a day or as days."""
-    if not _MS_PER_SECOND <= number <= _DAY * _MS_PER_SECOND or type(number) is Seconds:
+    """Return whether a number of seconds was probably meant as milliseconds.
+
+    That is a multiple of 500 from 1,000 to 86,400,000, except whole hours up to a day, and whole days up to a year.
+    """
+    if not MS_PER_SECOND <= number <= _DAY * MS_PER_SECOND or type(number) is Seconds:
         return False
     unit = _HOUR if number <= _DAY else _DAY
     is_round_as_seconds = number % unit == 0 and number <= 366 * _DAY

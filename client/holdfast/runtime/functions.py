@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from types import FrameType
 
 T = TypeVar("T")
 
@@ -61,6 +62,11 @@ def is_coroutine_or_generator(function: Callable[..., object]) -> bool:
 def function_name(function: Callable[..., object]) -> str:
     """Return the name of `function` for messages."""
     return getattr(function, "__qualname__", type(function).__name__)
+
+
+def package_of(frame: FrameType) -> str:
+    """Return the top-level package of the code that a frame runs."""
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 class FunctionProxy:

@@ -13,10 +13,10 @@ import logging
 import sys
 import warnings
 from collections.abc import Coroutine
-from types import CoroutineType, FrameType, MethodType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar, cast
+from types import CoroutineType, MethodType
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar
 
-from holdfast.runtime.functions import FunctionProxy
+from holdfast.runtime.functions import FunctionProxy, package_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator
@@ -32,13 +32,9 @@ _OWN_PACKAGES: Final = ("holdfast", "holdfast_ledger")
 def warn_at_caller(message: str) -> None:
     """Issue a `RuntimeWarning` for the line of the program that has called Holdfast."""
     frame, level = inspect.currentframe(), 1
-    while frame and _package_of(frame) in _OWN_PACKAGES:
+    while frame and package_of(frame) in _OWN_PACKAGES:
         frame, level = frame.f_back, level + 1
     warnings.warn(message, RuntimeWarning, stacklevel=level)
-
-
-def _package_of(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def refuse_plain_with(what: str) -> NoReturn:
@@ -129,7 +125,7 @@ class UnawaitedCall(Coroutine[Any, Any, T]):
     def __bool__(self) -> bool:
         frame = inspect.currentframe()
         # In newer versions of Python, the `repr` of a task tests its coroutine, which may not have started yet.
-        is_asyncio = frame and frame.f_back and _package_of(frame.f_back) == "asyncio"
+        is_asyncio = frame and frame.f_back and package_of(frame.f_back) == "asyncio"
         if is_asyncio or inspect.getcoroutinestate(self._call) != inspect.CORO_CREATED:
             return True
         self._call.close()  # Python's own warning would only repeat the error
@@ -161,5 +157,5 @@ def guard_unawaited_calls(cls: C) -> C:
     """Decorate a class so that each of its public `async def` methods returns an `UnawaitedCall`."""
     for name, member in list(vars(cls).items()):
         if not name.startswith("_") and inspect.iscoroutinefunction(member):
-            setattr(cls, name, cast("Any", _GuardedMethod(member)))
+            setattr(cls, name, _GuardedMethod(member))
     return cls

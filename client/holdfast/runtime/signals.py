@@ -8,6 +8,8 @@ import threading
 import traceback
 from typing import TYPE_CHECKING, Final
 
+from holdfast.runtime.functions import package_of
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
@@ -22,7 +24,7 @@ def is_from_signal_handler(error: BaseException) -> bool:
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if not frames or threading.current_thread() is not threading.main_thread():
         return False
-    return str(frames[-1].f_globals.get("__name__")).partition(".")[0] not in _IO_PACKAGES
+    return package_of(frames[-1]) not in _IO_PACKAGES
 
 
 def signals_to_handle(signals: Iterable[signal.Signals]) -> tuple[signal.Signals, ...]:
