@@ -8,7 +8,7 @@ import logging
 from collections import deque
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, Literal, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypedDict, Unpack
 
 from holdfast import tracing
 from holdfast.async_grant import retention_to_ms
@@ -100,6 +100,9 @@ def check_store_and_key(settings: Settings, key: object) -> None:
 class OnceFunction:
     """A function with the checked options of `once`, independent of a client."""
 
+    call_type: ClassVar[type[OnceCall]] = OnceCall
+    """The class whose flows a call runs."""
+
     def __init__(
         self,
         function: Callable[..., Any],
@@ -188,7 +191,7 @@ class OnceFunction:
             digest, kept, lookup=self._verify == "always", verify=self._verify is True
         )
         _ = self.codec
-        call = OnceCall(self, keys, options, Call(self.body, args, kwargs), arguments)
+        call = self.call_type(self, keys, options, Call(self.body, args, kwargs), arguments)
         call.client, call.session = client, self.transaction.find_session(arguments)
         if self._ambiguous_keys.is_watching:
             self._ambiguous_keys.warn_of_collision(keys[0], arguments)
@@ -206,7 +209,7 @@ class OnceFunction:
         options = self._options_for("any" if any_digest else self._digest(arguments))
         options = replace(options, lookup=True, any_digest=any_digest, is_rebuilt=True)
         _ = self.codec
-        call = OnceCall(self, keys, options, Call(self.body, args, kwargs), arguments)
+        call = self.call_type(self, keys, options, Call(self.body, args, kwargs), arguments)
         if self.transaction.parameter is None:  # a rebuilt call has no session among its arguments
             call.session = self.transaction.find_session(arguments)
         return call
