@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from holdfast.election import Election, Leader, Leadership
     from holdfast.lock import Lock
     from holdfast.once import DAY, NOT_DONE, NotDone
+    from holdfast.payments.outcomes import Declined, Outcome, Paid, Processing, Reversed
     from holdfast.portable import PortableRecord
     from holdfast.results.closed import Blocked, Checkpoint, ClosedPage, Closure, Doubt, Forced
     from holdfast.results.explanation import Blocker, Explanation
@@ -103,6 +104,7 @@ __all__ = [
     "ClusterInfo",
     "Credentials",
     "Deadlock",
+    "Declined",
     "Doubt",
     "Election",
     "Explanation",
@@ -131,10 +133,13 @@ __all__ = [
     "NotAllowed",
     "NotDone",
     "NotEnoughTime",
+    "Outcome",
+    "Paid",
     "PayloadMismatch",
     "Pending",
     "PortableRecord",
     "Previous",
+    "Processing",
     "ReconciledKey",
     "Reconciliation",
     "Record",
@@ -143,6 +148,7 @@ __all__ = [
     "Restarted",
     "ResultNotReadable",
     "ResultNotStorable",
+    "Reversed",
     "SessionLost",
     "SharedGrant",
     "UnknownOutcome",
@@ -176,6 +182,7 @@ _LAZY_NAMES = {
     "election": ("Election", "Leader", "Leadership"),
     "lock": ("Lock",),
     "once": ("DAY", "NOT_DONE", "NotDone"),
+    "payments.outcomes": ("Declined", "Outcome", "Paid", "Processing", "Reversed"),
     "portable": ("PortableRecord",),
     "results.closed": ("Blocked", "Checkpoint", "ClosedPage", "Closure", "Doubt", "Forced"),
     "results.explanation": ("Blocker", "Explanation"),

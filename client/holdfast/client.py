@@ -47,6 +47,8 @@ from holdfast.options import (
     lock_options,
     manual_lock_options,
 )
+from holdfast.payments.function import PaymentFunction, PaymentKeywords
+from holdfast.payments.outcomes import Outcome
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolderIdentity
 from holdfast.runtime.durations import Duration
@@ -384,11 +386,53 @@ class AsyncClient(ClusterCalls):
             TypeError: The function or an option has the wrong type.
             ValueError: A template or an option is invalid.
         """
+        return self._build_once_decorator(key, OnceFunction, keywords)
+
+    def payment(
+        self,
+        key: str,
+        *,
+        find: Callable[..., Awaitable[Outcome | None] | Outcome | None] | None,
+        book: Callable[..., Awaitable[None] | None],
+        resend_for: Duration,
+        **keywords: Unpack[PaymentKeywords],
+    ) -> Callable[[Callable[P, Awaitable[Outcome]]], Callable[P, Coroutine[Any, Any, Outcome]]]:
+        """Decorate an `async def` that sends a payment, so that money moves once for each key and each outcome is booked.
+
+        The function returns `Paid`, `Declined` or `Processing`, and a call returns the outcome that the key has reached. Every
+        exception means that the outcome is unknown or not yet booked: deliver the message again, or leave it to `reconcile`.
+        Send `holdfast.current_grant().idempotency_key` to the provider. The arguments are stored until the key is finished.
+
+        Args:
+            key: A template such as `"payments/{order.id}/collect"`, filled from the arguments.
+            find: Called with the same arguments before every send. It asks the provider, and returns the outcome, or None if
+                there is no trace of the payment. Pass None if the provider has no lookup; a person then settles each doubt.
+            book: Called under the lock with the same arguments and the outcome, at least once for each outcome but
+                `Processing`. It must be idempotent.
+            resend_for: The time after the first send in which an unfound payment is sent again. It must fit the provider's
+                idempotency window, and 0 means never. Later the payment ends as `Declined("not_found")`.
+            **keywords: `processing_max`, after which a processing payment is reported as in doubt; the default is 21 days.
+                Also `lock`, `payload`, `renamed` and `transaction` of `once`.
+
+        Returns:
+            The decorator, which keeps the parameters of the function.
+
+        Raises:
+            Unsuitable: The store is Redis.
+            TypeError: The function or an option has the wrong type.
+            ValueError: A template or an option is invalid.
+        """
+        options = {"find": find, "book": book, "resend_for": resend_for, **keywords}
+        return self._build_once_decorator(key, PaymentFunction, options)
+
+    def _build_once_decorator(
+        self, key: str, kind: type[OnceFunction], keywords: Any
+    ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
         check_store_and_key(self._settings, key)
 
         def decorate(function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
             _require_coroutine_function(function)
-            once = OnceFunction(function, key, None, **keywords)
+            once = kind(function, key, None, **keywords)
             warn_of_shared_template(self, function, once.templates)
 
             @wraps(function)
@@ -409,6 +453,8 @@ class AsyncClient(ClusterCalls):
     ) -> R | NotDone:
         """Run `recover` of a `once` function under its locks, and store what it finds. The body never runs.
 
+        For a `payment` handler it runs `find`, even if the key is finished, and `book` gets any advance of the outcome.
+
         Call it when the provider reports news, as in a webhook. The key may be in doubt, pending, done, or not used yet. It
         raises what the function itself would, such as a final error or `Pending`.
 
@@ -421,7 +467,7 @@ class AsyncClient(ClusterCalls):
             The stored or recovered result, or `holdfast.NOT_DONE`, which changes nothing.
 
         Raises:
-            TypeError: The function is not a `once` function with `recover`.
+            TypeError: The function is neither a `once` function with `recover` nor a payment handler with `find`.
             Unsuitable: The store is Redis, or a cluster below format level 8.
         """
         once, leading = find_once_function(function, is_async=True)
@@ -437,6 +483,9 @@ class AsyncClient(ClusterCalls):
 
         It makes one pass, and several may run at once. The arguments come from `keep`, or from the key. A key that stays open
         rests for a tenth of its age, and at most five times `older_than`. It needs the permission to read the keys.
+
+        For a `payment` handler it runs `find` and `book`, and sends again within `resend_for`. `reopen_after` and `rerun` do not
+        apply to it.
 
         Args:
             *functions: The decorated functions.

@@ -51,6 +51,7 @@ class Mark(msgspec.Struct):
 
     mark: AttemptMark
     check_after_ms: int | None = None
+    note: str | None = None
 
 
 class Read(msgspec.Struct):
@@ -143,7 +144,7 @@ async def _run_under_lock(
             if isinstance(step, Complete):
                 await hold.session.complete(hold, step.result, step.retain_ms)
             elif isinstance(step, Mark):
-                await hold.session.mark(hold, step.mark, step.check_after_ms)
+                await hold.session.mark(hold, step.mark, step.check_after_ms, step.note)
             else:
                 outer = running_grant.set(grant)
                 try:

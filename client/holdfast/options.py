@@ -171,6 +171,8 @@ class AttemptOptions(LockOptions):
     lookup: bool = False
     any_digest: bool = False
     verify: bool = False
+    payment: bool = False
+    reopen: bool = False
     is_rebuilt: bool = False
     """Whether `reconcile` has rebuilt the arguments, so that only their own digest confirms them."""
 
@@ -187,6 +189,8 @@ class AttemptOptions(LockOptions):
             self.lookup or None,
             self.any_digest or None,
             self.verify or None,
+            self.payment or None,
+            self.reopen or None,
         )
         return body
 

@@ -35,7 +35,10 @@ IMPORT_CONFLICTS: Final[dict[ImportOutcome, str]] = {
 class PortableDoubt(
     msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """What is known of a key that is in doubt or pending. The fields are those of `Closure` and `Doubt`, in milliseconds."""
+    """What is known of a key that is in doubt or pending. The fields are those of `Closure` and `Doubt`, in milliseconds.
+
+    `first_age_ms` is the time since a payment's first attempt began.
+    """
 
     ended: Literal["released", "expired", "forced"]
     age_ms: Count = 0
@@ -49,6 +52,13 @@ class PortableDoubt(
     later_age_ms: Count | None = None
     later_wall_ms: Count | None = None
     later_error: str | None = None
+    first_age_ms: Count | None = None
+    note: str | None = None
+
+    @property
+    def is_of_payment(self) -> bool:
+        """Whether the doubt sets a field that format level 9 has added."""
+        return self.first_age_ms is not None or self.note is not None
 
 
 class PortableRecord(

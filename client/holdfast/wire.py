@@ -30,6 +30,7 @@ CONTEXT_BYTES_MAX: Final = 128
 CHECKPOINT_BYTES_MAX: Final = 4_096
 RESULT_BYTES_MAX: Final = 4_096
 ARGUMENTS_BYTES_MAX: Final = 4_096
+NOTE_BYTES_MAX: Final = RESULT_BYTES_MAX
 DIGEST_BYTES_MAX: Final = 128
 ERROR_BYTES_MAX: Final = 200
 """The size of the name of an error's class."""

@@ -53,6 +53,8 @@ from holdfast.options import (
     lock_options,
     manual_lock_options,
 )
+from holdfast.payments.function import PaymentFunction, PaymentKeywords
+from holdfast.payments.outcomes import Outcome
 from holdfast.runtime import forks
 from holdfast.runtime.contexts import ThreadHolderIdentity
 from holdfast.runtime.docstrings import share_docstring
@@ -241,6 +243,25 @@ class Client(BlockingClusterCalls):
 
         An `async def` raises `TypeError`; it needs a client from `holdfast.connect`.
         """
+        return self._build_once_decorator(key, OnceFunction, keywords)
+
+    @share_docstring(AsyncClient.payment)
+    def payment(
+        self,
+        key: str,
+        *,
+        find: Callable[..., Outcome | None] | None,
+        book: Callable[..., None],
+        resend_for: Duration,
+        **keywords: Unpack[PaymentKeywords],
+    ) -> Callable[[Callable[P, Outcome]], Callable[P, Outcome]]:
+        """Decorate a blocking function that sends a payment, so that money moves once for each key and each outcome is booked."""
+        options = {"find": find, "book": book, "resend_for": resend_for, **keywords}
+        return self._build_once_decorator(key, PaymentFunction, options)
+
+    def _build_once_decorator(
+        self, key: str, kind: type[OnceFunction], keywords: Any
+    ) -> Callable[[Callable[P, R]], Callable[P, R]]:
         check_store_and_key(self._settings, key)
 
         def decorate(function: Callable[P, R]) -> Callable[P, R]:
@@ -248,7 +269,7 @@ class Client(BlockingClusterCalls):
                 raise TypeError(
                     f"{function_name(function)} is an `async def`; use a client from holdfast.connect"
                 )
-            once = OnceFunction(function, key, ThreadedCallback, **keywords)
+            once = kind(function, key, ThreadedCallback, **keywords)
             warn_of_shared_template(self, function, once.templates)
 
             @functools.wraps(function)

@@ -208,10 +208,12 @@ class BlockingDriver:
             self._thread.call_soon(session.mark_ended, hold)
             raise
 
-    def mark(self, hold: Hold, mark: AttemptMark, check_after_ms: int | None) -> None:
+    def mark(
+        self, hold: Hold, mark: AttemptMark, check_after_ms: int | None, note: str | None
+    ) -> None:
         """Report the progress of an attempt."""
         hold.require_held()
-        self._thread.run_coroutine(hold.session.mark(hold, mark, check_after_ms))
+        self._thread.run_coroutine(hold.session.mark(hold, mark, check_after_ms, note))
 
     def close(self) -> None:
         """Close the direct streams."""

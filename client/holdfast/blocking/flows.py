@@ -84,7 +84,7 @@ class LockScope:
 
     def mark(self, step: Mark) -> None:
         """Report the progress of an attempt."""
-        self._driver.mark(hold_of(self.grant), step.mark, step.check_after_ms)
+        self._driver.mark(hold_of(self.grant), step.mark, step.check_after_ms, step.note)
 
     def leave(self, error: BaseException | None) -> None:
         """Leave the lock unless it was left already."""

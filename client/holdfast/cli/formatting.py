@@ -136,6 +136,8 @@ def format_doubt_details(closed: holdfast.Closure) -> Iterator[str]:
         yield f"  later attempts: {format_later_attempts(doubt)}"
     if doubt.arguments is not None:
         yield f"  kept arguments: {doubt.arguments}"
+    if doubt.note is not None:
+        yield f"  recorded outcome: {doubt.note}"
     if doubt.recovering:
         yield "  a call is recovering it now"
 

@@ -29,6 +29,7 @@ from holdfast.once.flow import NOT_DONE, PENDING_NOT_FOUND_MESSAGE
 from holdfast.once.function import find_once_function
 from holdfast.once.restoring import ArgumentsUnavailable, restore_calls
 from holdfast.options import is_number
+from holdfast.payments.flow import PaymentCall
 from holdfast.results.reconciliation import ReconciledKey, Reconciliation
 from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
 from holdfast.wire import MS_PER_SECOND
@@ -134,6 +135,10 @@ class KeyLookup:
             if response.recovering is None:
                 return self._report("changed", "it has been reopened meanwhile")
             return self._report("busy", "another call has just tried it")
+        if isinstance(call, PaymentCall):
+            return self._report(
+                *(yield from call.reconcile(has_all_arguments=restored.is_complete))
+            )
         result = yield from call.run_recover()
         if result is not NOT_DONE:
             yield from call.store_result(result)

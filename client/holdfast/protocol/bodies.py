@@ -49,6 +49,8 @@ class OnceAttemptBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, o
     lookup: bool | None = None
     any_digest: bool | None = None
     verify: bool | None = None
+    payment: bool | None = None
+    reopen: bool | None = None
 
 
 class AcquireBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -87,6 +89,7 @@ class MarkBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     token: int
     mark: AttemptMark
     check_after_ms: int | None = None
+    note: str | msgspec.UnsetType = msgspec.UNSET  # an older node refuses even a null
 
 
 class CompleteBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -157,8 +157,10 @@ def _parse_attempt(key: str, body: bodies.OnceAttemptBody) -> Attempt:
     fields.validate_label("attempt.digest", body.digest, wire.DIGEST_BYTES_MAX)
     if body.arguments is not None:
         fields.validate_payload_size("attempt.arguments", body.arguments, wire.ARGUMENTS_BYTES_MAX)
-    recover = bool(body.recover or body.lookup or body.verify)
-    flags = bool(body.lookup), bool(body.any_digest), bool(body.verify)
+    if body.reopen and not body.payment:
+        raise bad_request("attempt.reopen", "requires payment")
+    recover = bool(body.recover or body.lookup or body.verify or body.payment)
+    flags = map(bool, (body.lookup, body.any_digest, body.verify, body.payment, body.reopen))
     return Attempt(key, body.digest, recover, body.arguments, *flags)
 
 
@@ -222,7 +224,12 @@ def parse_mark_request(body: bodies.MarkBody) -> operations.MarkAttempt:
     delay_ms = body.check_after_ms or 0
     fields.validate_range("check_after_ms", delay_ms, 0, wire.CHECK_AFTER_MS_MAX)
     session, token = fields.validate_session_id(body.session), fields.validate_token(body.token)
-    return operations.MarkAttempt(session, token, body.mark, delay_ms)
+    if not isinstance(body.note, str):
+        return operations.MarkAttempt(session, token, body.mark, delay_ms)
+    if body.mark != "pending":
+        raise bad_request("note", "requires mark=pending")
+    fields.validate_payload_size("note", body.note, wire.NOTE_BYTES_MAX)
+    return operations.MarkWithNote(session, token, body.mark, delay_ms, body.note)
 
 
 def parse_complete_request(body: bodies.CompleteBody) -> Complete:

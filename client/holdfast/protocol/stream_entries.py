@@ -260,7 +260,7 @@ class RecoveringGrantEntry(GrantWithCheckpointsEntry):
     recovering: int | None = None
 
 
-class GrantEntry(RecoveringGrantEntry):
+class DetailedGrantEntry(RecoveringGrantEntry):
     """A grant of an attempt that may have the generation of its key, and the details of a doubt or a verification period."""
 
     generation: int | None = None
@@ -270,10 +270,17 @@ class GrantEntry(RecoveringGrantEntry):
     verification: int | None = None
 
 
-class AttemptGrantEntry(GrantEntry):
-    """The grant of an attempt. The Python client decodes only `GrantEntry`, because it must derive the key for older nodes."""
+class AttemptGrantEntry(DetailedGrantEntry):
+    """The grant of an attempt. The Python client ignores its key, because it must derive that for older nodes."""
 
     idempotency_key: str | None = None
+
+
+class GrantEntry(AttemptGrantEntry):
+    """A grant with all fields, as a payment's attempt gets it with a doubt. Clients decode every grant as this."""
+
+    doubt_first_age_ms: int | None = None
+    doubt_note: str | None = None
 
 
 class ReleasedEntry(Entry, tag=stream_wire.RELEASE):

@@ -187,6 +187,8 @@ class GrantView(msgspec.Struct, frozen=True):
     doubt_check_after_ms: int | msgspec.UnsetType = msgspec.UNSET
     verification: int | msgspec.UnsetType = msgspec.UNSET
     idempotency_key: str | msgspec.UnsetType = msgspec.UNSET
+    doubt_first_age_ms: int | msgspec.UnsetType = msgspec.UNSET
+    doubt_note: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class ReleasedView(msgspec.Struct, frozen=True):
@@ -432,6 +434,8 @@ def grant_view(granted: outcomes.Granted, *, is_attempt: bool = False) -> GrantV
         doubt_check_after_ms=_omit_none(granted.doubt_check_after_ms),
         verification=_omit_none(granted.verification),
         idempotency_key=_omit_none(provider_key),
+        doubt_first_age_ms=_omit_none(granted.doubt_first_age_ms),
+        doubt_note=_omit_none(granted.doubt_note),
     )
 
 

@@ -31,6 +31,7 @@ class Doubt:
         later_at: When it ended.
         later_error: The class of its error, or `expired` or `forced`.
         recovering: Whether a call holds the key right now.
+        note: What a payment has recorded of its outcome, as JSON.
     """
 
     age: float
@@ -42,6 +43,7 @@ class Doubt:
     later_at: datetime | None = None
     later_error: str | None = None
     recovering: bool = False
+    note: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +181,7 @@ def _parse_doubt(raw: object) -> Doubt | None:
         later_at=parse_optional_time(raw.get("later_wall_ms")),
         later_error=raw.get("later_error"),
         recovering=bool(raw.get("recovering")),
+        note=raw.get("note"),
     )
 
 

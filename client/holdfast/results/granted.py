@@ -44,6 +44,8 @@ class GrantResponse(NamedTuple):
     doubt_later_attempts: int = 0
     doubt_check_after_ms: int | None = None
     verification: int | None = None
+    doubt_first_age_ms: int | None = None
+    doubt_note: str | None = None
 
 
 _new_tuple: Final = tuple.__new__  # skips the Python-level constructor
@@ -80,7 +82,7 @@ def build_grant_response(
         sent_at, grant.remaining_ms / MS_PER_SECOND, grant.token, fences, keys, mode,
         previous, grant.previous_horizon, checkpoints, limit, grant.recovering, grant.generation,
         grant.doubt_age_ms, grant.doubt_later_attempts, grant.doubt_check_after_ms,
-        grant.verification,
+        grant.verification, grant.doubt_first_age_ms, grant.doubt_note,
     )  # fmt: skip
     return _new_tuple(GrantResponse, parts)
 
@@ -116,6 +118,7 @@ class GrantBody(Mapping[str, Any]):
         }
         fields = msgspec.structs.asdict(self.grant) | request
         fields.pop("call", None)
+        fields.pop("idempotency_key", None)
         return dict(msgspec.to_builtins(grant_view(Granted(**fields), is_attempt=self.is_attempt)))
 
     def __getitem__(self, name: str) -> Any:
@@ -150,4 +153,6 @@ def parse_grant_body(sent_at: float, body: Mapping[str, Any]) -> GrantResponse:
         body.get("doubt_later_attempts") or 0,
         body.get("doubt_check_after_ms"),
         body.get("verification"),
+        body.get("doubt_first_age_ms"),
+        body.get("doubt_note"),
     )

@@ -7,7 +7,7 @@ from typing import Final, Literal, TypeAlias
 
 KeyOutcome: TypeAlias = Literal[
     "settled", "declined", "reopened", "changed",
-    "young", "backoff", "pending", "missing", "busy", "not_done", "failed", "no_arguments",
+    "young", "backoff", "pending", "missing", "busy", "not_done", "failed", "no_arguments", "review",
 ]  # fmt: skip
 
 FINISHED_OUTCOMES: Final = frozenset({"settled", "declined", "reopened", "changed"})
@@ -22,7 +22,7 @@ class ReconciledKey:
         outcome: `settled` or `declined` (a result or a final error is stored), `reopened`, or `changed` (somebody else has
             settled or reopened it). Any other value says why the key is still open: `young` (below `older_than`), `backoff`
             (looked up recently), `pending`, `missing` (pending, but `recover` does not find it), `busy` (held by another call),
-            `not_done` (below `reopen_after`), `failed` or `no_arguments`.
+            `not_done` (below `reopen_after`), `failed`, `no_arguments` or `review` (a payment that needs a person).
         detail: The reason in words.
     """
 

@@ -91,7 +91,9 @@ class HoldSession(Protocol):
     async def checkpoint(self, hold: Hold, value: str) -> None:
         """Store a checkpoint."""
 
-    async def mark(self, hold: Hold, mark: AttemptMark, check_after_ms: int | None) -> None:
+    async def mark(
+        self, hold: Hold, mark: AttemptMark, check_after_ms: int | None, note: str | None
+    ) -> None:
         """Report the progress of an attempt."""
 
     async def complete(
@@ -263,6 +265,10 @@ class Hold(Handover):
         now, limit = self._clock.now(), self.time_limit
         left = self.lease.remaining(now)
         return left if limit is None else max(0.0, min(left, limit.ends_at() - now))
+
+    def measure_seconds_since_request(self) -> float:
+        """Return an upper bound on the time that has passed since the grant."""
+        return self._clock.now() - self.response.sent_at
 
     def record_progress(self) -> None:
         """Restart the `progress_within` timer of a valid hold."""

@@ -18,6 +18,8 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from msgspec import UNSET
+
 from holdfast import wire
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.hedging import HEDGED_ATTEMPT_SECONDS
@@ -430,12 +432,15 @@ class Session:
         request = bodies.CheckpointBody(self.id, hold.token, value, hold.checkpoint_number)
         await self._request_for_hold(hold, request)
 
-    async def mark(self, hold: Hold, mark: wire.AttemptMark, check_after_ms: int | None) -> None:
+    async def mark(
+        self, hold: Hold, mark: wire.AttemptMark, check_after_ms: int | None, note: str | None
+    ) -> None:
         """Report the progress of an attempt. It is safe to repeat."""
         hold.require_held()
         self._requester.bind_loop()
+        text = UNSET if note is None else note
         await self._request_for_hold(
-            hold, bodies.MarkBody(self.id, hold.token, mark, check_after_ms)
+            hold, bodies.MarkBody(self.id, hold.token, mark, check_after_ms, text)
         )
 
     async def complete(

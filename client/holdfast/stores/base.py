@@ -184,7 +184,7 @@ class StoreAcquireRequest:
         fields: list[object] = [self.keys, self.owner, self.context]
         if (attempt := self.attempt) is not None:
             fields += [attempt.digest, attempt.recover, attempt.lookup, attempt.any_digest]
-            fields += [True] * attempt.verify
+            fields += [True] * attempt.verify + ["payment", attempt.reopen] * attempt.payment
         body = json.dumps(fields, ensure_ascii=False)
         return hashlib.blake2b(body.encode(), digest_size=16).hexdigest()
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from holdfast import wire
 from holdfast.table.closed_views import build_doubt_view, build_refusal_view
-from holdfast.table.doubts import claims_digest, read_attempt_digest
+from holdfast.table.doubts import claims_digest, measure_first_age, read_attempt_digest
 from holdfast.table.generations import find_generation
 from holdfast.table.moment import Moment
 from holdfast.table.operations import Attempt, Terms
@@ -27,16 +27,17 @@ KEPT_BYTES_MIN: Final = 1 << 20
 
 
 def may_take_over_in_doubt_key(closure: Closure, terms: Terms) -> bool:
-    """Return whether a request may take over the key that an earlier attempt left in doubt."""
+    """Return whether a request may take over the key that an earlier attempt left in doubt, or may reopen a done key."""
     attempt = terms.attempt
+    if attempt is None or closure.key != attempt.key or not attempt.matches(closure.digest):
+        return False
+    if closure.by == "done":
+        return attempt.reopen
     return (
-        attempt is not None
-        and attempt.recover
+        attempt.recover
         and closure.by == "in_doubt"
-        and closure.key == attempt.key
         and closure.digest is not None
-        and attempt.matches(closure.digest)
-        and (attempt.lookup or not closure.is_pending)
+        and (attempt.lookup or attempt.payment or not closure.is_pending)
     )
 
 
@@ -92,6 +93,13 @@ def describe_inheritance(
     granted = replace(granted, recovering=doubt.token, generation=generation)
     if doubt.details is None:
         return granted
+    if hold.terms.attempt is not None and hold.terms.attempt.payment:
+        granted = replace(
+            granted,
+            verification=hold.verification,
+            doubt_first_age_ms=measure_first_age(state, doubt.details),
+            doubt_note=doubt.details.note,
+        )
     view = build_doubt_view(state, doubt.key, doubt.details)
     return replace(
         granted,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
+
 from holdfast import wire
 from holdfast.table.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.moment import Moment
@@ -50,6 +52,7 @@ def build_doubt_view(state: Moment, key: str, details: DoubtDetails) -> DoubtVie
         details.later_wall_ms,
         details.later_error,
         key in state.recoveries,
+        details.note or UNSET,
     )
 
 

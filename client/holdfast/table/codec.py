@@ -26,6 +26,7 @@ from holdfast.table.operations import (
     DEFAULT_TERMS,
     REASON_CHARS_MAX,
     Acquire,
+    Attempt,
     Entry,
     Integer,
     Malformed,
@@ -88,6 +89,7 @@ def encode_operation(operation: Operation) -> EncodedOperation:
 _ACQUIRE_TAG: Final = Acquire.__struct_config__.tag
 _LEVEL_1_TERMS_FIELDS: Final = 5
 _LEVEL_5_ATTEMPT_FIELDS: Final = 3
+_LEVEL_8_ATTEMPT_FIELDS: Final = 7
 
 
 def decode_operation(encoded: EncodedOperation | bytes) -> Operation:
@@ -128,9 +130,16 @@ def encode_lock_options(terms: Terms) -> list[Any]:
     while len(fields) > _LEVEL_1_TERMS_FIELDS and fields[-1] == defaults[len(fields) - 1]:
         fields.pop()
     if (attempt := terms.attempt) is not None:
-        count = None if attempt.verify else -1 if attempt.is_extended else _LEVEL_5_ATTEMPT_FIELDS
-        fields[_LEVEL_1_TERMS_FIELDS] = list(astuple(attempt)[:count])
+        fields[_LEVEL_1_TERMS_FIELDS] = list(astuple(attempt)[: _count_attempt_fields(attempt)])
     return fields
+
+
+def _count_attempt_fields(attempt: Attempt) -> int | None:
+    if attempt.payment or attempt.reopen:
+        return None
+    if attempt.verify:
+        return _LEVEL_8_ATTEMPT_FIELDS
+    return _LEVEL_8_ATTEMPT_FIELDS - 1 if attempt.is_extended else _LEVEL_5_ATTEMPT_FIELDS
 
 
 def decode_lock_options(raw: object) -> Terms:

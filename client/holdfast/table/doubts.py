@@ -8,21 +8,27 @@ Invariants from that level on:
       time 2   the provider executes the first request
 
 * A doubt keeps the owner, time and error of the attempt that began it. Its token changes only if the body may have run again.
-* Kept arguments exist only in a waiter, a running hold or a doubt.
+* Kept arguments and notes exist only in a waiter, a running hold or a doubt.
+* From format level 9 on, a doubt that a payment has begun has a note, which is empty until a mark replaces it.
 """
 
 from __future__ import annotations
+
+from typing import Final
 
 from msgspec.structs import replace
 
 from holdfast import wire
 from holdfast.table.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.moment import Moment
-from holdfast.table.operations import MarkAttempt, ReleaseOutcome, Terms
+from holdfast.table.operations import Attempt, MarkAttempt, MarkWithNote, ReleaseOutcome, Terms
 from holdfast.table.outcomes import Ended
 from holdfast.table.records import Closure, DoubtDetails, Hold
 from holdfast.table.state import State
 from holdfast.table.steps import Steps
+
+REOPENED_CHECK_AFTER_MS: Final = 60_000
+"""A reopened key is pending for this long, so that it counts as in doubt only if its lookup never ends."""
 
 
 def read_attempt_digest(hold: Hold) -> str | None:
@@ -44,9 +50,32 @@ def apply_mark(state: Moment, hold: Hold, operation: MarkAttempt) -> Closure | N
         return doubt
     if operation.mark == "pending":
         hold.check_at_ms = state.cluster_time_ms + operation.check_after_ms
+        if type(operation) is MarkWithNote:
+            hold.note = operation.note
     elif hold.stage != "body":
         hold.stage = operation.mark
     return None
+
+
+def convert_to_pending(state: Moment, hold: Hold, attempt: Attempt, done: Closure) -> Closure:
+    """Return the doubt that `hold` inherits from a done key which it reopens. It is pending, so the body never runs again."""
+    doubt = Closure(done.key, "in_doubt", done.token, "released", None)
+    doubt.digest = done.digest or attempt.digest
+    now_ms = state.cluster_time_ms
+    head = (now_ms, hold.owner, hold.context, state.wall_ms, None, attempt.arguments)
+    doubt.details = DoubtDetails(*head, now_ms + REOPENED_CHECK_AFTER_MS, note=done.result)
+    return doubt
+
+
+def measure_first_age(state: Moment, details: DoubtDetails) -> int | None:
+    """Return the time since the first attempt of a doubt, or None if the doubt is from before format level 8.
+
+    Cluster time stands still during an outage and goes back with a restore, so the wall time counts where it says more.
+    """
+    if details.ended_wall_ms is None:
+        return None
+    began_ms = details.body_ended_ms if details.began_ms is None else details.began_ms
+    return max(0, state.cluster_time_ms - began_ms, state.wall_ms - details.ended_wall_ms)
 
 
 def begins_doubt(hold: Hold, outcome: ReleaseOutcome | None) -> bool:
@@ -89,7 +118,7 @@ def describe_hold_end(state: Moment, hold: Hold) -> DoubtDetails | None:
     if state.level < DOUBT_DETAILS_LEVEL:
         return None
     attempt = hold.terms.attempt
-    return DoubtDetails(
+    details = DoubtDetails(
         state.cluster_time_ms,
         hold.owner,
         hold.context,
@@ -98,6 +127,9 @@ def describe_hold_end(state: Moment, hold: Hold) -> DoubtDetails | None:
         None if attempt is None else attempt.arguments,
         hold.check_at_ms,
     )
+    if attempt is None or not attempt.payment:
+        return details
+    return replace(details, began_ms=hold.granted_ms, note=hold.note or "")
 
 
 def _add_later_attempt(
@@ -117,6 +149,7 @@ def _add_later_attempt(
         later_wall_ms=state.wall_ms,
         later_error=hold.error if ended == "released" else ended,
         is_imported=details.is_imported and not is_new,
+        note=details.note if hold.note is None else hold.note,
     )
 
 
@@ -150,9 +183,9 @@ def without_kept_arguments(terms: Terms) -> Terms:
 
 
 def erase_kept_arguments(state: State, hold: Hold) -> None:
-    """Erase the arguments from an ended attempt, which its session stores until the request is acknowledged."""
+    """Erase the arguments and the note from an ended attempt, which its session stores until the request is acknowledged."""
     if state.level >= DOUBT_DETAILS_LEVEL:
-        hold.terms, hold.doubt = without_kept_arguments(hold.terms), None
+        hold.terms, hold.doubt, hold.note = without_kept_arguments(hold.terms), None, None
 
 
 def add_details_to_closed_keys(state: State) -> Steps:

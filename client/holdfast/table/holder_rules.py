@@ -10,7 +10,14 @@ from holdfast.table import doubts
 from holdfast.table.attempts import check_result_capacity
 from holdfast.table.checkpoints import store_checkpoint
 from holdfast.table.endings import keys_receiving_result
-from holdfast.table.operations import Checkpoint, Complete, CompleteKeys, MarkAttempt, Origin
+from holdfast.table.operations import (
+    Checkpoint,
+    Complete,
+    CompleteKeys,
+    MarkAttempt,
+    MarkWithNote,
+    Origin,
+)
 from holdfast.table.operator_rules import record_reopening
 from holdfast.table.outcomes import Checkpointed, Completed, Marked, Refused, StoredCheckpoint
 from holdfast.table.records import Closure, Hold
@@ -103,6 +110,8 @@ def check_mark_fits(hold: Hold, operation: MarkAttempt) -> Refused | None:
         return field_conflict_refusal(
             "token", "only an attempt can be marked, and this hold is none"
         )
+    if type(operation) is MarkWithNote and not hold.terms.attempt.payment:
+        return field_conflict_refusal("note", "only the attempt of a payment can leave a note")
     is_pending = hold.check_at_ms is not None or (hold.doubt is not None and hold.doubt.is_pending)
     if is_pending and operation.mark in ("body", "not_done"):
         return field_conflict_refusal(

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from holdfast.table import attempts, quotas, record_store, verification
 from holdfast.table.deadlines import CLOSURE, REDIS_KEY, SESSION, WAIT
 from holdfast.table.event_log import compute_block_hash
-from holdfast.table.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.levels import DOUBT_DETAILS_LEVEL, PAYMENTS_LEVEL
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
 from holdfast.table.record_store import RecordSummary
 from holdfast.table.records import (
@@ -190,6 +190,10 @@ def _check_doubts(state: State) -> None:
             (details.later_attempts > 0) == (details.later_ms is not None),
             "the later attempts of a doubt do not match their time",
         )
+        _assert_invariant(
+            state.level >= PAYMENTS_LEVEL or (details.began_ms, details.note) == (None, None),
+            "the doubt of a payment predates its format level",
+        )
         has_attempts = details.later_attempts or closure.is_pending or closure.kept_bytes
         _assert_invariant(
             closure.digest is not None or not has_attempts,
@@ -227,7 +231,8 @@ def _check_verification(state: State) -> None:
     for token, hold in state.holds.items():
         if hold.verification is not None:
             attempt = hold.terms.attempt
-            is_first = attempt is not None and hold.doubt is None and hold.verification <= token
+            is_told = attempt is not None and (hold.doubt is None or attempt.payment)
+            is_first = is_told and hold.verification <= token
             _assert_invariant(is_first, f"hold {token} has a period but is no first attempt in it")
             is_staged = hold.stage is not None or not (attempt and attempt.verify)
             _assert_invariant(is_staged, f"hold {token} must verify but began as a body (G15)")

@@ -17,6 +17,7 @@ also in their snapshots; and a version that does not know a level never reads da
            new idempotency keys (`generations.py`); the history has the results that an operator changes; verification periods
            (`verification.py`) and imports (`transfer.py`); a quota counts every lock in a Redis database (`quotas.py`);
            Redis values of up to 256 KiB
+    9      attempts of payments: a doubt has a note and the time of its first grant, and a lookup can reopen a done key
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
@@ -28,7 +29,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from holdfast.table import operations
-from holdfast.table.operations import Acquire
+from holdfast.table.operations import Acquire, ImportRecords
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
 LOWEST_LEVEL: Final = 1
 """The oldest format level that this version supports."""
 
-HIGHEST_LEVEL: Final = 8
+HIGHEST_LEVEL: Final = 9
 """The newest format level that this version supports."""
 
 LEVEL_MAX: Final = 100
@@ -65,6 +66,9 @@ DOUBT_DETAILS_LEVEL: Final = 8
 LARGE_REDIS_VALUES_LEVEL: Final = 8
 """The format level from which a Redis value may exceed 4 KiB."""
 
+PAYMENTS_LEVEL: Final = 9
+"""The format level from which an attempt can be that of a payment."""
+
 OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.ForceReleaseWithin: 3,
     operations.SetLease: 3,
@@ -82,6 +86,7 @@ OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.ResolveWithNewGeneration: DOUBT_DETAILS_LEVEL,
     operations.SetVerification: DOUBT_DETAILS_LEVEL,
     operations.ImportRecords: DOUBT_DETAILS_LEVEL,
+    operations.MarkWithNote: PAYMENTS_LEVEL,
 }
 """The minimum format level of each operation type that was added after level 1."""
 
@@ -123,5 +128,11 @@ SUPPORTED_LEVELS: Final = FormatLevelRange()
 def required_level(operation: Operation) -> int:
     """Return the minimum format level that supports an operation."""
     if type(operation) is Acquire and (attempt := operation.terms.attempt) is not None:
+        if attempt.payment or attempt.reopen:
+            return PAYMENTS_LEVEL
         return DOUBT_DETAILS_LEVEL if attempt.is_extended else ATTEMPTS_LEVEL
+    if type(operation) is ImportRecords and any(
+        each.doubt is not None and each.doubt.is_of_payment for each in operation.records
+    ):
+        return PAYMENTS_LEVEL
     return OPERATION_LEVELS.get(type(operation), LOWEST_LEVEL)

@@ -71,6 +71,7 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | N
     operations.ReleaseWithOutcome: rules.release,
     operations.ReleaseWithError: rules.release,
     operations.MarkAttempt: holder_rules.mark_attempt,
+    operations.MarkWithNote: holder_rules.mark_attempt,
     operations.Complete: holder_rules.complete,
     operations.CompleteKeys: holder_rules.complete,
     operations.Checkpoint: holder_rules.checkpoint,

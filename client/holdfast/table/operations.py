@@ -57,6 +57,9 @@ class Attempt(_ArrayEncodedStruct, frozen=True):
         lookup: The holder only runs `recover`, until it marks the start of the body. Only a lookup takes over a pending key.
         any_digest: Whatever digest the key already has counts as equal, and stays.
         verify: During a verification period, the first attempt at a key begins as a lookup.
+        payment: The doubt that the attempt begins has a note and the time of the grant. On a closed key, which may be pending, the
+            attempt begins as a lookup.
+        reopen: A payment's attempt also takes a done key. That makes the key pending, with its result as the note.
     """
 
     key: str
@@ -66,6 +69,8 @@ class Attempt(_ArrayEncodedStruct, frozen=True):
     lookup: bool = False
     any_digest: bool = False
     verify: bool = False
+    payment: bool = False
+    reopen: bool = False
 
     @property
     def is_extended(self) -> bool:
@@ -183,6 +188,12 @@ class MarkAttempt(_ArrayEncodedStruct, tag=26, frozen=True):
     token: Integer
     mark: AttemptMark
     check_after_ms: Integer = 0
+
+
+class MarkWithNote(MarkAttempt, tag=30, frozen=True):
+    """A `pending` mark that also replaces the note of the key, in which a payment records its outcome before it is booked."""
+
+    note: str = ""
 
 
 class Complete(_ArrayEncodedStruct, tag=10, frozen=True):
@@ -408,6 +419,7 @@ Operation = (
     | ReleaseWithOutcome
     | ReleaseWithError
     | MarkAttempt
+    | MarkWithNote
     | Complete
     | CompleteKeys
     | Checkpoint

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
+from msgspec import UNSET, UnsetType
+
 from holdfast.portable import ImportOutcome
 from holdfast.table.values import ImmutableRecord
 
@@ -57,6 +59,7 @@ class DoubtView(ImmutableRecord, frozen=True, gc=False):
         later_wall_ms: The wall time at which it ended.
         later_error: The class of its error, or `expired` or `forced`.
         recovering: Whether an attempt holds the key now.
+        note: What a payment has recorded. It is absent if the key has no note.
     """
 
     age_ms: int
@@ -68,6 +71,7 @@ class DoubtView(ImmutableRecord, frozen=True, gc=False):
     later_wall_ms: int | None = None
     later_error: str | None = None
     recovering: bool = False
+    note: str | UnsetType = UNSET
 
 
 class ClosedView(ImmutableRecord, frozen=True, gc=False):
@@ -196,7 +200,8 @@ class Granted(ImmutableRecord, frozen=True, gc=False):
     holds up to the token `previous_horizon` may have been evicted. `recovering` is the token of the in-doubt attempt taken
     over; from format level 8 on, the `doubt_` fields describe it as `DoubtView` does. `generation` is set if an operator has given
     the key of an attempt a new idempotency key. `verification` is the number of the verification period in which an attempt has
-    found its key without a record.
+    found its key without a record. The attempt of a payment gets it with a doubt too, and also `doubt_note` and
+    `doubt_first_age_ms`, the time since the first attempt began, if that is known.
     """
 
     token: int
@@ -215,6 +220,8 @@ class Granted(ImmutableRecord, frozen=True, gc=False):
     doubt_later_attempts: int = 0
     doubt_check_after_ms: int | None = None
     verification: int | None = None
+    doubt_first_age_ms: int | None = None
+    doubt_note: str | None = None
 
 
 class Queued(ImmutableRecord, frozen=True, gc=False):

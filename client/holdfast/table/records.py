@@ -36,8 +36,8 @@ class Hold(Struct, eq=False, gc=False):
     """A granted lock on one or more keys.
 
     `ended` is None while the hold is active; afterwards only its stored request refers to it. `doubt` is the in-doubt closure
-    that a recovering attempt has taken over. `stage` and `check_at_ms` follow the marks of an attempt; without a stage, the body
-    may have begun. `error` is set only while the hold ends. `verification` is as in `Granted`.
+    that a recovering attempt has taken over. `stage`, `check_at_ms` and `note` follow the marks of an attempt; without a stage, the
+    body may have begun. `error` is set only while the hold ends. `verification` is as in `Granted`.
     """
 
     token: int
@@ -53,6 +53,7 @@ class Hold(Struct, eq=False, gc=False):
     check_at_ms: int | None = None
     error: str | None = None
     verification: int | None = None
+    note: str | None = None
 
 
 @final
@@ -70,7 +71,8 @@ class SharedHoldGroup(Struct, eq=False):
 class DoubtDetails(ImmutableRecord, frozen=True, gc=False):
     """The stored form of `DoubtView`, in cluster time. A key that was closed below format level 8 has no `ended_wall_ms`.
 
-    `is_imported`: the doubt came from another store, and no body has run for its key in this one.
+    `is_imported`: the doubt came from another store, and no body has run for its key in this one. `began_ms`: the grant of the
+    payment's attempt that began the doubt.
     """
 
     body_ended_ms: int
@@ -85,6 +87,8 @@ class DoubtDetails(ImmutableRecord, frozen=True, gc=False):
     later_wall_ms: int | None = None
     later_error: str | None = None
     is_imported: bool = False
+    began_ms: int | None = None
+    note: str | None = None
 
 
 class VerificationPeriod(ImmutableRecord, frozen=True, gc=False):
@@ -123,8 +127,10 @@ class Closure(Struct, eq=False, gc=False):
 
     @property
     def kept_bytes(self) -> int:
-        """The size of the kept arguments."""
-        return 0 if self.details is None else len((self.details.arguments or "").encode())
+        """The size of the kept arguments and the note."""
+        if (details := self.details) is None:
+            return 0
+        return len((details.arguments or "").encode()) + len((details.note or "").encode())
 
 
 @final

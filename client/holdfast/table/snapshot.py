@@ -56,6 +56,7 @@ STEP_ITEMS: Final = 1_000
 """Records decoded per step of loading a snapshot, which takes about three milliseconds."""
 
 _CLOSURE_FIELDS: Final = 7  # those before the details
+_DETAILS_FIELDS: Final = 11  # those before `is_imported`
 _REFUSAL_VIEW_FIELDS: Final = 6
 
 
@@ -452,7 +453,7 @@ def _encode_session(session: records.Session) -> list[Any]:
 
 def _encode_hold(hold: records.Hold) -> list[Any]:
     later: list[Any] = [hold.doubt and _encode_closed_key(hold.doubt), hold.stage, hold.check_at_ms]
-    later.append(hold.verification)
+    later += (hold.verification, hold.note)
     while later and later[-1] is None:
         later.pop()
     return [
@@ -484,12 +485,14 @@ def _decode_hold(
     stage: Literal["lookup", "body"] | None = None,
     check_at_ms: int | None = None,
     verification: int | None = None,
+    note: str | None = None,
 ) -> records.Hold:
     hold = records.Hold(
         token, session, tuple(keys), owner, decode_lock_options(terms), context, granted_ms
     )
     hold.doubt = None if doubt is None else _decode_closed_key(*doubt)
     hold.stage, hold.check_at_ms, hold.verification = stage, check_at_ms, verification
+    hold.note = note
     return hold
 
 
@@ -497,7 +500,9 @@ def _encode_closed_key(closure: records.Closure) -> list[Any]:
     fields: list[Any] = [closure.key, closure.by, closure.token, closure.ended]
     fields += (closure.deadline_ms, closure.result)
     if (details := closure.details) is not None:
-        return [*fields, closure.digest, astuple(details)[: None if details.is_imported else -1]]
+        is_of_payment = details.began_ms is not None or details.note is not None
+        count = None if is_of_payment else _DETAILS_FIELDS + details.is_imported
+        return [*fields, closure.digest, astuple(details)[:count]]
     return fields if closure.digest is None else [*fields, closure.digest]
 
 

@@ -20,7 +20,7 @@ from holdfast import wire
 from holdfast.table import attempts, quotas, verification
 from holdfast.table.checkpoints import keep_checkpoint_for_next_holder
 from holdfast.table.closed_views import in_doubt_view_of_unclean_key
-from holdfast.table.doubts import describe_attempt_end
+from holdfast.table.doubts import convert_to_pending, describe_attempt_end
 from holdfast.table.endings import has_holder_abandoned_work, record_hold_end
 from holdfast.table.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
@@ -173,10 +173,13 @@ def grant(
     keys, terms, context = request.keys, request.terms, request.context
     hold = Hold(token, session.id, keys, owner, terms, context, now_ms)
     if (attempt := terms.attempt) is not None:
-        hold.doubt = state.closures.get(keys[0])
+        if (doubt := state.closures.get(keys[0])) is not None:
+            reopen_key(state, doubt)
+        elif attempt.reopen and (done := state.records.find_done(keys[0])) is not None:
+            reopen_key(state, done)
+            doubt = convert_to_pending(state, hold, attempt, done)
+        hold.doubt = doubt
         verification.set_first_stage(hold, state.periods, now_ms)
-        if hold.doubt is not None:
-            reopen_key(state, hold.doubt)
     index_hold(state, session, hold)
     mode, limit = terms.mode, terms.limit
     record = ("granted", now_ms, state.wall_ms, token, keys, owner, context, mode, limit, waited_ms)

@@ -57,6 +57,8 @@ def export_record(
         view.later_age_ms and max(0, view.later_age_ms),
         view.later_wall_ms,
         view.later_error,
+        None if details.began_ms is None else max(0, state.cluster_time_ms - details.began_ms),
+        details.note,
     )
     return PortableRecord(key, found.digest, doubt=doubt, generation=generation)
 
@@ -98,10 +100,13 @@ def _decide_on_doubt(
         details,
         arguments=details.arguments or offered.arguments or details.arguments,
         check_at_ms=offered.check_at_ms if details.check_at_ms is None else details.check_at_ms,
+        note=details.note or offered.note or details.note,
     )
     is_same = (merged, digest) == (details, present.digest) and not is_new_generation
     # The body may have run again in the other store, so the age counts from the later end.
     merged = doubts.restart_age(merged, max(details.body_ended_ms, offered.body_ended_ms))
+    if details.began_ms is not None and offered.began_ms is not None:
+        merged = replace(merged, began_ms=min(details.began_ms, offered.began_ms))
     return ImportDecision(
         "unchanged" if is_same else "updated", replace(present, digest=digest, details=merged)
     )
@@ -124,6 +129,8 @@ def _build_closure(record: PortableRecord, token: int, now_ms: int) -> Closure |
         doubt.arguments,
         None if doubt.check_after_ms is None else now_ms + doubt.check_after_ms,
         is_imported=True,
+        began_ms=None if doubt.first_age_ms is None else now_ms - doubt.first_age_ms,
+        note=doubt.note,
     )
     if doubt.later_attempts:
         later_age_ms = doubt.age_ms if doubt.later_age_ms is None else doubt.later_age_ms

@@ -92,6 +92,8 @@ def _check_lock_options(terms: Terms, first_key: str) -> Refused | None:
                 "attempt",
                 "an attempt must name the first key and a digest, and allows no other lock options",
             )
+        if attempt.reopen and not attempt.payment:
+            return bad_request("attempt", "reopen requires payment")
         return _check_text("attempt", attempt.digest, wire.DIGEST_BYTES_MAX) or (
             _check_result_or_checkpoint_text(
                 "attempt", attempt.arguments or "", wire.ARGUMENTS_BYTES_MAX
@@ -133,7 +135,12 @@ def check_checkpoint(operation: operations.Checkpoint) -> Refused | None:
 
 
 def check_mark(operation: operations.MarkAttempt) -> Refused | None:
-    """Return a refusal if the delay of a mark is invalid, or None."""
+    """Return a refusal if the delay or the note of a mark is invalid, or None."""
+    if type(operation) is operations.MarkWithNote:
+        if operation.mark != "pending":
+            return bad_request("note", "a note requires mark=pending")
+        if refusal := _check_result_or_checkpoint_text("note", operation.note, wire.NOTE_BYTES_MAX):
+            return refusal
     delay_ms = operation.check_after_ms
     delay_ms_max = wire.CHECK_AFTER_MS_MAX if operation.mark == "pending" else 0
     if 0 <= delay_ms <= delay_ms_max:
@@ -224,9 +231,10 @@ IMPORTED_TIME_MS_MAX: Final = 2**47
 
 def _check_portable_doubt(doubt: PortableDoubt, *, has_digest: bool) -> Refused | None:
     is_attempt = doubt.arguments or doubt.later_attempts or doubt.check_after_ms is not None
-    if is_attempt and not has_digest:
+    if (is_attempt or doubt.is_of_payment) and not has_digest:
         return bad_request("digest", "the doubt of an attempt needs a digest")
-    for field in ("age_ms", "ended_wall_ms", "later_attempts", "later_age_ms", "later_wall_ms"):
+    later = ("later_attempts", "later_age_ms", "later_wall_ms")
+    for field in ("age_ms", "ended_wall_ms", *later, "first_age_ms"):
         if refusal := _check_range(field, getattr(doubt, field) or 0, 0, IMPORTED_TIME_MS_MAX):
             return refusal
     return (
@@ -238,6 +246,7 @@ def _check_portable_doubt(doubt: PortableDoubt, *, has_digest: bool) -> Refused 
         or _check_result_or_checkpoint_text(
             "arguments", doubt.arguments or "", wire.ARGUMENTS_BYTES_MAX
         )
+        or _check_result_or_checkpoint_text("note", doubt.note or "", wire.NOTE_BYTES_MAX)
     )
 
 

@@ -40,12 +40,21 @@ def _find_enclosing(periods: Periods, key: str) -> VerificationPeriod | None:
 
 
 def set_first_stage(hold: Hold, periods: Periods, now_ms: int) -> None:
-    """Make a newly granted attempt a lookup if it asks to be one, or if it verifies and its key's record may be missing."""
+    """Decide whether a newly granted attempt is a lookup.
+
+    It is if it asks to be one, if it verifies and its key's record may be missing, or if
+    it is a payment's and has inherited a doubt.
+    """
     attempt = hold.terms.attempt
     assert attempt is not None
-    if periods and hold.doubt is None and (period := find_period(periods, attempt.key, now_ms)):
+    is_told = hold.doubt is None or attempt.payment  # a restored doubt may lack a later booking
+    if periods and is_told and (period := find_period(periods, attempt.key, now_ms)):
         hold.verification = period.number
-    is_lookup = attempt.lookup or (attempt.verify and hold.verification is not None)
+    is_lookup = (
+        attempt.lookup
+        or (attempt.verify and hold.verification is not None)
+        or (attempt.payment and hold.doubt is not None)
+    )
     hold.stage = "lookup" if is_lookup else None
 
 

@@ -32,7 +32,7 @@ info:
     are upgraded, such a request is refused with `conflict` (`no_leader` if the level may be about to rise), or by an older node with `bad_request`.
     **Format level 8** is required in the same way for `arguments`, `lookup`, `any_digest` and `verify` of an attempt, `error` of a release,
     `new_idempotency_key`, and a POST to `/v1/locks/mark`, `/v1/verification` or `/v1/records/import`. An older node answers these paths,
-    and `/v1/records/read`, with `not_found`.
+    and `/v1/records/read`, with `not_found`. **Format level 9** is required for `payment` and `reopen` of an attempt, and for notes.
 
     **Authentication.** If `access` is set in cluster.yml, a call without `Authorization: Bearer ...` or a client certificate gets a 401.
     An identity has the rights `acquire`, `read`, `force` or `admin` for key prefixes. A missing right is a 403, whether or not the key
@@ -1549,6 +1549,15 @@ components:
             Begin with the mark `lookup` if the grant has `verification`. Then ask the provider, and mark `body` before you do the work.
             This implies `recover`.
           type: [boolean, "null"]
+        payment:
+          description: |
+            The attempt of a payment, from format level 9 on. It takes a key that is in doubt or pending, as a lookup. It may leave a
+            `note`, and its grant has `doubt_note` and `doubt_first_age_ms`.
+          type: [boolean, "null"]
+        reopen:
+          description: With `payment`, also take a done or declined key. That makes the key pending, with its result as the note.
+          type: [boolean, "null"]
+      not: {required: [reopen], properties: {reopen: {const: true}, payment: {enum: [false, null]}}}
     AcquireRequest:
       description: |
         Exactly one of `key` and `keys`; at least one of `session` and `ttl_ms`; `request_id` and `settled` need `session`. `limit` goes
@@ -1641,9 +1650,10 @@ components:
         token: {$ref: "#/components/schemas/Token"}
         mark: {type: string, enum: [lookup, body, pending, not_done]}
         check_after_ms: {type: [integer, "null"], minimum: 0, maximum: 31622400000, description: "Required with `pending`, and only then."}
+        note: {type: string, maxLength: 4096, description: "With `pending` in a payment's attempt: replaces the note of the key. At most 4096 bytes of UTF-8."}
       allOf:
         - anyOf:
-            - {properties: {mark: {enum: [lookup, body, not_done]}, check_after_ms: {type: "null"}}}
+            - {properties: {mark: {enum: [lookup, body, not_done]}, check_after_ms: {type: "null"}}, not: {required: [note]}}
             - {required: [check_after_ms], properties: {mark: {const: pending}, check_after_ms: {type: integer}}}
     CompleteRequest:
       type: object
@@ -1766,6 +1776,8 @@ components:
         later_age_ms: {$ref: "#/components/schemas/OptionalCount"}
         later_wall_ms: {$ref: "#/components/schemas/OptionalCount"}
         later_error: {$ref: "#/components/schemas/ErrorClass"}
+        first_age_ms: {$ref: "#/components/schemas/OptionalCount", description: The time since a payment's first attempt began.}
+        note: {type: [string, "null"], maxLength: 4096}
     LateWriteRequest:
       type: object
       additionalProperties: false
@@ -1980,6 +1992,7 @@ components:
         later_wall_ms: {$ref: "#/components/schemas/OptionalCount", description: "When it ended, in Unix milliseconds."}
         later_error: {$ref: "#/components/schemas/ErrorClass", description: "Its `error`, or `expired` or `forced`."}
         recovering: {type: boolean, description: Whether an attempt holds the key now.}
+        note: {$ref: "#/components/schemas/Value", description: What a payment has recorded. Absent if the key has no note.}
     ClosedPage:
       type: object
       additionalProperties: false
@@ -2139,9 +2152,11 @@ components:
         doubt_age_ms: {$ref: "#/components/schemas/Milliseconds", description: "With `recovering`, from format level 8 on: `age_ms` of the `Doubt`."}
         doubt_later_attempts: {$ref: "#/components/schemas/Count", description: With `doubt_age_ms`.}
         doubt_check_after_ms: {$ref: "#/components/schemas/Milliseconds", description: Only if the key is pending; 0 if it is overdue.}
+        doubt_first_age_ms: {$ref: "#/components/schemas/Milliseconds", description: "Only for a payment: the time since its first attempt, if known."}
+        doubt_note: {type: string, maxLength: 4096, description: "Only for a payment: the note of the key, which is empty if a payment began the doubt."}
         verification:
           $ref: "#/components/schemas/Token"
-          description: Only for an attempt that finds its key without a record in a verification period; its number. The work may have been done.
+          description: Only in a verification period, for a payment or an attempt whose key has no record; its number. The work may have been done.
         idempotency_key:
           type: string
           format: uuid

@@ -71,6 +71,8 @@ class ArgumentKeeper:
         chosen.update(*(each.plain_names for each in templates))
         self.names: tuple[str, ...] = tuple([each for each in self._parameters if each in chosen])
         """The kept parameters, in the order of the signature. Those that stand in a key are always among them."""
+        self.alternative: str = _LEAVE_OUT
+        """The remedy that errors offer besides changing an argument."""
         self._codecs: dict[str, _ParameterCodec] = {}
 
     def encode(self, arguments: Mapping[str, Any]) -> str:
@@ -89,7 +91,7 @@ class ArgumentKeeper:
             except _NotKeepable as reason:
                 if value is not self._parameters[name].default:
                     raise TypeError(
-                        f"argument {name!r} of {self._name} cannot be kept: {reason}, or {_LEAVE_OUT}"
+                        f"argument {name!r} of {self._name} cannot be kept: {reason}, or {self.alternative}"
                     ) from None
             else:
                 members.append(f'"{name}":{member}')
@@ -100,7 +102,7 @@ class ArgumentKeeper:
             largest = max(members, key=lambda each: len(each.encode())).split('"', 2)[1]
             raise ValueError(
                 f"the kept arguments of {self._name} take {size} bytes, and the limit is {ARGUMENTS_BYTES_MAX}; "
-                f"pass an id instead of {largest!r}, which is the largest, or {_LEAVE_OUT}"
+                f"pass an id instead of {largest!r}, which is the largest, or {self.alternative}"
             )
         for name, member in composite if self._templates else ():
             self._check_keys(arguments, name, member)

@@ -79,10 +79,13 @@ def begin_attempt(
     doubt, now_ms = (None, now_ms) if record is None else (record.closure, record.now_ms)
     terms = Terms(attempt=attempt)
     hold = Hold(granted.token, request.session, request.keys, owner, terms, request.context, now_ms)
+    moment = DatabaseMoment(now_ms)
+    if doubt is not None and doubt.by == "done":
+        doubt = doubts.convert_to_pending(moment, hold, attempt, doubt)
     hold.doubt = doubt
     verification.set_first_stage(hold, periods, now_ms)
     records.replace_records(connection, [attempt.key], **encode_attempt(hold, granted.previous[0]))
-    return describe_inheritance(DatabaseMoment(now_ms), hold, generation, granted)
+    return describe_inheritance(moment, hold, generation, granted)
 
 
 def describe_repeated_grant(connection: Connection, granted: Granted) -> Granted:

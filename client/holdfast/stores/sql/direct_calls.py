@@ -39,7 +39,7 @@ log = logging.getLogger("holdfast")
 PAUSE_SECONDS: Final = 5.0
 """How long the path is not used after a failure. On a slow database it would time out, and double the load."""
 
-_read_grant_fields: Final = attrgetter(*entries.GrantEntry.__struct_fields__[1:])
+_read_grant_fields: Final = attrgetter(*entries.DetailedGrantEntry.__struct_fields__[1:])
 
 
 class DirectCalls:
@@ -119,4 +119,5 @@ class DirectCalls:
         if type(outcome) is not Granted:
             return None  # it waits in a queue
         self._granted.add(entry.session, entry.request_id, outcome)
-        return entries.GrantEntry(0, *_read_grant_fields(outcome))
+        of_payment = (outcome.doubt_first_age_ms, outcome.doubt_note)
+        return entries.GrantEntry(0, *_read_grant_fields(outcome), None, *of_payment)

@@ -89,6 +89,8 @@ class _RunningAttempt(msgspec.Struct, omit_defaults=True):
     check_at_ms: int | None = None
     found: Previous | None = None
     verification: int | None = None
+    payment: bool = False
+    note: str | None = None
 
 
 class _Details(msgspec.Struct, omit_defaults=True):
@@ -129,10 +131,11 @@ def _decode_as_stored(row: Row[Any], *, is_held: bool) -> KeyRecord:
     if not is_granted:
         return KeyRecord(key, now_ms, doubt, is_outdated=row.result is None)
     running = stored.running or _RunningAttempt(digest, now_ms)
-    attempt = Attempt(key, running.digest, True, running.arguments, False, running.any_digest)
+    flags = (False, running.any_digest, False, running.payment)
+    attempt = Attempt(key, running.digest, True, running.arguments, *flags)
     head = (row.token, row.session, (key,), running.owner, Terms(attempt=attempt), running.context)
     hold = Hold(*head, running.granted_ms, None, doubt, running.stage, running.check_at_ms)
-    hold.verification = running.verification
+    hold.verification, hold.note = running.verification, running.note
     if is_held:
         return KeyRecord(key, now_ms, None, hold, running.found)
     end = DatabaseMoment(min(now_ms, row.lease_end_ms or running.granted_ms))
@@ -160,6 +163,8 @@ def encode_attempt(hold: Hold, found: Previous | None) -> dict[str, object]:
         hold.check_at_ms,
         found,
         hold.verification,
+        attempt.payment,
+        hold.note,
     )
     is_pending = hold.check_at_ms is not None or (doubt is not None and doubt.is_pending)
     digest = doubts.read_attempt_digest(hold) if is_pending or doubts.claims_digest(hold) else None

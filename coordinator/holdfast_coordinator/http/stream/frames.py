@@ -262,9 +262,12 @@ def build_success_response(
     fields += (outcome.generation, outcome.doubt_age_ms)
     fields += (outcome.doubt_later_attempts, outcome.doubt_check_after_ms, outcome.verification)
     if not is_attempt:
-        return entries.GrantEntry(*fields)
+        return entries.DetailedGrantEntry(*fields)
     fields += (derive_attempt_key(outcome.keys[0], outcome.generation),)
-    return entries.AttemptGrantEntry(*fields)
+    if outcome.doubt_first_age_ms is None and outcome.doubt_note is None:
+        return entries.AttemptGrantEntry(*fields)
+    fields += (outcome.doubt_first_age_ms, outcome.doubt_note)
+    return entries.GrantEntry(*fields)
 
 
 def build_error_entry(call: int, problem: Problem) -> Entry:

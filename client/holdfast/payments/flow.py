@@ -1,0 +1,305 @@
+"""The flows of one call of a payment handler, without I/O: the call itself, `settle` and `reconcile`.
+
+All three take the key, look the payment up, and record, book and store what they learn. They differ in whether they may send.
+
+Invariants:
+* A request is sent only under a durable attempt, after a lookup has found nothing, and never for a key that is pending. Every
+  recorded outcome makes its key pending.
+* An outcome is recorded before `book` gets it, and the key is done only after `book` has committed.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from holdfast.errors import AlreadyDone, InDoubt, Pending, Refused, Unsuitable
+from holdfast.flows import Complete, Mark
+from holdfast.once import commits
+from holdfast.once.flow import NOT_DONE, OnceCall, OnceDefinition
+from holdfast.payments.outcomes import Declined, Outcome, Paid, Processing
+from holdfast.payments.progress import Progress, decode_note, decode_result
+from holdfast.runtime.durations import Seconds, to_seconds
+from holdfast.wire import MS_PER_SECOND
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.flows import Call, Flow
+    from holdfast.once.flow import Outcome as ResultSource
+    from holdfast.payments.progress import Decision
+    from holdfast.results.reconciliation import KeyOutcome
+
+log: Final = logging.getLogger("holdfast")
+
+LATE_REQUEST_SECONDS: Final = 3600.0
+"""The time after the last send from which a request is taken never to arrive."""
+
+NOT_FOUND: Final = Declined("not_found")
+
+_RESOLVE: Final = (
+    "check it at the provider, correct your books, and close the key with `holdfast resolve`"
+)
+
+
+class PaymentDefinition(OnceDefinition, Protocol):
+    """A payment handler with its checked options, as its flows see it."""
+
+    can_find: bool
+    resend_for: float
+    processing_max: float
+
+    def build_book_call(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], outcome: Decision
+    ) -> Call:
+        """Return the call of `book` for the arguments of the handler and an outcome."""
+
+
+class PaymentCall(OnceCall):
+    """One call of a payment handler."""
+
+    __slots__ = ("_open_report",)
+
+    function: PaymentDefinition
+
+    _open_report: tuple[KeyOutcome, str]
+    """Why the key stays open, if the flow ends without an exception and without finishing it."""
+
+    def attempt(self, report: Callable[[ResultSource], object]) -> Flow:
+        """Return the stored outcome, or else the one that the lookup or a request gives."""
+        # A crash in the lookup of a key that is no lookup yet leaves a doubt. That saves a commit, and a resend heals it.
+        self.options = replace(self.options, lookup=self.function.resend_for == 0)
+        outcome = yield from self._run(report, may_send=True)
+        if outcome is None:
+            raise InDoubt(f"{self.keys[0]!r} is in doubt: {self._open_report[1]}", keys=self.keys)
+        return outcome
+
+    def settle(self, report: Callable[[ResultSource], object]) -> Flow:
+        """Look the payment up, even if its key is finished, and return its outcome or `NOT_DONE`. Nothing is sent."""
+        if not self.function.can_find:
+            raise TypeError(
+                f"{self.function.name} has find=None, so settle cannot ask the provider; write a find, "
+                "which may read the provider's events from your database"
+            )
+        self.options = replace(self.options, lookup=True, reopen=True)
+        outcome = yield from self._run(report, may_send=False)
+        return NOT_DONE if outcome is None else outcome
+
+    def reconcile(self, *, has_all_arguments: bool) -> Flow:
+        """Continue a payment whose key has been taken, and return the `KeyOutcome` with its detail."""
+        self._open_report = ("settled", "")
+        outcome = yield from self._continue(may_send=True, has_all_arguments=has_all_arguments)
+        if outcome is None or self._open_report[0] != "settled":
+            return self._open_report
+        return "settled" if isinstance(outcome, Paid) else "declined", repr(outcome)
+
+    def take_key(self) -> Flow:
+        """Acquire the keys."""
+        try:
+            yield from super().take_key()
+        except Unsuitable as error:
+            if not isinstance(error.__cause__, Refused):
+                raise
+            raise Unsuitable(
+                "payment needs format level 9, and a node runs an older version; upgrade all nodes"
+            ) from error.__cause__
+
+    def _run(self, report: Callable[[ResultSource], object], *, may_send: bool) -> Flow:
+        if (text := commits.find_uncommitted_result(self)) is None:
+            try:
+                yield from self.take_key()
+            except AlreadyDone as done:
+                if done.closed.key != self.keys[0]:
+                    raise
+                text = done.result
+        if text is not None:
+            report("already_done")
+            return decode_result(text)
+        outcome = None
+        try:
+            outcome = yield from self._continue(may_send=may_send)
+        finally:
+            report(
+                "executed" if self.has_run_body else "not_done" if outcome is None else "recovered"
+            )
+        return outcome
+
+    def _continue(self, *, may_send: bool, has_all_arguments: bool = True) -> Flow:
+        """Return the outcome of the payment whose key is held, or None if it is unknown."""
+        hold = self.hold
+        hold.outcome = "no_effect"  # however the hold ends before a request or an outcome
+        progress = self._read_progress()
+        try:
+            found = yield from self._find()
+        except Exception as error:
+            if progress.outcome is None or hold.find_loss() is not None:
+                raise
+            outcome = yield from self._finish(progress)
+            if not may_send:  # the provider must repeat its event
+                raise
+            log.warning(
+                "%r is %r, but its lookup has failed", self.keys[0], outcome, exc_info=error
+            )
+            return outcome
+        is_pending = hold.response.doubt_check_after_ms is not None
+        if found is None and not is_pending:
+            found = yield from self._handle_unfound(may_send, has_all_arguments)
+            if found is None:
+                return None
+        if found is not None and not isinstance(found, Processing):
+            progress = yield from self._record(progress, found)
+        if progress.outcome is not None:
+            return (yield from self._finish(progress))
+        return (yield from self._keep_processing(found))
+
+    # -- the provider
+
+    def _find(self) -> Flow:
+        function = self.function
+        if not function.can_find:
+            if (period := self.hold.response.verification) is not None:
+                function.warn_of_unverified_attempt(self.keys[0], period)
+            return None
+        call = function.build_recover_call(self._body.args, self._body.kwargs)
+        found = yield from self._call_user(call)
+        # A slow lookup may have outlived the lease, and another worker may have sent the payment since.
+        self.hold.raise_if_lost()
+        if found is not None:
+            self._require_outcome(
+                found, "find", "or None if the provider has no trace of the payment"
+            )
+        return found
+
+    def _handle_unfound(self, may_send: bool, has_all_arguments: bool) -> Flow:
+        """Send a payment of which the provider has no trace, or give it up. Return None if neither is allowed."""
+        function, response = self.function, self.hold.response
+        if response.recovering is None:
+            return (yield from self._send()) if may_send else self._leave_unused()
+        if not function.can_find:
+            return self._leave_open("review", f"{function.name} has find=None; {_RESOLVE}")
+        if not has_all_arguments:
+            detail = "not found, but an argument was not kept; deliver the message again"
+            return self._leave_open("no_arguments", detail)
+        age = self._measure_first_age()
+        if age is not None and age < function.resend_for:
+            return (yield from self._send()) if may_send else self._leave_unused()
+        # This age is from the grant, so it precedes the lookup.
+        left = LATE_REQUEST_SECONDS - (response.doubt_age_ms or 0) / MS_PER_SECOND
+        if left <= 0:
+            return NOT_FOUND
+        detail = (
+            "the provider does not know the payment, and resend_for forbids another request; "
+            f"if none arrives in the next {left:.0f} s, a later call or reconcile declines it"
+        )
+        return self._leave_open("not_done", detail)
+
+    def _send(self) -> Flow:
+        hold, response = self.hold, self.hold.response
+        if self.options.lookup or response.recovering or response.verification:
+            yield Mark("body")
+        hold.raise_if_lost()
+        hold.outcome, self.has_run_body = None, True
+        outcome = yield from self._call_user(self._body)
+        self._require_outcome(outcome, self.function.name, "and raise if the outcome is unknown")
+        return outcome
+
+    def _call_user(self, call: Call) -> Flow:
+        try:
+            return (yield call)
+        except Exception as error:
+            self.user_error, self.hold.error_name = error, type(error).__name__
+            raise
+
+    def _require_outcome(self, value: object, source: str, otherwise: str) -> None:
+        if not isinstance(value, Outcome):
+            is_plain = value is None or isinstance(value, bool | type)
+            shown = repr(value) if is_plain else f"a {type(value).__name__}"
+            raise TypeError(
+                f"{source} returned {shown}, so {self.keys[0]!r} has no outcome; "
+                f"return holdfast.Paid(...), Declined(...), Processing() or Reversed(), {otherwise}"
+            )
+
+    def _measure_first_age(self) -> float | None:
+        """Return the seconds since the first attempt began, or None if the store does not know them."""
+        response = self.hold.response
+        age_ms = 0 if response.recovering is None else response.doubt_first_age_ms
+        if age_ms is None:
+            return None
+        return age_ms / MS_PER_SECOND + self.hold.measure_seconds_since_request()
+
+    # -- the record and the books
+
+    def _read_progress(self) -> Progress:
+        try:
+            return decode_note(self.hold.response.doubt_note)
+        except ValueError as error:
+            raise InDoubt(
+                f"the recorded outcome of {self.keys[0]!r} cannot be read ({error}); upgrade this client, or {_RESOLVE}",
+                keys=self.keys,
+            ) from error
+
+    def _record(self, progress: Progress, found: Decision) -> Flow:
+        """Return the state after an outcome, which is durable if it is news."""
+        response = self.hold.response
+        is_first_send = self.has_run_body and response.recovering is None
+        is_tracked = response.doubt_note is not None and response.verification is None
+        advanced = progress.advance(found, has_whole_history=is_first_send or is_tracked)
+        if advanced != progress:
+            yield Mark("pending", 0, advanced.encode_note())
+        return advanced
+
+    def _finish(self, progress: Progress) -> Flow:
+        """Book what has been recorded, finish the key, and return its outcome."""
+        function, key = self.function, self.keys[0]
+        if progress.unbooked:
+            self.hold.outcome = None
+        for each in progress.unbooked:
+            yield from self._call_user(
+                function.build_book_call(self._body.args, self._body.kwargs, each)
+            )
+        self.hold.raise_if_lost()
+        if progress.second_reference is not None:
+            detail = f"it is {progress.outcome!r}, but the provider also reports {progress.second_reference!r} as paid; {_RESOLVE}"
+            log.error("%r may have been paid twice: %s", key, detail)
+            self._leave_open("review", detail, "SecondPayment")
+        elif progress.unbooked:
+            yield from commits.complete_now_or_after_commit(self, progress.encode_result())
+        else:  # a reopened key without news, for which the caller's transaction has nothing to commit
+            yield Complete(progress.encode_result(), function.retain_ms)
+        return progress.outcome
+
+    def _keep_processing(self, found: Processing | None) -> Flow:
+        """Set the next lookup of a processing payment, or leave it overdue if it has vanished or takes too long."""
+        function, key = self.function, self.keys[0]
+        due_ms = self.hold.response.doubt_check_after_ms
+        age = self._measure_first_age()
+        if age is None:
+            age = (self.hold.response.doubt_age_ms or 0) / MS_PER_SECOND
+        left = function.processing_max - age
+        if found is None:
+            if function.can_find:
+                detail = f"it was processing, but find no longer finds it; {_RESOLVE}"
+                self._leave_open("missing", detail, "NotFound")
+            else:
+                self._leave_open("review", f"{function.name} has find=None; {_RESOLVE}")
+            return Processing(Seconds((due_ms or 0) / MS_PER_SECOND))
+        if left > 0:
+            seconds = min(to_seconds(found.check_after), left)
+            yield Mark("pending", round(seconds * MS_PER_SECOND))
+            self._leave_open("pending", f"due in {seconds:.0f} s", Pending.__name__)
+            return found
+        if due_ms != 0:  # a further mark would restart the time for which it is overdue
+            yield Mark("pending", 0)
+        detail = f"it has been processing for {age / 86_400:.1f} days, which exceeds processing_max; {_RESOLVE}"
+        log.warning("%r needs a person: %s", key, detail)
+        self._leave_open("review", detail, "ProcessingTooLong")
+        return found
+
+    def _leave_open(self, outcome: KeyOutcome, detail: str, error_name: str | None = None) -> None:
+        self._open_report = (outcome, detail)
+        self.hold.error_name = error_name
+        self.hold.outcome = "failed" if self.has_run_body else "no_effect"
+
+    def _leave_unused(self) -> None:
+        self.hold.outcome = "unused"

@@ -1,0 +1,181 @@
+"""A payment handler: the checks of its options at decoration, and the calls of its `find` and `book`."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import math
+from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack, cast
+
+from holdfast.flows import Call
+from holdfast.once.function import DAY, OnceFunction
+from holdfast.once.serialization.results import ResultCodec
+from holdfast.options import is_number
+from holdfast.payments.flow import PaymentCall
+from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
+from holdfast.runtime.functions import is_coroutine_or_generator, signature_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from holdfast.options import CallbackWrapper
+    from holdfast.payments.progress import Decision
+
+log: Final = logging.getLogger("holdfast")
+
+PROCESSING_MAX_SECONDS: Final = 21 * DAY
+"""Default limit on processing. A SEPA debit, the slowest usual method, is decided within 14 business days."""
+
+_OUTCOME: Final = object()
+"""Stands for the outcome among the arguments of `book`, while they are checked."""
+
+
+class PaymentKeywords(TypedDict, total=False):
+    """The optional options of `payment`. See `AsyncClient.payment`."""
+
+    processing_max: Duration
+    lock: str | Sequence[str] | None
+    payload: str | Sequence[str] | None
+    renamed: Mapping[str, str]
+    transaction: object
+
+
+class PaymentFunction(OnceFunction):
+    """A function with the checked options of `payment`, independent of a client."""
+
+    call_type = PaymentCall
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        key: str,
+        wrap_callback: CallbackWrapper | None = None,
+        /,
+        *,
+        find: Callable[..., object] | None,
+        book: Callable[..., object],
+        resend_for: Duration,
+        **keywords: Unpack[PaymentKeywords],
+    ) -> None:
+        """Check the function and its options. Raise `TypeError` or `ValueError` if they are unusable."""
+        if unknown := keywords.keys() - PaymentKeywords.__annotations__.keys():
+            names = ", ".join(("find", "book", "resend_for", *PaymentKeywords.__annotations__))
+            raise TypeError(f"payment has no option {min(unknown)!r}; its options are {names}")
+        options: Any = dict(keywords)
+        limit = options.pop("processing_max", PROCESSING_MAX_SECONDS)
+        self.processing_max: float = _parse_duration("processing_max", limit)
+        self.resend_for: float = _parse_duration("resend_for", resend_for)
+        super().__init__(function, key, wrap_callback, keep=True, **options)
+        self.keeper.alternative = "look it up inside the handler"
+        self._options_for = functools.partial(self._build_options, self._options_for)
+        self.can_find: bool = find is not None
+        self.find: Callable[..., Any] | None = find
+        self.book: Callable[..., Any] = book
+        if find is not None:
+            self._check_callback("find", find)
+        elif self.resend_for:
+            log.warning(
+                "%s has find=None, so it never sends again, and a person settles each doubt; write resend_for=0",
+                self.name,
+            )
+        self._check_callback("book", book, _OUTCOME)
+
+    @staticmethod
+    def _build_options(build: Callable[..., Any], *args: Any, **flags: bool) -> Any:
+        return build(*args, **{**flags, "verify": True, "payment": True})
+
+    @property
+    def has_recover(self) -> bool:
+        """True, because even without `find`, `reconcile` books the recorded outcomes and reports the doubts."""
+        return True
+
+    @functools.cached_property
+    def codec(self) -> ResultCodec:
+        """The codec for plain data. An outcome has its own stored form, whatever the return annotation says."""
+        return ResultCodec(Any, {})
+
+    def warn_of_unverified_attempt(self, key: str, period: int) -> None:
+        """Log, once for each verification period, that a payment whose record may be missing is sent without a lookup."""
+        if period not in self._warned_periods:
+            self._warned_periods.append(period)
+            log.warning(
+                "%s has find=None, and the store may have lost records, so it may charge %r and other finished keys again; "
+                "see `holdfast verification`",
+                self.name,
+                key,
+            )
+
+    def build_recover_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
+        """Return the call of `find` with the arguments that the handler would get, including its defaults."""
+        return _build_call(cast("Callable[..., Any]", self.find), self._bind(args, kwargs))
+
+    def build_book_call(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], outcome: Decision
+    ) -> Call:
+        """Return the call of `book` with those arguments and an outcome."""
+        return _build_call(self.book, self._bind(args, kwargs), outcome)
+
+    def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> inspect.BoundArguments:
+        bound = signature_of(self.body).bind(*args, **kwargs)
+        bound.apply_defaults()
+        return bound
+
+    def _check_callback(self, option: str, callback: Callable[..., Any], *outcome: object) -> None:
+        """Reject an unusable `find` or `book` at decoration, instead of after money has moved."""
+        if not callable(callback):
+            raise TypeError(f"{option} must be a function, not {callback!r}")
+        if is_coroutine_or_generator(callback):
+            if inspect.isgeneratorfunction(callback) or inspect.isasyncgenfunction(callback):
+                raise TypeError(
+                    f"{option} is a generator, so its body would not run; remove the yield"
+                )
+            if not inspect.iscoroutinefunction(self.body):
+                raise TypeError(
+                    f"{self.name} is a blocking function, so its {option} must be one too"
+                )
+        own, signature = signature_of(self.body), signature_of(callback)
+        bound = own.bind_partial()
+        bound.apply_defaults()
+        bound.arguments = {each: bound.arguments.get(each, each) for each in own.parameters}
+        call = _build_call(callback, bound, *outcome)
+        wanted = f"the arguments of {self.name}{own}" + ", and then the outcome" * len(outcome)
+        try:
+            signature.bind(*call.args, **call.kwargs)
+        except TypeError as error:
+            raise TypeError(f"{option} must accept {wanted}: {error}") from None
+        for name, other, _ in zip(own.parameters, signature.parameters, call.args, strict=False):
+            if name != other and (other in own.parameters or other == "outcome"):
+                raise TypeError(f"{option} would get {name!r} as {other!r}; give it {wanted}")
+
+
+def _parse_duration(option: str, given: Duration) -> float:
+    seconds = to_seconds(given)
+    if not (is_number(seconds) and 0 <= seconds < math.inf):
+        raise ValueError(
+            f"{option} must be a timedelta or a finite number of seconds, 0 or more, not {given!r}"
+        )
+    return confirm_seconds(option, seconds)
+
+
+def _build_call(
+    callback: Callable[..., Any], bound: inspect.BoundArguments, *outcome: object
+) -> Call:
+    """Pass arguments by name where the callback allows it, so that the order of its parameters cannot swap two of them."""
+    names = _match_names(signature_of(callback), bound.signature)
+    if names is not None and len(names) == len(outcome):
+        return Call(callback, (), {**bound.arguments, **dict(zip(names, outcome, strict=True))})
+    return Call(callback, (*bound.args, *outcome), bound.kwargs)
+
+
+def _match_names(callback: inspect.Signature, handler: inspect.Signature) -> list[str] | None:
+    """Return the further parameters that a callback requires, if it has all those of the handler and takes them by name."""
+    by_name = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+    own, given = callback.parameters, handler.parameters
+    if given.keys() - own.keys() or any(each.kind not in by_name for each in own.values()):
+        return None
+    return [
+        name
+        for name, each in own.items()
+        if name not in given and (each.default is each.empty or name == "outcome")
+    ]

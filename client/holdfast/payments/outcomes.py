@@ -1,0 +1,126 @@
+"""The outcomes of a payment. They are values, so that every exception can mean that the outcome is unknown."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, NoReturn, TypeAlias, final
+
+from holdfast.errors import CHECK_AFTER_SECONDS
+from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
+from holdfast.wire import CHECK_AFTER_MS_MAX, MS_PER_SECOND
+
+REFERENCE_BYTES_MAX: Final = 255
+REASON_BYTES_MAX: Final = 200
+"""With these limits, the note of a key has room for all that a payment can record."""
+
+
+class _WithoutTruth:
+    __slots__ = ()
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError(
+            f"{self!r} is neither true nor false, because a payment may also be processing; "
+            "write `isinstance(outcome, holdfast.Paid)` or use `match`, and test a lookup with `is None`"
+        )
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class Paid(_WithoutTruth):
+    """The provider has moved the money.
+
+    Attributes:
+        reference: The provider's id of the payment: printable text of at most 255 bytes.
+
+    Raises:
+        TypeError: `reference` is not a string.
+        ValueError: `reference` is empty, too long or not printable.
+    """
+
+    reference: str
+
+    def __post_init__(self) -> None:
+        text = _require_text("Paid", "the provider's id of the payment", self.reference)
+        if not (text.strip() and text.isprintable() and len(text.encode()) <= REFERENCE_BYTES_MAX):
+            raise ValueError(
+                f"the reference of Paid must be printable text of 1 to {REFERENCE_BYTES_MAX} bytes, not {text[:80]!r}; "
+                "pass the provider's id of the payment"
+            )
+        object.__setattr__(self, "reference", text)
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class Declined(_WithoutTruth):
+    """The provider has refused the payment. It is not sent again, but may still become `Paid`, as after authentication.
+
+    Attributes:
+        reason: The provider's code or message, which is cut to 200 bytes. It is `not_found` if no request has arrived.
+
+    Raises:
+        TypeError: `reason` is not a string.
+    """
+
+    reason: str
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "reason", _shorten_reason("Declined", self.reason))
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class Processing(_WithoutTruth):
+    """The provider has accepted the payment, and will decide later. It is not sent again.
+
+    Attributes:
+        check_after: The time after which `reconcile` looks it up; the default is one hour. It reads as seconds.
+
+    Raises:
+        TypeError: `check_after` is not a duration.
+        ValueError: `check_after` is negative, or longer than a year.
+    """
+
+    check_after: Duration = CHECK_AFTER_SECONDS
+
+    def __post_init__(self) -> None:
+        seconds = to_seconds(self.check_after)
+        if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+            raise TypeError(
+                f"Processing takes the time until the next lookup, not {seconds!r}; pass a timedelta, or nothing"
+            )
+        if not 0 <= seconds <= CHECK_AFTER_MS_MAX / MS_PER_SECOND:
+            raise ValueError(f"check_after must be 0 seconds to a year, not {self.check_after!r}")
+        object.__setattr__(self, "check_after", confirm_seconds("check_after", seconds))
+
+
+@final
+@dataclass(frozen=True, slots=True)
+class Reversed(_WithoutTruth):
+    """The money has moved and has been taken back, as when a debit bounces. No outcome follows it.
+
+    Attributes:
+        reason: The provider's code or message, which is cut to 200 bytes.
+
+    Raises:
+        TypeError: `reason` is not a string.
+    """
+
+    reason: str = "reversed"
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "reason", _shorten_reason("Reversed", self.reason))
+
+
+Outcome: TypeAlias = Paid | Declined | Processing | Reversed
+"""What a provider says of a payment. Outcomes only advance: `Processing`, `Declined`, `Paid`, `Reversed`."""
+
+
+def _require_text(outcome: str, wanted: str, given: object) -> str:
+    if not isinstance(given, str):
+        raise TypeError(f"{outcome} takes {wanted} as a string, not a {type(given).__name__}")
+    return "".join(given)  # a plain string, also for an enum member
+
+
+def _shorten_reason(outcome: str, given: object) -> str:
+    text = _require_text(outcome, "the provider's reason", given)
+    return text.encode(errors="replace")[:REASON_BYTES_MAX].decode(errors="ignore")

@@ -1,0 +1,130 @@
+"""What is known of one payment, the rules by which that advances, and its stored forms (docs/reference/once-protocol.md).
+
+Invariants:
+* The outcome only advances, so a lagging lookup undoes nothing.
+* An outcome is in `unbooked` from before `book` gets it until the key is done. A failed `book` may have committed, so a later
+  outcome queues behind it and never replaces it.
+* Only a booked `Paid` is stored as a result. The other outcomes are stored as errors, which no client takes for success.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from dataclasses import dataclass, replace
+from typing import Any, Final, TypeAlias, cast
+
+from holdfast import wire
+from holdfast.payments.outcomes import Declined, Paid, Reversed
+
+Decision: TypeAlias = Declined | Paid | Reversed
+"""An outcome other than `Processing`."""
+
+_IN_ORDER: Final = (Declined, Paid, Reversed)
+_BY_NAME: Final = {each.__name__: each for each in _IN_ORDER}
+_TAG: Final = "$holdfast"
+_NOTE_TAG: Final = "$payment"
+_NOTE_PREFIX: Final = f'{{"{_TAG}":["{_NOTE_TAG}",'
+_NO_REFERENCE: Final = "unknown"
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The recorded state of a payment.
+
+    Attributes:
+        outcome: The furthest outcome, or None while the payment is unknown or processing.
+        unbooked: What `book` must still get, in order.
+        second_reference: Another reference that the provider has reported as paid. It keeps the key open for a person.
+        foreign_result: The result with which `once` or an operator has finished the key. It may not be a reference at all.
+    """
+
+    outcome: Decision | None = None
+    unbooked: tuple[Decision, ...] = ()
+    second_reference: str | None = None
+    foreign_result: str | None = None
+
+    def advance(self, found: Decision, *, has_whole_history: bool) -> Progress:
+        """Return the state after the provider has reported `found`.
+
+        Without the whole history, as after the record has expired, a payment may have been booked although this does not say so.
+        """
+        known = self.outcome
+        if isinstance(known, Paid) and isinstance(found, Paid):
+            is_second = found != known and self.foreign_result is None
+            second = self.second_reference or (found.reference if is_second else None)
+            return replace(self, second_reference=second)
+        if known is not None and _IN_ORDER.index(type(found)) <= _IN_ORDER.index(type(known)):
+            return self
+        booked_as = found
+        if isinstance(found, Reversed) and has_whole_history and not isinstance(known, Paid):
+            booked_as = Declined(found.reason)
+        return Progress(found, (*self.unbooked, booked_as), self.second_reference)
+
+    def encode_note(self) -> str:
+        """Return the note that records this state in the open key."""
+        content: dict[str, object] = {
+            "outcome": _to_pair(cast("Decision", self.outcome)),
+            "unbooked": [_to_pair(each) for each in self.unbooked],
+        }
+        if self.second_reference is not None:
+            content["second_reference"] = self.second_reference
+        return _to_json({_TAG: [_NOTE_TAG, content]})
+
+    def encode_result(self) -> str:
+        """Return the result that finishes the key."""
+        if self.foreign_result is not None:
+            return self.foreign_result
+        name, text = _to_pair(cast("Decision", self.outcome))
+        is_paid = isinstance(self.outcome, Paid)
+        return _to_json({_TAG: text if is_paid else ["$error", name, {"message": text}]})
+
+
+def decode_note(note: str | None) -> Progress:
+    """Return the state in the note of an open key. That of a reopened key is its result.
+
+    Raises:
+        ValueError: The note is damaged, or from a later release.
+    """
+    if not note:
+        return Progress()
+    if not note.startswith(_NOTE_PREFIX):
+        progress = Progress(decode_result(note))
+        return (
+            progress if progress.encode_result() == note else replace(progress, foreign_result=note)
+        )
+    try:
+        content = json.loads(note)[_TAG][1]
+        outcome, *unbooked = (
+            _BY_NAME[name](text) for name, text in (content["outcome"], *content["unbooked"])
+        )
+        return Progress(outcome, tuple(unbooked), content.get("second_reference"))
+    except (LookupError, TypeError) as error:
+        raise ValueError(f"{type(error).__name__}: {error}") from error
+
+
+def decode_result(result: str) -> Decision:
+    """Return the outcome of a finished key. Any result of `once` or an operator is paid, and any final error is declined."""
+    try:
+        value: Any = json.loads(result)
+    except (ValueError, RecursionError):  # an operator may store any text
+        value = result
+    if isinstance(value, dict) and value.keys() == {_TAG}:
+        value = value[_TAG]
+    if (name := wire.stored_error_name(result)) is not None:
+        kind = Reversed if name == Reversed.__name__ else Declined
+        match value:
+            case [_, "Declined" | "Reversed", {"message": str(message)}]:
+                return kind(message)
+        return kind(name)
+    with contextlib.suppress(ValueError):
+        return Paid(value if isinstance(value, str) else result)
+    return Paid(_NO_REFERENCE)
+
+
+def _to_pair(outcome: Decision) -> tuple[str, str]:
+    text = outcome.reference if isinstance(outcome, Paid) else outcome.reason
+    return type(outcome).__name__, text
+
+
+_to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
