@@ -74,8 +74,9 @@ def measure_first_age(state: Moment, details: DoubtDetails) -> int | None:
     """
     if details.ended_wall_ms is None:
         return None
+    wall_age_ms = (state.wall_ms or 0) - details.ended_wall_ms
     began_ms = details.body_ended_ms if details.began_ms is None else details.began_ms
-    return max(0, state.cluster_time_ms - began_ms, state.wall_ms - details.ended_wall_ms)
+    return max(0, state.cluster_time_ms - began_ms, wall_age_ms)
 
 
 def begins_doubt(hold: Hold, outcome: ReleaseOutcome | None) -> bool:
