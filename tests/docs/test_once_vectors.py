@@ -10,12 +10,14 @@ import plain_worker
 import pytest
 from once_vectors import DECLARED_TYPES, VECTORS, build_call, define_error, read_value
 
+import holdfast
 from holdfast.fencing.idempotency import NAMESPACE
 from holdfast.once.serialization.arguments import ArgumentKeeper
 from holdfast.once.serialization.digest import ArgumentHasher
 from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.once.serialization.results import ResultCodec
 from holdfast.once.serialization.standard_types import FORMS_BY_NAME
+from holdfast.payments.progress import Progress, decode_note, decode_result
 from holdfast.protocol.idempotency import derive_attempt_key
 
 PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "once-protocol.md").read_text()
@@ -83,12 +85,32 @@ def test_idempotency_key_equals_the_vector_and_the_formula_of_the_page(vector):
     assert f"namespace {NAMESPACE}" in PAGE
 
 
+def build_outcome(pair):
+    return getattr(holdfast, pair[0])(pair[1])
+
+
+@each_vector("payment_outcomes")
+def test_outcome_is_written_and_read_as_in_the_vector(vector):
+    outcome, text = build_outcome(vector["outcome"]), vector["text"]
+    assert decode_result(text) == outcome
+    assert (Progress(outcome).encode_result() != text) == vector["foreign"]
+    assert decode_note(text).encode_result() == text
+
+
+@each_vector("payment_notes")
+def test_note_advances_as_in_the_vector(vector):
+    before = decode_note(vector["before"])
+    found = build_outcome(vector["found"])
+    after = before.advance(found, has_whole_history=vector["whole_history"])
+    assert (None if after == before else after.encode_note()) == vector["after"]
+
+
 def test_stored_texts_on_the_page_are_vectors():
-    sections = ("results", "errors", "kept_arguments")
+    sections = ("results", "errors", "kept_arguments", "payment_notes")
     shown = re.findall(r"^\{.*", PAGE, re.MULTILINE)
     assert len(shown) == len(sections)
     for text, section in zip(shown, sections, strict=True):
-        assert text in [each["text"] for each in VECTORS[section]]
+        assert text in [each.get("text") or each["after"] for each in VECTORS[section]]
     assert any(f"\n{each['text']}\n{each['digest']}\n" in PAGE for each in VECTORS["digests"])
 
 

@@ -7,6 +7,8 @@
     @app.task(base=OnceTask, once="payments/{payment}/collect", once_recover=find_charge)
     def collect(payment: str, amount: int) -> dict: ...
 
+A `payment` handler needs no base class: any task can call it, or be it.
+
 The body never runs without the lock, and no message disappears silently. A task whose key is held returns to the queue. A
 task whose key is done or in doubt does not: waiting resolves no doubt, and would repeat the work when the done record expires.
 
@@ -35,6 +37,7 @@ from celery.utils.time import get_exponential_backoff_interval
 import holdfast
 from holdfast.blocking.flows import LockScope, run_flow
 from holdfast.contrib._celery_attempt import TaskAttempt, TaskFunction, complete_error_args
+from holdfast.contrib._celery_outcomes import register_outcomes
 from holdfast.contrib._celery_pydantic import TaskModels
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
@@ -109,6 +112,8 @@ _calls: Final[ContextVar[tuple[tuple[object, Any], ...]]] = ContextVar("holdfast
 """The running tasks of this thread or greenlet, each with the state of its call; the innermost is last."""
 
 _clients: weakref.WeakKeyDictionary[Celery, holdfast.Client] = weakref.WeakKeyDictionary()
+
+register_outcomes()
 
 
 def client_of(app: Celery) -> holdfast.Client:

@@ -6,6 +6,7 @@ import functools
 import inspect
 import logging
 import math
+import sys
 from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack, cast
 
 from holdfast.flows import Call
@@ -68,6 +69,7 @@ class PaymentFunction(OnceFunction):
         self.resend_for: float = _parse_duration("resend_for", resend_for)
         super().__init__(function, key, wrap_callback, keep=True, **options)
         self.keeper.alternative = "look it up inside the handler"
+        self.keeper.infers_classes = True
         self._options_for = functools.partial(self._build_options, self._options_for)
         self.can_find: bool = find is not None
         self.find: Callable[..., Any] | None = find
@@ -80,6 +82,10 @@ class PaymentFunction(OnceFunction):
                 self.name,
             )
         self._check_callback("book", book, _OUTCOME)
+        if "celery" in sys.modules:  # a task may return the outcome
+            from holdfast.contrib._celery_outcomes import register_outcomes
+
+            register_outcomes()
 
     @staticmethod
     def _build_options(build: Callable[..., Any], *args: Any, **flags: bool) -> Any:

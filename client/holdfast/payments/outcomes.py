@@ -13,6 +13,8 @@ REFERENCE_BYTES_MAX: Final = 255
 REASON_BYTES_MAX: Final = 200
 """With these limits, the note of a key has room for all that a payment can record."""
 
+_CONTROLS_TO_SPACES: Final = dict.fromkeys(range(ord(" ")), " ")
+
 
 class _WithoutTruth:
     __slots__ = ()
@@ -55,7 +57,7 @@ class Declined(_WithoutTruth):
     """The provider has refused the payment. It is not sent again, but may still become `Paid`, as after authentication.
 
     Attributes:
-        reason: The provider's code or message, which is cut to 200 bytes. It is `not_found` if no request has arrived.
+        reason: The provider's code or message, as one line of at most 200 bytes. It is `not_found` if no request has arrived.
 
     Raises:
         TypeError: `reason` is not a string.
@@ -99,7 +101,7 @@ class Reversed(_WithoutTruth):
     """The money has moved and has been taken back, as when a debit bounces. No outcome follows it.
 
     Attributes:
-        reason: The provider's code or message, which is cut to 200 bytes.
+        reason: The provider's code or message, as one line of at most 200 bytes.
 
     Raises:
         TypeError: `reason` is not a string.
@@ -123,4 +125,5 @@ def _require_text(outcome: str, wanted: str, given: object) -> str:
 
 def _shorten_reason(outcome: str, given: object) -> str:
     text = _require_text(outcome, "the provider's reason", given)
+    text = text.translate(_CONTROLS_TO_SPACES)
     return text.encode(errors="replace")[:REASON_BYTES_MAX].decode(errors="ignore")

@@ -48,8 +48,9 @@ def build_release(hold: Hold) -> bodies.ReleaseBody:
     is_reported = hold.outcome == "unclean" or (
         hold.is_attempt and hold.outcome not in (None, "unused")
     )
-    if is_reported and hold.error_type is not None:
-        error = wire.to_error_label(hold.error_name or hold.error_type.__name__)
+    name = hold.error_name or (hold.error_type and hold.error_type.__name__)
+    if is_reported and name:
+        error = wire.to_error_label(name)
     return bodies.ReleaseBody(hold.token, hold.session.id, hold.outcome, error)
 
 

@@ -177,7 +177,7 @@ class Hold(Handover):
         self.error_type: type[BaseException] | None = None
         """The class of the exception that ended the outermost block."""
         self.error_name: str | None = None
-        """The class name that the release of an attempt reports, where a framework has wrapped the exception."""
+        """The class name that the release of an attempt reports, where the exception is wrapped or none is raised."""
         self.checkpoint_number: int = 0
         self.on_end: Callable[[Hold], None] | None = None
         """The function that ends the span of a traced hold."""

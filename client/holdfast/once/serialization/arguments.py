@@ -8,9 +8,11 @@ No error quotes a value.
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
+import re
 import typing
-from collections import deque
+from collections import ChainMap, deque
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, Literal
@@ -20,12 +22,12 @@ import msgspec
 from holdfast.key_templates import ConvertedArgument, KeyTemplates
 from holdfast.once.serialization.annotations import evaluate_function_hint
 from holdfast.once.serialization.digest import NOT_RENAMED, check_renamed, data_parameter_names
-from holdfast.once.serialization.records import field_values_by_name
+from holdfast.once.serialization.records import field_values_by_name, record_field_names
 from holdfast.once.serialization.result_types import SecretRequired
-from holdfast.once.serialization.results import CONVERSION_ERRORS, ResultCodec
+from holdfast.once.serialization.results import CONVERSION_ERRORS, TAGGED_PREFIX, ResultCodec
 from holdfast.once.serialization.standard_types import LITERALS
 from holdfast.once.serialization.tagged import TaggedValue
-from holdfast.runtime.functions import function_name, signature_of
+from holdfast.runtime.functions import function_name, innermost_function, signature_of
 from holdfast.runtime.masking import is_secret, is_secret_class
 from holdfast.wire import ARGUMENTS_BYTES_MAX
 
@@ -35,6 +37,8 @@ _BY_HAND: Final = "or settle the key by hand with `holdfast resolve`"
 _WITHHELD: Final = (
     "it has a secret, or an excluded or private field, which is never stored; pass an id instead"
 )
+
+_FIRST_TAG: Final = re.compile(re.escape(TAGGED_PREFIX) + r'\["(\w+)"')
 
 _split_object: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -73,6 +77,8 @@ class ArgumentKeeper:
         """The kept parameters, in the order of the signature. Those that stand in a key are always among them."""
         self.alternative: str = _LEAVE_OUT
         """The remedy that errors offer besides changing an argument."""
+        self.infers_classes: bool = False
+        """Whether a parameter without an annotation takes the records whose classes the function's module names."""
         self._codecs: dict[str, _ParameterCodec] = {}
 
     def encode(self, arguments: Mapping[str, Any]) -> str:
@@ -204,8 +210,10 @@ class ArgumentKeeper:
 
     def _build_codec(self, name: str) -> _ParameterCodec:
         """Resolve an annotation at its first use, because it may name a class that is defined after the function."""
-        codec = _ParameterCodec(self._function, self._parameters[name], self._scope)
-        self._codecs[name] = codec
+        parameter = self._parameters[name]
+        is_inferred = self.infers_classes and parameter.annotation is parameter.empty
+        kind = _InferringCodec if is_inferred else _ParameterCodec
+        codec = self._codecs[name] = kind(self._function, parameter, self._scope)
         return codec
 
 
@@ -245,14 +253,14 @@ class _ParameterCodec:
             return typing.get_args(hint)[0]
         return tuple[hint, ...] if self._collection is tuple else dict[str, hint]
 
-    def encode(self, value: Any) -> str:
+    def encode(self, value: Any, *, is_tagged: bool = False) -> str:
         """Return the JSON text of an argument, or raise `_NotKeepable`."""
         converted = None
         if type(value) is ConvertedArgument:
             value, converted = value.sent, value.converted
         if self._requires_secret and value is not None:
             raise _NotKeepable(_WITHHELD)
-        text = self._codec.encode_json_if_lossless(value)
+        text = None if is_tagged else self._codec.encode_json_if_lossless(value)
         if text is not None and type(value) in LITERALS:
             return text
         try:
@@ -305,6 +313,36 @@ class _ParameterCodec:
         if not isinstance(value, self._collection):
             raise TypeError(f"the argument is not a {self._collection.__name__}")
         return value
+
+
+class _InferringCodec(_ParameterCodec):
+    """The codec of a parameter without an annotation. It writes a record in the tagged form, whose tag names its class."""
+
+    def __init__(
+        self, function: Callable[..., object], parameter: inspect.Parameter, scope: dict[str, Any]
+    ) -> None:
+        super().__init__(function, parameter, scope)
+        self._names = ChainMap(scope, getattr(innermost_function(function), "__globals__", {}))
+        self._codec_for = functools.cache(
+            lambda kind: _ParameterCodec(function, parameter.replace(annotation=kind), scope)
+        )
+
+    def encode(self, value: Any, *, is_tagged: bool = False) -> str:
+        """Return the JSON text of an argument, or raise `_NotKeepable`."""
+        if self._find_class(type(value).__name__) is type(value):
+            return self._codec_for(type(value)).encode(value, is_tagged=True)
+        return super().encode(value, is_tagged=is_tagged)
+
+    def decode(self, text: str) -> Any:
+        """Return the argument for JSON text, or raise one of `CONVERSION_ERRORS`."""
+        tag = _FIRST_TAG.match(text)
+        kind = tag and self._find_class(tag[1])
+        return super().decode(text) if kind is None else self._codec_for(kind).decode(text)
+
+    def _find_class(self, name: str) -> type | None:
+        found = self._names.get(name)
+        is_record = issubclass(type(found), type) and record_field_names(found) is not None
+        return found if is_record else None
 
 
 _COLLECTIONS: Final[dict[Any, type]] = {

@@ -1,0 +1,182 @@
+"""The contract of `payment`, in both styles on every store.
+
+`tests/client/test_payment.py` has what needs no store of each kind: ages, limits, lost records and the checks of a handler.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import holdfast
+from holdfast import Declined, Paid, Processing, Reversed
+from kit.payments import PAID, Shop
+
+from .sites import Handler, Stall, in_style
+
+STORES = ("memory", "sqlite", "postgres", "cluster")
+NOW = {"older_than": 0}
+
+pytestmark = pytest.mark.timeout(120)
+
+
+@pytest.fixture
+def shop():
+    return Shop()
+
+
+@pytest.fixture
+def define(site, style, shop, key):
+    def decorate(stall=None, book_stall=None, **options):
+        callbacks = {
+            "find": in_style(style, shop.find, None),
+            "book": in_style(style, shop.book, book_stall),
+        }
+        client = site.workers[style]
+        decorator = client.payment(key + "/{payment}", **shop.options | callbacks | options)
+        return Handler(client, style, decorator(in_style(style, shop.send, stall)))
+
+    return decorate
+
+
+def outcomes(report):
+    return [each.outcome for each in report.keys]
+
+
+async def test_outcomes_advance_through_settle_and_never_go_back(site, define, shop, key):
+    collect = define()
+    shop.responses = [Processing(check_after=60)]
+    assert await collect("p", 5) == Processing(60)
+    assert (await site.closure(key + "/p")).by == "pending"
+    steps = [Declined("authenticate"), PAID, Reversed("bounced")]
+    for count, (step, by) in enumerate(zip(steps, ("declined", "done", "declined"), strict=True)):
+        shop.status = step
+        assert await collect.settle("p", 5) == step
+        for lagging in (None, Processing(), *steps[:count]):
+            shop.status = lagging
+            assert await collect.settle("p", 5) == step
+        lookups = shop.lookups
+        assert (await collect("p", 5), shop.lookups) == (step, lookups)
+        assert (await site.closure(key + "/p")).by == by
+    assert (shop.booked, len(shop.sent)) == (steps, 1)
+
+
+async def test_outcome_whose_booking_failed_is_open_and_booked_without_the_provider(
+    site, define, shop, key
+):
+    collect = define()
+    shop.responses = [Declined("no_funds")]
+    shop.fail("book", BrokenPipeError(), BrokenPipeError())
+    with pytest.raises(BrokenPipeError):
+        await collect("p", 5)
+    closed = await site.closure(key + "/p")
+    assert (closed.by, closed.error) == ("in_doubt", "BrokenPipeError")
+    assert "no_funds" in closed.doubt.note
+    shop.status = None
+    assert outcomes(await collect.reconcile(**NOW)) == ["failed"]
+    shop.fail("find")
+    assert outcomes(await collect.reconcile(**NOW)) == ["declined"]
+    assert (shop.booked, len(shop.sent)) == ([Declined("no_funds")], 1)
+
+
+async def test_unknown_outcome_is_sent_again_under_the_same_key_only_if_it_is_not_found(
+    define, shop
+):
+    collect = define()
+    shop.fail("request")
+    shop.fail("response")
+    with pytest.raises(TimeoutError):
+        await collect("p", 5)
+    assert await collect.settle("p", 5) is holdfast.NOT_DONE
+    assert outcomes(await collect.reconcile(**NOW)) == ["failed"]
+    assert await collect("p", 5) == PAID
+    assert (len(shop.sent), len(set(shop.sent)), shop.booked) == (2, 1, [PAID])
+
+
+async def test_failed_lookup_leaves_unused_and_finished_keys_as_they_were(site, define, shop, key):
+    collect = define()
+    shop.fail("find")
+    with pytest.raises(TimeoutError):
+        await collect("p", 5)
+    assert await collect.settle("p", 5) is holdfast.NOT_DONE
+    assert ((await site.hf.read_lock(key + "/p")).closed, shop.sent) == (None, [])
+    await collect("p", 5)
+    shop.fail("find")
+    with pytest.raises(TimeoutError):
+        await collect.settle("p", 5)
+    assert ((await site.closure(key + "/p")).by, shop.booked) == ("done", [PAID])
+    with pytest.raises(holdfast.PayloadMismatch):
+        await collect.settle("p", 6)
+
+
+async def test_settle_that_waits_behind_a_booking_looks_at_the_finished_key(
+    site, define, shop, key
+):
+    stall = Stall()
+    first = await stall.start(define(book_stall=stall)("p", 5))
+    shop.status = Reversed()
+    second = asyncio.create_task(define().settle("p", 5))
+    await site.until_waiting(key + "/p")
+    stall.resume()
+    assert await asyncio.gather(first, second) == shop.booked == [PAID, Reversed()]
+
+
+async def test_second_reference_stays_open_for_a_person_and_is_not_booked(
+    site, define, shop, key, caplog
+):
+    collect = define()
+    await collect("p", 5)
+    shop.status = Paid("ch_2")
+    assert await collect.settle("p", 5) == PAID
+    assert "may have been paid twice" in caplog.text
+    shop.status = PAID
+    assert await collect("p", 5) == PAID
+    (report,) = (await collect.reconcile(**NOW)).keys
+    assert (report.outcome, "ch_2" in report.detail) == ("review", True)
+    closed = await site.closure(key + "/p")
+    assert (closed.by, closed.doubt.later_error) == ("in_doubt", "SecondPayment")
+    assert shop.booked == [PAID]
+
+
+async def test_once_reads_only_a_booked_payment_as_success(site, style, define, shop, key):
+    def charge(payment: str, amount: int) -> str:
+        raise AssertionError("the body has run")
+
+    collect, old = define(), site.once(style, charge, key=key + "/{payment}")
+    shop.responses = [Declined("authenticate")]
+    await collect("p", 5)
+    with pytest.raises(holdfast.ResultNotReadable, match="declined"):
+        await old("p", 5)
+    shop.status = PAID
+    shop.fail("book")
+    with pytest.raises(TimeoutError):
+        await collect.settle("p", 5)
+    with pytest.raises(holdfast.InDoubt):
+        await old("p", 5)
+    await collect("p", 5)
+    assert await old("p", 5) == "ch_1"
+    shop.status = Reversed()
+    await collect.settle("p", 5)
+    with pytest.raises(holdfast.ResultNotReadable, match="declined"):
+        await old("p", 5)
+
+
+async def test_handler_that_moves_from_once_continues_its_keys(site, style, define, shop, key):
+    def charge(payment: str, amount: int) -> dict:
+        shop.sent.append(holdfast.current_grant().idempotency_key)
+        if payment != "paid":
+            raise {"declined": PermissionError, "unknown": TimeoutError}[payment]
+        return {"ok": True}
+
+    old, collect = site.once(style, charge, key=key + "/{payment}", final=PermissionError), define()
+    await asyncio.gather(*(old(each, 5) for each in ("paid", "declined")), return_exceptions=True)
+    assert await collect("declined", 5) == Declined("PermissionError")
+    shop.status = PAID
+    assert await collect("paid", 5) == await collect.settle("paid", 5) == Paid('{"ok":true}')
+    assert (await old("paid", 5), shop.booked, len(shop.sent)) == ({"ok": True}, [], 2)
+    with pytest.raises(TimeoutError):
+        await old("unknown", 5)
+    shop.status = None
+    assert await collect("unknown", 5) == PAID
+    assert shop.sent[2] == shop.sent[3]
