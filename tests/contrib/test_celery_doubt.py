@@ -38,6 +38,10 @@ class Declined(Exception):
         self.code, self.amount = code, amount
 
 
+class DeclinedAfterTimeout(Declined):
+    pass
+
+
 def decline(*_):
     raise Declined("no_funds", 500)
 
@@ -117,6 +121,40 @@ def test_failure_of_a_layer_is_never_stored(payments, other, effect, error):
     payments.body.side_effect = effect
     assert payments.deliver() is error
     assert read_closure(payments) == ("in_doubt", error.__name__)
+
+
+def raise_from_timeout(error):
+    raise error from TimeoutError()
+
+
+@pytest.mark.parametrize("option", ["once_final", "once_no_effect"])
+@pytest.mark.parametrize(
+    "effect",
+    [
+        stripe.APIConnectionError("timed out"),
+        lambda task: task.retry(exc=stripe.APIError("failed", http_status=500)),
+        lambda task: raise_from_timeout(stripe.StripeError("failed")),
+    ],
+)
+def test_undecided_error_under_a_listed_base_class_is_retried_and_recovered(
+    payments, option, effect
+):
+    define(payments, **{option: stripe.StripeError})
+    payments.body.side_effect = effect
+    payments.find.return_value = "paid"
+    assert (payments.deliver(), read_closure(payments)[0]) == (Retry, "in_doubt")
+    assert (payments.deliver(), payments.body.call_count) == ("paid", 1)
+
+
+def test_stored_error_is_final_even_if_its_class_looks_undecided(payments):
+    @define(payments).once(KEY, final=DeclinedAfterTimeout, payload=())
+    def collect_before_deploy():
+        raise DeclinedAfterTimeout("no_funds", 500)
+
+    with pytest.raises(DeclinedAfterTimeout):
+        collect_before_deploy()
+    assert payments.deliver() is DeclinedAfterTimeout
+    assert (read_closure(payments)[0], payments.published) == ("declined", [])
 
 
 def retry_without_exc(task):

@@ -74,11 +74,10 @@ class TaskFunction(OnceFunction):
         """Classify an error by what the body or `recover` did, and not by what the layers have made of it."""
         attempt = _failed_attempt.get()
         _failed_attempt.set(None)
-        return (None, error) if attempt is None else attempt.classify_failure(error)
-
-    def find_listing_option(self, error: BaseException | None) -> ErrorKind | None:
-        """Return the option that lists the class of an error, if any."""
-        return super().classify_error(error)[0] if isinstance(error, Exception) else None
+        kind, own = (None, error) if attempt is None else attempt.classify_failure(error)
+        if kind is None:
+            self._warn_if_listed_but_undecided(own)
+        return kind, own
 
 
 class TaskAttempt:
@@ -137,7 +136,7 @@ class TaskAttempt:
         if not isinstance(own, Exception):
             return None
         is_pending = isinstance(own, Pending) and own.key is None  # else from a nested `once`
-        is_answer = is_pending or self._function.find_listing_option(own) == "final"
+        is_answer = is_pending or self._function.find_error_kind(own) == "final"
         return own if is_answer and _is_wrapped_in(own, error) else None
 
     def classify_failure(self, raised: Exception) -> tuple[ErrorKind | None, Exception]:
@@ -145,9 +144,9 @@ class TaskAttempt:
         if raised is self._refusal:
             return None, raised
         if self.find_answer(raised) is raised:
-            return self._function.find_listing_option(raised), raised
+            return self._function.find_error_kind(raised), raised
         own = _unwrap_retry(self.body_error)
-        if own is None or self._function.find_listing_option(own) == "final":
+        if own is None or self._function.find_error_kind(own) == "final":
             own = _unwrap_retry(raised)  # a layer has failed
         if isinstance(own, Retry):  # without `exc`
             own = own.__context__ or own
@@ -183,7 +182,7 @@ class TaskAttempt:
             )
 
     def _may_have_had_effect(self) -> bool:
-        kind = self._function.find_listing_option(_unwrap_retry(self.body_error))
+        kind = self._function.find_error_kind(_unwrap_retry(self.body_error))
         return self._has_started and kind != "no_effect"
 
 

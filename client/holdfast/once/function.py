@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypedDict, Unpa
 
 from holdfast import tracing
 from holdfast.async_grant import retention_to_ms
-from holdfast.errors import LockLost, Pending, UnknownOutcome, Unreachable, Unsuitable
+from holdfast.errors import Pending, Unsuitable
 from holdfast.flows import Call
 from holdfast.key_templates import KeyTemplates, canonical_key_text
 from holdfast.once.collisions import AmbiguousKeys
@@ -23,6 +23,7 @@ from holdfast.once.serialization.digest import EMPTY_DIGEST, ArgumentHasher, dat
 from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.once.serialization.results import ResultCodec
 from holdfast.once.transactions import TransactionOption
+from holdfast.once.undecided import UNDECIDED_CLASSES, find_undecided_error, is_undecided_class
 from holdfast.options import AttemptOptions, lock_options, option_values
 from holdfast.runtime.durations import Duration, confirm_seconds
 from holdfast.runtime.functions import function_name, is_coroutine_or_generator, signature_of
@@ -49,8 +50,6 @@ RETAIN_SECONDS: Final = 30 * DAY
 
 WAIT_SECONDS: Final = 30.0
 """Default wait for a concurrent call: long enough for a provider call, or for the lease of a crashed worker to expire."""
-
-_UNDECIDED_ERRORS: Final = (TimeoutError, ConnectionError, UnknownOutcome, Unreachable, LockLost)
 
 _WARNED_PERIODS_MAX: Final = 128
 
@@ -171,6 +170,14 @@ class OnceFunction:
             )
         if self._recover is not None:
             _validate_recover_callback(function, self._recover)
+        for listed in filter(is_undecided_class, self._error_kinds):
+            log.warning(
+                "%s lists %s in %s, but after a timeout, a connection error or a server fault the work may have happened; "
+                "remove the class, so that recover decides",
+                self.name,
+                listed.__name__,
+                self._error_kinds[listed],
+            )
 
     def begin_call(
         self,
@@ -249,11 +256,43 @@ class OnceFunction:
         return name in self._digest.compared_names
 
     def classify_error(self, error: Exception) -> tuple[ErrorKind | None, Exception]:
-        """Return the option that lists the nearest class of an error, if any, and the error to record."""
+        """Return the option that applies to an error, if any, and the error to record."""
+        kind = self.find_error_kind(error)
+        if kind is None:
+            self._warn_if_listed_but_undecided(error)
+        return kind, error
+
+    def find_error_kind(self, error: BaseException | None) -> ErrorKind | None:
+        """Return the option that lists an error of the body or `recover`, unless the error leaves the outcome unknown."""
+        kind = self.find_listing_option(error)
+        return kind if self._find_undecided_cause(error) is None else None
+
+    def find_listing_option(self, error: BaseException | None) -> ErrorKind | None:
+        """Return the option that lists the nearest class of an error, if any. For a stored error, the class alone counts."""
+        listed = self._find_listed_class(error)
+        return None if listed is None else self._error_kinds[listed]
+
+    def _find_listed_class(self, error: BaseException | None) -> type[Exception] | None:
         listed = [each for each in self._error_kinds if isinstance(error, each)]
-        order = {each: at for at, each in enumerate(type(error).__mro__)}
-        nearest = min(listed, key=lambda each: order.get(each, len(order)), default=None)
-        return None if nearest is None else self._error_kinds[nearest], error
+        order: dict[type, int] = {each: at for at, each in enumerate(type(error).__mro__)}
+        return min(listed, key=lambda each: order.get(each, len(order)), default=None)
+
+    def _find_undecided_cause(self, error: BaseException | None) -> BaseException | None:
+        listed = self._find_listed_class(error)
+        if listed is None or not isinstance(error, Exception):
+            return None
+        return find_undecided_error(error, listed, is_final=self._error_kinds[listed] == "final")
+
+    def _warn_if_listed_but_undecided(self, error: Exception) -> None:
+        cause = None if isinstance(error, Pending) else self._find_undecided_cause(error)
+        if cause is not None:
+            log.warning(
+                "%s raised %s, which does not count as %s, because %s leaves the outcome unknown",
+                self.name,
+                type(error).__name__,
+                self.find_listing_option(error),
+                "it" if cause is error else f"its cause {type(cause).__name__}",
+            )
 
     def warn_of_unverified_attempt(self, key: str, period: int) -> None:
         """Log, once for each verification period, that the body runs for a key whose record may be missing."""
@@ -268,11 +307,15 @@ class OnceFunction:
             )
 
     def warn_of_empty_finding(self, key: str, found: object) -> None:
-        """Log that an empty value from `recover` counts as a result, unless the function has a return annotation."""
-        if signature_of(self.body).return_annotation is inspect.Signature.empty:
+        """Log that an empty value from `recover` counts as a result, unless return annotations show that it is meant.
+
+        None is also what a `recover` returns by accident, so it needs an annotation on `recover` too.
+        """
+        functions = [self.body, *([self._recover] if found is None and self._recover else [])]
+        if any(signature_of(it).return_annotation is inspect.Signature.empty for it in functions):
             log.warning(
                 "recover returned %r, so %r counts as done and %s will not run; if the work did not happen, return "
-                "holdfast.NOT_DONE and resolve the key, and otherwise give the function a return annotation",
+                "holdfast.NOT_DONE and resolve the key, and otherwise give the function and its recover a return annotation",
                 found,
                 key,
                 self.name,
@@ -361,7 +404,7 @@ def _assign_error_kinds(
     for each in final:
         if each in no_effect:
             raise TypeError(f"{each.__name__} is in both final and no_effect; choose one")
-        if issubclass(each, Pending) or any(issubclass(it, each) for it in _UNDECIDED_ERRORS):
+        if issubclass(each, Pending) or any(issubclass(it, each) for it in UNDECIDED_CLASSES):
             raise TypeError(
                 f"final cannot list {each.__name__}, which includes unknown outcomes; list the provider's refusals"
             )

@@ -34,6 +34,7 @@ import { checkNames, checkRange, toList } from "./options.js";
 import type { Hold } from "./session.js";
 import { readPath, Template } from "./template.js";
 import type { Transport } from "./transport.js";
+import { isUndecided, isUndecidedClass } from "./undecided.js";
 import { describeType, isPlainObject, listProperties } from "./values.js";
 import { type OnceAttempt, type ReleaseOutcome, RETAIN_MS_MAX } from "./wire.js";
 
@@ -150,6 +151,12 @@ export class Definition {
       }
       if (final.includes(each) && noEffect.includes(each))
         throw new TypeError(`${each.name} is in both final and noEffect; choose one`);
+      if (isUndecidedClass(each)) {
+        process.emitWarning(
+          `'${key}' lists ${each.name} in ${final.includes(each) ? "final" : "noEffect"}, but after a timeout, a connection error or a server fault the work may have happened; remove the class, so that recover decides`,
+          "HoldfastWarning",
+        );
+      }
     }
   }
 
@@ -207,11 +214,12 @@ export class Definition {
     return this.options.revive?.(kept) ?? kept;
   }
 
-  /** Return the listed class that is nearest to an error's own. */
+  /** Return the listed class that is nearest to an error's own, unless the error leaves the outcome unknown. */
   findListedClass(error: unknown): ErrorClass | undefined {
     const { final = [], noEffect = [] } = this.options;
     const listed = [...final, ...noEffect].filter((each) => error instanceof each);
-    return listed.find((each) => !listed.some((other) => other.prototype instanceof each));
+    const nearest = listed.find((each) => !listed.some((other) => other.prototype instanceof each));
+    return nearest && !isUndecided(error, nearest) ? nearest : undefined;
   }
 
   warnOfUnverifiedAttempt(key: string, period: number): void {

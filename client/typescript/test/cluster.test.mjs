@@ -54,6 +54,63 @@ function script(answers, options = {}) {
 const ARGS = { id: "1", amount: 500 };
 const timeout = () => new Error("timeout");
 
+class SdkError extends Error {}
+class SdkConnectionError extends SdkError {}
+const sdkError = (fields) => Object.assign(new SdkError("failed"), fields);
+const withCode = (code) => Object.assign(new Error("failed"), { code });
+
+for (const option of ["final", "noEffect"]) {
+  test(`an undecided error is not ${option} through a base class or a wrapper`, async () => {
+    const causes = [
+      new TypeError("fetch failed"),
+      new DOMException("late", "TimeoutError"),
+      AbortSignal.abort().reason,
+      new AggregateError([new Error("other"), withCode("ECONNREFUSED")]),
+      new Error("wrapped", { cause: withCode("UND_ERR_SOCKET") }),
+      new holdfast.UnknownOutcome("lost"),
+    ];
+    const fields = [
+      ...causes.map((cause) => ({ cause })),
+      { statusCode: 500 },
+      { status: 408 },
+      { response: { status: 503 } },
+      { $metadata: { httpStatusCode: 502 } },
+      { code: "ETIMEDOUT" },
+      { type: "StripeAPIError" },
+      { code: 14, details: "", metadata: {} },
+    ];
+    for (const error of [new SdkConnectionError(), ...fields.map(sdkError)]) {
+      const { call, steps } = script([error, "paid"], { [option]: [SdkError] });
+      await assert.rejects(call(ARGS), SdkError);
+      assert.deepEqual([await call(ARGS), steps], ["paid", ["body", "recover"]]);
+    }
+  });
+}
+
+test("a decline stays final, and a rate limit has no effect, through a base class", async () => {
+  const cyclic = sdkError({ code: 530 });
+  cyclic.cause = cyclic;
+  for (const error of [sdkError({ statusCode: 402 }), cyclic]) {
+    const { call, steps } = script([error], { final: [SdkError] });
+    await assert.rejects(call(ARGS), SdkError);
+    await assert.rejects(call(ARGS), SdkError);
+    assert.deepEqual(steps, ["body"]);
+  }
+  const { call, steps } = script([sdkError({ status: 429 }), "paid"], { noEffect: [SdkError] });
+  await assert.rejects(call(ARGS), SdkError);
+  assert.deepEqual([await call(ARGS), steps], ["paid", ["body", "body"]]);
+});
+
+test("an undecided class that is listed itself warns, and applies", async (t) => {
+  const warn = t.mock.method(process, "emitWarning", () => {});
+  const { call, steps } = script([new SdkConnectionError(), "paid"], {
+    noEffect: [SdkConnectionError],
+  });
+  assert.match(warn.mock.calls[0].arguments[0], /lists SdkConnectionError in noEffect/);
+  await assert.rejects(call(ARGS), SdkConnectionError);
+  assert.deepEqual([await call(ARGS), steps], ["paid", ["body", "body"]]);
+});
+
 test("acquireLock excludes others until releaseLock", async () => {
   const key = randomUUID();
   assert.equal(await hf.acquireLock(key), true);

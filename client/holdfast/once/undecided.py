@@ -1,0 +1,172 @@
+"""Recognition of the errors that leave the outcome of a request unknown: timeouts, broken connections and server faults.
+
+    time 0  the provider charges the card, and its response is lost
+    time 1  the SDK raises `APIConnectionError`, a subclass of the `StripeError` that `final` lists
+    time 2  the key is stored as declined, although the customer has paid
+
+No library is imported. A false alarm costs one call of `recover` and a miss costs money, so unclear cases count as undecided.
+"""
+
+from __future__ import annotations
+
+import errno
+import inspect
+import logging
+import re
+from collections.abc import Iterator, Mapping
+from http import HTTPStatus
+from typing import Final
+
+from holdfast.errors import HoldfastError, LockLost, UnknownOutcome, Unreachable
+
+log: Final = logging.getLogger("holdfast")
+
+UNDECIDED_CLASSES: Final = (TimeoutError, ConnectionError, UnknownOutcome, Unreachable, LockLost)
+
+LINKED_ERRORS_MAX: Final = 1000
+"""The causes and members of an error that are searched. An error with more counts as undecided."""
+
+_CLASS_NAME: Final = re.compile(
+    r"Time[dD]?[oO]ut|TimeLimit|DeadlineExceeded|Disconnect|BrokenPipe|BadGateway|Serv(?:ice|er)Unavailable|InternalServer"
+    r"|Connect(?:ion|or)?(?:Error|Exception|Fail|Closed|Reset|Refused|Aborted|Lost)|Incomplete(?:Read|Response)"
+    r"|(?:Network|Protocol|Proxy|Socket|Server|SSL|TLS|Communication)(?:Error|Exception)"
+)
+_LIBRARY_CLASS: Final = re.compile(
+    r"stripe\.APIError|socket\.(?:gaierror|herror)|http\.(?:BadStatusLine|LineTooLong)|urllib\.ContentTooShortError"
+    r"|requests\.(?:ChunkedEncoding|ContentDecoding|JSONDecode|Retry)Error|urllib3\.(?:MaxRetry|Decode)Error"
+    r"|httpx\d*\.DecodingError|aiohttp\.ClientPayloadError|botocore\.HTTPClientError|braintree\.UnexpectedError"
+    r"|concurrent\.BrokenExecutor|anyio\.(?:BrokenResourceError|EndOfStream)"
+)
+"""Classes, after their top-level package, whose names mean something else in other libraries."""
+
+_NETWORK_ERRNOS: Final = (
+    *(errno.ENETDOWN, errno.ENETUNREACH, errno.ENETRESET),
+    *(errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENOTCONN),
+)
+_RPC_CODES: Final = (
+    *("CANCELLED", "UNKNOWN", "DEADLINE_EXCEEDED"),
+    *("INTERNAL", "UNAVAILABLE", "DATA_LOSS"),
+)
+_STATUS_ATTRIBUTES: Final = (
+    *("http_status", "http_status_code", "http_code"),
+    *("status_code", "statusCode", "status"),
+)
+
+
+def is_undecided_class(kind: type[BaseException]) -> bool:
+    """Return whether a class stands for a timeout, a connection error or a server fault."""
+    if issubclass(kind, UNDECIDED_CLASSES):
+        return True
+    if (status := _find_status(kind)) is not None and status >= HTTPStatus.BAD_REQUEST:
+        return _is_undecided_status(status)
+    return any(
+        _CLASS_NAME.search(each.__name__)
+        or _LIBRARY_CLASS.fullmatch(f"{str(each.__module__).partition('.')[0]}.{each.__name__}")
+        for each in kind.__mro__
+    )
+
+
+def find_undecided_error(
+    error: Exception, listed: type[Exception], *, is_final: bool
+) -> BaseException | None:
+    """Return the error or cause that keeps `error` from counting as the class that `final` or `no_effect` lists, if any.
+
+    An error that was being handled when `error` was raised counts as its cause, with three exceptions:
+
+    * The caller of the `once` function handles it, so it is older than the attempt.
+    * `error` has exactly the listed class, and was raised `from None`.
+    * `error` is final and has the status 402: the provider has answered a repeated request. A 429 says nothing of the first one.
+    """
+    is_exact = type(error) is listed
+    if is_exact and is_undecided_class(listed):
+        return None  # the user's own choice, which was logged at decoration
+    found: list[BaseException] = [error]
+    seen = {id(error)}
+    for each in found:
+        if _is_undecided(each) or len(found) > LINKED_ERRORS_MAX:
+            return each
+        links = [each.__cause__, *_iterate_wrapped(each)]
+        is_detached = each is error and is_exact and each.__suppress_context__
+        is_decline = is_final and _find_status(each) == HTTPStatus.PAYMENT_REQUIRED
+        if not (is_detached or is_decline or _is_handled_by_caller(each.__context__)):
+            links.append(each.__context__)
+        new = {id(it): it for it in links if isinstance(it, BaseException) and id(it) not in seen}
+        seen.update(new)
+        found += new.values()
+    return None
+
+
+def _iterate_wrapped(error: BaseException) -> Iterator[object]:
+    """Yield the values in which libraries keep the errors that they wrap."""
+    if isinstance(error, BaseExceptionGroup):
+        yield from error.exceptions
+    if isinstance(args := _read(error, "args"), tuple):
+        yield from args
+    yield from vars(error).values()
+
+
+def _is_handled_by_caller(error: BaseException | None) -> bool:
+    """Return whether an error was caught in a frame that still runs. The frames of the body have ended by now."""
+    if error is None or error.__traceback__ is None:
+        return False
+    frame = inspect.currentframe()
+    while frame is not None and frame is not error.__traceback__.tb_frame:
+        frame = frame.f_back
+    return frame is not None
+
+
+def _is_undecided(error: BaseException) -> bool:
+    if isinstance(error, (*UNDECIDED_CLASSES, HoldfastError)):  # a node's refusal is definite
+        return isinstance(error, UNDECIDED_CLASSES)
+    if (status := _find_status(error)) is not None and status >= HTTPStatus.BAD_REQUEST:
+        return _is_undecided_status(status)
+    if isinstance(error, OSError) and error.errno in _NETWORK_ERRNOS:
+        return True
+    return is_undecided_class(type(error)) or _find_rpc_code(error) in _RPC_CODES
+
+
+def _is_undecided_status(status: int) -> bool:
+    return status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.REQUEST_TIMEOUT
+
+
+def _find_status(error: BaseException | type[BaseException]) -> int | None:
+    """Return the HTTP status of an error, of its class or of its response."""
+    response = _read(error, "response")
+    for holder in (error, response, _read(error, "resp"), _read(response, "ResponseMetadata")):
+        for name in (*_STATUS_ATTRIBUTES, "HTTPStatusCode"):
+            if (status := _parse_status(_read(holder, name))) is not None:
+                return status
+    # Elsewhere, `code` is the provider's own number: 530 may mean "do not honour".
+    if isinstance(code := inspect.getattr_static(error, "code", None), HTTPStatus):
+        return code
+    return _parse_status(_read(error, "code")) if _has_in_class_name(error, "http") else None
+
+
+def _parse_status(value: object) -> int | None:
+    if isinstance(value, str) and re.fullmatch("[0-9]{3}", value):
+        value = int(value)
+    return value if isinstance(value, int) and 100 <= value <= 599 else None
+
+
+def _find_rpc_code(error: BaseException) -> object:
+    """Return the name of the status of a gRPC error, which has a method `code` or an attribute."""
+    has_method = inspect.isroutine(inspect.getattr_static(error, "code", None))
+    if not (has_method or _has_in_class_name(error, "rpc")):
+        return None
+    code = _read(error, "code", may_call=True)
+    return _read(_read(error, "status") if code is None else code, "name")
+
+
+def _has_in_class_name(error: BaseException | type[BaseException], word: str) -> bool:
+    kind = error if isinstance(error, type) else type(error)
+    return any(word in each.__name__.casefold() for each in kind.__mro__)
+
+
+def _read(holder: object, name: str, *, may_call: bool = False) -> object:
+    """Return an attribute or item, or None. A property that fails must not replace the error of the body."""
+    try:
+        value = holder.get(name) if isinstance(holder, Mapping) else getattr(holder, name, None)
+        return value() if may_call and inspect.isroutine(value) else value
+    except Exception:
+        log.debug("%s.%s cannot be read", type(holder).__name__, name, exc_info=True)
+        return None

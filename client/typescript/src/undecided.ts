@@ -1,0 +1,71 @@
+// Recognition of the errors that leave the outcome of a request unknown: timeouts, broken connections and server faults.
+//
+// A false alarm costs one call of `recover` and a miss costs money, so unclear cases count as undecided.
+
+import type { ErrorClass } from "./encoding.js";
+import { HoldfastError, LockLost, UnknownOutcome, Unreachable } from "./errors.js";
+
+/** The causes and members of an error that are searched. An error with more counts as undecided. */
+const LINKED_ERRORS_MAX = 1000;
+
+const NAME =
+  /Timed?[oO]ut|DeadlineExceeded|Disconnect|BadGateway|Serv(ice|er)Unavailable|InternalServer|Connect(ion)?(Error|Exception|Fail|Closed|Reset|Refused|Aborted|Lost)|(Abort|Fetch|Network|Protocol|Proxy|Socket|Server|SSL|TLS|Communication)(Error|Exception)|^StripeAPIError$/;
+/** The codes of Node.js, undici and axios. */
+const CODE =
+  /^(E(CONN[A-Z]+|(SOCKET)?TIMEDOUT|PIPE|PROTO|NOTFOUND|NOTCONN|AI_AGAIN|(NET|HOST)(DOWN|UNREACH|RESET))|ABORT_ERR|UND_ERR_\w+|HPE_\w+|ERR_(NETWORK|CANCELED|STREAM_PREMATURE_CLOSE|(SOCKET|SSL|TLS|HTTP2)_\w+))$/;
+const FETCH_FAILURE = /^(fetch failed|terminated|Failed to fetch)$/;
+/** CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE and DATA_LOSS of gRPC. */
+const RPC_CODES: unknown[] = [1, 2, 4, 13, 14, 15];
+const STATUSES = ["statusCode", "status", "httpStatus", "httpStatusCode"];
+const LINKS = ["cause", "errors", "error", "suppressed", "originalError", "detail"];
+
+/** Return whether a class, or one of its bases, is named for a timeout, a connection error or a server fault. */
+export function isUndecidedClass(kind: unknown): boolean {
+  for (let each = kind; typeof each === "function"; each = Object.getPrototypeOf(each))
+    if (NAME.test(each.name)) return true;
+  return false;
+}
+
+/** Return whether an error or one of its causes is undecided, so that it does not count as the class that an option lists. */
+export function isUndecided(error: unknown, listed: ErrorClass): boolean {
+  // The user's own choice, of which `once` has warned.
+  if (read(error, "constructor") === listed && isUndecidedClass(listed)) return false;
+  const found = new Set([error]);
+  for (const each of found) {
+    if (found.size > LINKED_ERRORS_MAX || isUndecidedItself(each)) return true;
+    for (const link of LINKS.flatMap((name) => read(each, name)))
+      if (typeof link === "object" && link !== null) found.add(link);
+  }
+  return false;
+}
+
+function isUndecidedItself(error: unknown): boolean {
+  // A node's refusal is definite.
+  if (error instanceof HoldfastError)
+    return [UnknownOutcome, Unreachable, LockLost].some((each) => error instanceof each);
+  const status = [error, read(error, "response"), read(error, "$metadata")]
+    .flatMap((holder) => STATUSES.map((name) => readText(holder, name)))
+    .find((each) => /^[45]\d\d$/.test(each));
+  if (status !== undefined) return status.startsWith("5") || status === "408";
+  return (
+    isUndecidedClass(read(error, "constructor")) ||
+    ["name", "type"].some((name) => NAME.test(readText(error, name))) ||
+    CODE.test(readText(error, "code")) ||
+    (readText(error, "name") === "TypeError" && FETCH_FAILURE.test(readText(error, "message"))) ||
+    (RPC_CODES.includes(read(error, "code")) &&
+      ["details", "metadata"].every((name) => read(error, name) !== undefined))
+  );
+}
+
+function readText(holder: unknown, name: string): string {
+  const value = read(holder, name);
+  return typeof value === "string" || typeof value === "number" ? String(value) : "";
+}
+
+function read(holder: unknown, name: string): unknown {
+  try {
+    return (holder as Record<string, unknown> | undefined)?.[name];
+  } catch {
+    return undefined; // a getter that fails must not replace the error of the body
+  }
+}
