@@ -74,6 +74,10 @@ def test_list_reads_the_same_however_it_was_saved(form):
         ("'007", {"result_field": "id"}, '{"id":"007"}'),
         ('{"other": 1}', {"result_field": "id"}, '{"other": 1}'),
         ("", {"result": "null"}, "null"),
+        ('"8815123456789010"', {"result_field": "id"}, '{"id":"8815123456789010"}'),
+        ("\u201e004711\u201c", {"result_field": "id"}, '{"id":"004711"}'),
+        ("\u201c8815123456789010\u201d", {"is_text": True}, '"8815123456789010"'),
+        ('"1E+5"', {}, '"1E+5"'),
     ],
 )
 def test_typed_result_is_stored_as_meant(typed, options, stored):
@@ -108,6 +112,20 @@ def test_invalid_row_is_reported_with_its_number(cells, complaint):
     assert (problem[:7], complaint in problem, found.decisions) == ("row 2: ", True, [])
 
 
+@pytest.mark.parametrize("options", [{}, {"is_text": True}, {"result_field": "id"}])
+def test_number_that_may_have_lost_leading_zeros_is_taken_with_a_warning(options):
+    found = read_row(options, result="4711")
+    (warning,) = found.warnings
+    assert "row 2 is a number, which may have lost leading zeros" in warning
+    assert len(found.decisions) == 1
+
+
+@pytest.mark.parametrize("typed", ["004711", '"4711"', "'4711", "ch_4711"])
+def test_reference_that_was_saved_as_text_gets_no_warning(typed):
+    found = read_row({"result_field": "id"}, result=typed)
+    assert (found.warnings, len(found.decisions)) == ([], 1)
+
+
 def test_duplicate_rows_with_different_decisions_conflict():
     (problem,) = read(save([*ROWS, ["007", "t8", "", "Reopen", "", ""]])).problems
     assert problem.startswith("row 6: '007' is also in row 3")
@@ -127,7 +145,7 @@ def test_other_code_page_needs_its_name():
 @pytest.mark.parametrize(
     ("data", "complaint"),
     [
-        (b"PK\x03\x04\x14\x00", "workbook"),
+        (b"\xd0\xcf\x11\xe0", "save it as .xlsx without a password"),
         (b"", "is empty"),
         (b"a,b\n", "no column named"),
         (b"key;decision\nk;done\n", "no column named 'token';"),

@@ -6,7 +6,7 @@ Invariant: a spreadsheet takes no text of a user for a formula, a number or a da
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import datetime
 from typing import Final
 
@@ -39,11 +39,12 @@ _NEEDS_QUOTES: Final = re.compile(r'[",;\t\r\n]')
 """Spreadsheets also split at semicolons and tabs."""
 
 
-def build_cells(closed: holdfast.Closure) -> list[str]:
-    """Return the cells of a closed key, in the order of `COLUMNS`."""
+def build_cells(closed: holdfast.Closure, protect: Callable[[str], str] | None = None) -> list[str]:
+    """Return the cells of a closed key, in the order of `COLUMNS`. `protect` replaces `protect_text` for users' texts."""
+    protect = protect or protect_text
     doubt = closed.doubt
     cells = {
-        "key": protect_text(closed.key),
+        "key": protect(closed.key),
         "token": f"t{closed.token}",
         "state": describe_state(closed),
         "since": UNKNOWN if closed.ended_at is None else _format_time(closed.ended_at),
@@ -59,7 +60,7 @@ def build_cells(closed: holdfast.Closure) -> list[str]:
         cells["last_attempt"] = "" if doubt.later_at is None else _format_time(doubt.later_at)
         texts |= {"last_error": doubt.later_error, "arguments": doubt.arguments}
     for name, text in texts.items():
-        cells[name] = protect_text(escape_keeping_newlines(text or ""))
+        cells[name] = protect(escape_keeping_newlines(text or ""))
     return [cells.get(name, "") for name in COLUMNS]
 
 

@@ -1,4 +1,4 @@
-"""Writers that print a list of closed keys page by page, as a table, JSON or CSV.
+"""Writers that print a list of closed keys page by page, as a table, JSON or CSV, or save it as a workbook.
 
 Invariant: a list that breaks off does not look complete, even to a reader who has only standard output.
 """
@@ -7,13 +7,17 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
 import click
 
 import holdfast
-from holdfast.cli import closed_csv, formatting
-from holdfast.cli.output import format_json
+from holdfast.cli import closed_csv, exit_codes, formatting
+from holdfast.cli.errors import explain_missing_extras
+from holdfast.cli.output import fail, format_json
+from holdfast.cli.output_file import create_whole_file
+from holdfast.cli.spreadsheet import UnreadableTable
 from holdfast.reading.escaping import escape_unprintable
 
 PADDED_WIDTH_MAX: Final = 60
@@ -143,3 +147,33 @@ class CsvWriter:
             rows = [list(map(escape_unprintable, cells)) for cells in rows]
         click.echo((self._header + "".join(map(closed_csv.format_row, rows))).encode(), nl=False)
         self._header = ""
+
+
+class WorkbookWriter:
+    """Saves the columns of `closed_csv` as a new .xlsx file, which appears only when the list is complete."""
+
+    def __init__(self, file: Path) -> None:
+        with explain_missing_extras("xlsx", "--xlsx"):
+            from holdfast.cli.workbook import build_workbook
+        self._build = build_workbook
+        self._file = file
+        self._rows: list[Sequence[str]] = [closed_csv.COLUMNS]
+
+    def write(self, rows: Sequence[ListedKey]) -> None:
+        """Collect the keys of one page."""
+        self._rows += [closed_csv.build_cells(each.closed, protect=str) for each in rows]
+
+    def finish(self, total: int, following: str | None) -> None:
+        """Write the file, or exit with an error. An existing file may have a person's decisions, and is never replaced."""
+        try:
+            with create_whole_file(self._file, may_replace=False) as stream:
+                stream.write(self._build(self._rows))
+        except UnreadableTable as error:
+            fail(f"{self._file} was not written, because it {error}", exit_codes.FAILED)
+        except FileExistsError:
+            fail(f"{self._file} exists, or is being written; choose another name", exit_codes.USAGE)
+        except OSError as error:
+            fail(f"{self._file} cannot be written: {error.strerror}", exit_codes.FAILED)
+
+    def break_off(self) -> None:
+        """Write no file."""

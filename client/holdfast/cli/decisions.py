@@ -11,6 +11,7 @@ import msgspec
 
 from holdfast import wire
 from holdfast.cli import closed_csv, spreadsheet
+from holdfast.cli.errors import explain_missing_extras
 from holdfast.reading.spelling import SPACES, normalize_text, strip_invisible
 from holdfast.table.validation import check_key
 
@@ -22,9 +23,19 @@ REOPEN_NEW_KEY: Final = "reopen-new-key"
 EXACT_DIGITS_MAX: Final = 15
 """The digits of a number that a spreadsheet keeps. It replaces the rest with zeros."""
 
+ROWS_NAMED_MAX: Final = 10
+"""The rows that one warning names."""
+
+_REQUIRED_COLUMNS: Final = ("key", "token", "decision")
+_OPTIONAL_COLUMNS: Final = ("state", "result", "note")
+
 _TOKEN: Final = re.compile(rf"[tT]([0-9]{{1,16}})|([0-9]{{1,{EXACT_DIGITS_MAX}}})")
 _SCIENTIFIC_NUMBER: Final = re.compile(r"-?[0-9](?:[.,][0-9]+)?E\+[0-9]+")
 _ROUNDED_NUMBER: Final = re.compile(rf"-?[1-9][0-9]{{{EXACT_DIGITS_MAX - 1}}}0+")
+_BARE_NUMBER: Final = re.compile(r"[1-9][0-9]*|0")
+_QUOTED_NUMBER: Final = re.compile('["\u201c-\u201f](-?[0-9][0-9.,E+]*)["\u201c-\u201f]')
+"""A number that a person has protected. A spreadsheet saves quotation marks, but not a leading apostrophe."""
+
 _FORMULA_ERROR: Final = re.compile(r"#(?:N/A|NV|[A-Z/0]+[!?])")
 _WORD_GAP: Final = re.compile(r"[\s_\-\u2010-\u2015\u2212]+")
 _CURLY_QUOTE: Final = re.compile("[\u201c-\u201f]")
@@ -33,6 +44,9 @@ _NOT_WESTERN: Final = re.compile("\ufffd|[\xa1-\xff]{3}")
 """What text in another code page looks like when it is read as Western."""
 
 _COPY_AGAIN: Final = "copy the cell from a new export"
+_KEEP_DIGITS: Final = (
+    'type the reference in quotation marks, as in "004711", or use `holdfast closed --xlsx`'
+)
 
 
 class InvalidCell(ValueError):
@@ -97,15 +111,14 @@ class DecisionList:
 
 def read_decisions(data: bytes, options: ReadOptions) -> DecisionList:
     """Read all rows of a file, merging duplicates, or raise `UnreadableTable`."""
-    text, is_assumed = spreadsheet.decode_table(data, options.encoding)
+    rows, is_assumed = _read_table(data, options.encoding)
     found = DecisionList()
+    rows_with_numbers = []
     if is_assumed:
         found.warnings.append(
             "the file is not UTF-8, and was read as Windows-1252; if letters look wrong, pass --encoding"
         )
-    for row in spreadsheet.read_rows(
-        text, ("key", "token", "decision"), ("state", "result", "note")
-    ):
+    for row in rows:
         try:
             decision = _read_row(row, options, is_encoding_assumed=is_assumed)
         except InvalidCell as problem:
@@ -113,13 +126,33 @@ def read_decisions(data: bytes, options: ReadOptions) -> DecisionList:
             continue
         if decision is not None:
             found.decisions.append(decision)
+            if row.converted is None and _BARE_NUMBER.fullmatch(
+                strip_invisible(row.cells["result"])
+            ):
+                rows_with_numbers.append(str(row.number))
         elif row.cells["key"] == closed_csv.INCOMPLETE:
             found.warnings.append("the export of this list broke off, so it lacks keys")
         elif strip_invisible(row.cells["token"]):
             found.undecided_count += 1
+    if rows_with_numbers:
+        more = " and others" if len(rows_with_numbers) > ROWS_NAMED_MAX else ""
+        found.warnings.append(
+            f"warning: the result in row {', '.join(rows_with_numbers[:ROWS_NAMED_MAX])}{more} is a number, which may have "
+            f"lost leading zeros in a CSV file; compare it with the provider's, and if they differ, {_KEEP_DIGITS}"
+        )
     found.decisions, conflicts = merge_duplicates(found.decisions)
     found.problems += conflicts
     return found
+
+
+def _read_table(data: bytes, encoding: str | None) -> tuple[Iterable[spreadsheet.Row], bool]:
+    """Return the rows of a workbook or text file, and whether its encoding is only assumed."""
+    if data.startswith(spreadsheet.ZIP_SIGNATURE):
+        with explain_missing_extras("xlsx", "reading a workbook"):
+            from holdfast.cli.workbook import read_rows
+        return read_rows(data, _REQUIRED_COLUMNS, _OPTIONAL_COLUMNS), False
+    text, is_assumed = spreadsheet.decode_table(data, encoding)
+    return spreadsheet.read_rows(text, _REQUIRED_COLUMNS, _OPTIONAL_COLUMNS), is_assumed
 
 
 def merge_duplicates(decisions: Iterable[Decision]) -> tuple[list[Decision], list[str]]:
@@ -177,6 +210,8 @@ def _read_row(
         raise InvalidCell(
             "it has more cells than the header; put a cell that contains the separator in quotation marks"
         )
+    _refuse_converted_cells(row)
+    is_exact = row.converted is not None
     action, typed = _read_action(cells["decision"]), strip_invisible(cells["result"])
     if not action:
         if typed and strip_invisible(cells["key"] + cells["token"]):
@@ -190,17 +225,30 @@ def _read_row(
                 f"the {name} {cells[name]!r} is in an unknown code page; pass --encoding, such as cp1251, or "
                 f"{spreadsheet.SAVE_AS_CSV}"
             )
-    key, *other_spellings = _read_key(cells["key"])
+    key, *other_spellings = _read_key(cells["key"], is_exact=is_exact)
     return Decision(
         row.number,
         key,
         _read_token(cells["token"]),
         normalize_text(cells["state"]).casefold(),
         action,
-        _read_result(action, typed, options),
+        _read_result(action, typed, options, is_exact=is_exact),
         _add_note(options.reason, cells["note"]),
         tuple(other_spellings),
     )
+
+
+def _refuse_converted_cells(row: spreadsheet.Row) -> None:
+    """Raise `InvalidCell` if a row with a decision has a cell whose typed text the workbook has not kept."""
+    if not strip_invisible(row.cells["decision"]):
+        return
+    for name, (address, kind) in (row.converted or {}).items():
+        if name != "note" or kind == "formula":
+            remedy = "format the cell as Text, and then type its value again"
+            raise InvalidCell(
+                f"the {name} in cell {address} is not text ({kind}), so it may differ from what was typed; "
+                f"{_COPY_AGAIN if name in ('key', 'token') else remedy}"
+            )
 
 
 def _read_action(cell: str) -> str:
@@ -212,11 +260,11 @@ def _read_action(cell: str) -> str:
     return action
 
 
-def _read_key(cell: str) -> list[str]:
-    """Return the valid keys that a cell may stand for, the most literal first."""
-    if _SCIENTIFIC_NUMBER.fullmatch(cell) or _FORMULA_ERROR.fullmatch(cell):
+def _read_key(cell: str, *, is_exact: bool) -> list[str]:
+    """Return the valid keys that a cell may stand for, the most literal first. A workbook's text cell `is_exact`."""
+    if not is_exact and (_SCIENTIFIC_NUMBER.fullmatch(cell) or _FORMULA_ERROR.fullmatch(cell)):
         raise InvalidCell(f"a spreadsheet has turned the key into {cell!r}; {_COPY_AGAIN}")
-    literal = cell.removeprefix("'")
+    literal = cell if is_exact else cell.removeprefix("'")
     spellings = (literal, cell, strip_invisible(cell).removeprefix("'"), normalize_text(literal))
     valid = [each for each in dict.fromkeys(spellings) if check_key(each) is None]
     if not valid or not strip_invisible(cell):
@@ -232,7 +280,7 @@ def _read_token(cell: str) -> int:
     return token
 
 
-def _read_result(action: str, typed: str, options: ReadOptions) -> str | None:
+def _read_result(action: str, typed: str, options: ReadOptions, *, is_exact: bool) -> str | None:
     if action in (REOPEN, REOPEN_NEW_KEY):
         if typed:
             raise InvalidCell(
@@ -246,6 +294,12 @@ def _read_result(action: str, typed: str, options: ReadOptions) -> str | None:
                 "declined needs an error class, such as CardError, in the column result; or pass --declined CLASS"
             )
         return build_declined_result(name)
+    if _FORMULA_ERROR.fullmatch(typed):
+        raise InvalidCell(f"the result {typed!r} is a failed formula; type the result itself")
+    if _SCIENTIFIC_NUMBER.fullmatch(typed) or (not is_exact and _ROUNDED_NUMBER.fullmatch(typed)):
+        raise InvalidCell(
+            f"the result {typed!r} may be a rounded number; compare it with the provider's, and {_KEEP_DIGITS}"
+        )
     result = _convert_typed_result(typed, options) if typed else options.result
     if result is None:
         raise InvalidCell(
@@ -262,13 +316,11 @@ def _read_result(action: str, typed: str, options: ReadOptions) -> str | None:
 
 
 def _convert_typed_result(typed: str, options: ReadOptions) -> str:
-    if any(each.fullmatch(typed) for each in (_SCIENTIFIC_NUMBER, _ROUNDED_NUMBER, _FORMULA_ERROR)):
-        raise InvalidCell(
-            f"the result {typed!r} looks like a rounded number or a failed formula; type it again after an apostrophe"
-        )
     text = typed.removeprefix("'")
     if not text:
         raise InvalidCell("the result is only an apostrophe; type the result, or clear the cell")
+    if quoted := _QUOTED_NUMBER.fullmatch(text):
+        text = f'"{quoted[1]}"' if options.result_field is None else quoted[1]
     if options.is_text:
         return text
     repaired = _repair_json(text)

@@ -6,7 +6,7 @@ import csv
 import io
 import itertools
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from holdfast.reading import text_encoding
@@ -20,12 +20,12 @@ ASSUMED_ENCODING: Final = "cp1252"
 
 SAVE_AS_CSV: Final = 'save it as "CSV UTF-8"'
 
+ZIP_SIGNATURE: Final = b"PK\x03\x04"
+"""The start of an .xlsx workbook, which `workbook.py` reads."""
+
 _SEPARATORS: Final = ",;\t|"
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=(.)"?[,;\t ]*(?:\r\n|\r|\n)', re.IGNORECASE)
-_WORKBOOKS: Final = {
-    b"PK\x03\x04": "a workbook (.xlsx, .ods or .numbers)",
-    b"\xd0\xcf\x11\xe0": "a workbook (.xls)",
-}
+_XLS_SIGNATURE: Final = b"\xd0\xcf\x11\xe0"
 
 
 class UnreadableTable(ValueError):
@@ -33,18 +33,23 @@ class UnreadableTable(ValueError):
 
 
 class Row(NamedTuple):
-    """A row with its number as a spreadsheet shows it. `has_excess` tells that it has more cells than the header."""
+    """A row with its number as a spreadsheet shows it. `has_excess` tells that it has more cells than the header.
+
+    `converted` has the address and kind of each cell that is not text. It is None for a text file, which does not tell.
+    """
 
     number: int
     cells: dict[str, str]
     has_excess: bool
+    converted: Mapping[str, tuple[str, str]] | None = None
 
 
 def decode_table(data: bytes, encoding: str | None) -> tuple[str, bool]:
     """Return the text of a file, and whether its encoding is only assumed. A byte-order mark overrides `encoding`."""
-    for signature, kind in _WORKBOOKS.items():
-        if data.startswith(signature):
-            raise UnreadableTable(f"is {kind}, not a CSV file; open it and {SAVE_AS_CSV}")
+    if data.startswith(_XLS_SIGNATURE):
+        raise UnreadableTable(
+            "is an .xls workbook, or has a password; open it and save it as .xlsx without a password"
+        )
     is_marked = text_encoding.encoding_from_bom(data) is not None
     if encoding is not None and not is_marked:
         try:
@@ -74,10 +79,7 @@ def read_rows(text: str, required: Collection[str], optional: Collection[str]) -
         separators, text = declared[1].strip('"') + separators, text[declared.end() :]
     separator, header_number, header = _find_header(text, separators, required)
     names = [*required, *optional]
-    for name in names:
-        if header.count(name) > 1:
-            raise UnreadableTable(f"has two columns named {name!r}; rename or delete one")
-    places = {name: header.index(name) for name in names if name in header}
+    places = locate_columns(header, names)
     number = 0
     try:
         for number, cells in enumerate(_parse(text, separator, is_strict=True), start=1):
@@ -85,13 +87,25 @@ def read_rows(text: str, required: Collection[str], optional: Collection[str]) -
                 continue
             named = dict.fromkeys(names, "")
             named |= {name: cells[at] for name, at in places.items() if at < len(cells)}
-            # Two lists that were pasted together repeat the header.
-            if any(_normalize_title(named[name]) != name for name in required):
+            if not is_header(named, required):
                 yield Row(number, named, any(map(str.strip, cells[len(header) :])))
     except csv.Error as error:
         raise UnreadableTable(
             f"has a misplaced quotation mark in row {number + 1} ({error}); inside a quoted cell, write it twice"
         ) from None
+
+
+def locate_columns(header: Sequence[str], names: Collection[str]) -> dict[str, int]:
+    """Return the index of each name that a header has, or raise `UnreadableTable` if it has one twice."""
+    for name in names:
+        if header.count(name) > 1:
+            raise UnreadableTable(f"has two columns named {name!r}; rename or delete one")
+    return {name: header.index(name) for name in names if name in header}
+
+
+def is_header(cells: Mapping[str, str], required: Collection[str]) -> bool:
+    """Return whether a row repeats the header, as in two lists that were pasted together."""
+    return all(normalize_title(cells[name]) == name for name in required)
 
 
 def _parse(text: str, separator: str, *, is_strict: bool) -> Iterator[list[str]]:
@@ -108,7 +122,7 @@ def _find_header(
     for separator in separators:
         rows = itertools.islice(_parse(head, separator, is_strict=False), HEADER_ROW_MAX)
         for number, cells in enumerate(rows, start=1):
-            titles = list(map(_normalize_title, cells))
+            titles = list(map(normalize_title, cells))
             absent = [name for name in required if name not in titles]
             if not absent:
                 return separator, number, titles
@@ -119,5 +133,6 @@ def _find_header(
     )
 
 
-def _normalize_title(cell: str) -> str:
+def normalize_title(cell: str) -> str:
+    """Return a column's title without differences of case and spacing."""
     return normalize_text(cell).casefold()

@@ -7,6 +7,7 @@ import dataclasses
 import shlex
 from collections import Counter
 from datetime import datetime
+from pathlib import Path
 from typing import Final, Literal
 
 import click
@@ -14,7 +15,14 @@ import click
 import holdfast
 from holdfast import wire
 from holdfast.cli.arguments import TimestampType
-from holdfast.cli.closed_writers import CsvWriter, JsonWriter, ListedKey, ListWriter, TableWriter
+from holdfast.cli.closed_writers import (
+    CsvWriter,
+    JsonWriter,
+    ListedKey,
+    ListWriter,
+    TableWriter,
+    WorkbookWriter,
+)
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import describe_state, format_count, format_time, is_import_event
 from holdfast.cli.key_history import CONCURRENT_REQUESTS, KeyHistory
@@ -68,7 +76,14 @@ class _Query:
     "--csv",
     "as_csv",
     is_flag=True,
-    help="Print CSV for a spreadsheet, which `holdfast resolve --from` takes back.",
+    help="Print CSV, which `holdfast resolve --from` takes back.",
+)
+@click.option(
+    "--xlsx",
+    "workbook",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Write a new workbook for `holdfast resolve --from`. Unlike CSV, it keeps long numbers and leading zeros.",
 )
 @endpoints_option
 @json_option
@@ -80,6 +95,7 @@ def closed(
     limit: int | None,
     after: str | None,
     as_csv: bool,
+    workbook: Path | None,
     endpoints: str,
     as_json: bool,
 ) -> None:
@@ -89,29 +105,33 @@ def closed(
     resolve` reopens it or marks it done. Standard error gives the total.
 
     HOLDER and SINCE tell who closed a key, and when. For done keys they take a request each, and are looked up only with --csv,
-    --since, --until or --by declined. A key whose time is unknown passes every time filter.
+    --xlsx, --since, --until or --by declined. A key whose time is unknown passes every time filter.
 
     \b
-      holdfast closed payments/ --by in_doubt --since 12h --csv > doubt.csv
+      holdfast closed payments/ --by in_doubt --since 12h --xlsx doubt.xlsx
 
     \b
     Exit codes:
       0   the list is complete, or was cut by --limit
-      1   the request was rejected
+      1   the request was rejected, or the workbook cannot be written
       2   invalid arguments
       69  no node responded; a list that broke off is marked as incomplete
     """
-    if as_csv and as_json:
-        raise click.UsageError("--csv and --json cannot be combined")
+    formats = {"--csv": as_csv, "--xlsx": workbook is not None, "--json": as_json}
+    if len(chosen := [name for name, is_chosen in formats.items() if is_chosen]) > 1:
+        raise click.UsageError(f"{' and '.join(chosen)} cannot be combined")
     if since is not None and until is not None and since > until:
         raise click.UsageError(
             f"--since ({format_time(since)}) is after --until ({format_time(until)}); swap them"
         )
-    needs_done_times = as_csv or by == "declined" or since is not None or until is not None
+    is_for_resolve = as_csv or workbook is not None
+    needs_done_times = is_for_resolve or by == "declined" or since is not None or until is not None
     query = _Query(prefix, by, since, until, limit, after, needs_done_times)
     writer: ListWriter = TableWriter(has_done_times=needs_done_times)
     if as_csv or as_json:
         writer = CsvWriter() if as_csv else JsonWriter()
+    elif workbook is not None:
+        writer = WorkbookWriter(workbook)
     listing = _Listing(query, writer)
     try:
         following = call_client_or_exit(endpoints, listing.print_pages)

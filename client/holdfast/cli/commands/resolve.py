@@ -64,7 +64,7 @@ class TokenType(click.IntRange):
     "--from",
     "file",
     type=EXISTING_FILE,
-    help="Apply the decisions in a list from `holdfast closed --csv`, instead of resolving KEY.",
+    help="Apply the decisions in a list from `holdfast closed --xlsx` or `--csv`, instead of resolving KEY.",
 )
 @click.option(
     "--text",
@@ -80,7 +80,7 @@ class TokenType(click.IntRange):
 @click.option(
     "--encoding",
     metavar="NAME",
-    help="With --from: the file's code page, such as cp1250, if it is neither Unicode nor Windows-1252.",
+    help="With --from: a CSV file's code page, such as cp1250, if it is neither Unicode nor Windows-1252.",
 )
 @click.option("--dry-run", is_flag=True, help="With --from: show the preview, and change nothing.")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
@@ -122,7 +122,7 @@ def resolve(
       holdfast resolve pay/1 --token 17 --reason "no charge" --operator ops
       holdfast resolve pay/1 --token 17 --reason charged --operator ops \\
         --result '{"charge": "ch_1"}'
-      holdfast resolve --from doubt.csv --reason outage --operator ops
+      holdfast resolve --from doubt.xlsx --reason outage --operator ops
 
     In the list of --from, the column `decision` is done, declined, reopen, reopen-new-key or empty. `result` has the result or the
     error class, and `note` is added to the reason. The command checks every row, shows a preview, and needs a confirmation or
