@@ -36,6 +36,7 @@ from holdfast.once import (
     find_once_function,
 )
 from holdfast.once.collisions import warn_of_shared_template
+from holdfast.once.heartbeat import HeartbeatWriter
 from holdfast.once.passes import list_open_keys, run_in_tasks
 from holdfast.once.reconcile import ReconcileKeywords, ReconcilePass
 from holdfast.options import (
@@ -483,6 +484,7 @@ class AsyncClient(ClusterCalls):
 
         It makes one pass, and several may run at once. The arguments come from `keep`, or from the key. A key that stays open
         rests for a tenth of its age, and at most five times `older_than`. It needs the permission to read the keys.
+        It leaves a heartbeat for each key template, from which `holdfast doctor` tells when a reconciler last ran.
 
         For a `payment` handler it runs `find` and `book`, and sends again within `resend_for`. `reopen_after` and `rerun` do not
         apply to it.
@@ -510,7 +512,15 @@ class AsyncClient(ClusterCalls):
         """
         work = ReconcilePass(functions, keywords, self, is_async=True)
         work.add_keys(await list_open_keys(self, work.prefixes))
-        await run_in_tasks(work, lambda flow: run_flow(flow, self), self._ports.clock)
+        heartbeats = HeartbeatWriter(self, functions, self._ports.clock.now, is_async=True)
+        await heartbeats.write()
+
+        async def run_lookup(flow: Flow) -> Any:
+            if heartbeats.is_due:
+                await heartbeats.write()
+            return await run_flow(flow, self)
+
+        await run_in_tasks(work, run_lookup, self._ports.clock)
         return work.finish()
 
     async def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> None:

@@ -278,6 +278,28 @@ tests:
               runbook: docs/operations/runbook.md#holdfastkeysindoubt
       - {eval_time: 32m, alertname: HoldfastKeysInDoubt, exp_alerts: []}
 
+  - name: a stopped reconciler raises the alert, and so do keys without one, but not a job that runs every five minutes
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_reconciler_age_seconds{instance="n1", cluster="stopped"}', values: 0+60x20}
+      - {series: 'holdfast_keys_without_reconciler{instance="n1", cluster="stopped"}', values: 0x20}
+      - {series: 'holdfast_keys_without_reconciler{instance="n1", cluster="never"}', values: 0x9 3x10}
+      - {series: 'holdfast_reconciler_age_seconds{instance="n1", cluster="job"}', values: 300x20}
+      - {series: 'holdfast_keys_without_reconciler{instance="n1", cluster="job"}', values: 0x20}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: HoldfastReconcilerStopped, exp_alerts: []}
+      - eval_time: 17m
+        alertname: HoldfastReconcilerStopped
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: stopped}
+            exp_annotations:
+              summary: A reconciler of stopped has stopped, or keys wait for one that does not run.
+              runbook: docs/operations/runbook.md#holdfastreconcilerstopped
+          - exp_labels: {severity: warning, cluster: never}
+            exp_annotations:
+              summary: A reconciler of never has stopped, or keys wait for one that does not run.
+              runbook: docs/operations/runbook.md#holdfastreconcilerstopped
+
   - name: without an age, the count of doubts raises the alert after 15 minutes
     interval: 1m
     input_series:

@@ -63,12 +63,18 @@ rows:
         text: 'In doubt: the outcome is unknown or overdue. Pending: the provider will decide. Done: remembered results.'
         queries:
           - {legend: '{{by}}', expr: 'max by (by) (holdfast_closed_keys{$C})'}
+          - {legend: 'without a reconciler', expr: 'max(holdfast_keys_without_reconciler{$C})'}
           - {legend: 'with a checkpoint', expr: 'max(holdfast_checkpoints{$C})'}
       - title: Oldest doubt
         unit: s
         text: 'Since its first attempt, or since a pending key was due. If it keeps growing, check that `holdfast reconcile` runs.'
         queries:
           - {legend: 'age', expr: 'max(holdfast_oldest_doubt_age_seconds{$C})'}
+      - title: Last pass of a reconciler
+        unit: s
+        text: 'For the key template that has waited longest. `holdfast doctor` names it.'
+        queries:
+          - {legend: 'age', expr: 'max(holdfast_reconciler_age_seconds{$C})'}
       - title: Verification period
         unit: s
         text: 'While it runs, records may be missing, and only functions with `verify=True` look before they act.'

@@ -1,10 +1,12 @@
-"""The console warns of a limit that is nearly reached."""
+"""The console warns of a limit that is nearly reached, and of keys without a reconciler."""
 
 from __future__ import annotations
 
 import aiohttp
 import pytest
 from playwright.async_api import expect
+
+import holdfast
 
 pytestmark = [
     pytest.mark.timeout(240),  # it may start the cluster and the browser
@@ -33,3 +35,20 @@ async def test_console_warns_of_a_full_quota_and_shows_the_command_to_raise_it(
         )
     finally:
         await set_quotas()
+
+
+async def test_console_warns_of_keys_without_a_reconciler_and_shows_its_last_pass(cluster, page):
+    async def time_out(payment: str) -> str:
+        raise TimeoutError
+
+    async def find_paid(payment: str) -> str:
+        return "paid"
+
+    async with holdfast.connect(cluster.endpoints) as hf:
+        collect = hf.once("<b>watched/{payment}", recover=find_paid)(time_out)
+        with pytest.raises(TimeoutError):
+            await collect("1")
+        await page.goto(f"{cluster.url('n1')}/ui/#/cluster")
+        await expect(page.locator(".findings")).to_contain_text("none has run in the last day for")
+        await hf.reconcile(collect, older_than=0)
+    await expect(page.get_by_role("row", name="<b>watched/{}")).to_contain_text(" s ago")

@@ -17,6 +17,7 @@ from holdfast_coordinator.config import ENV_SECRET_FILE, load
 from holdfast_coordinator.server import EXIT_CONFIGURATION, LEADERSHIP_TRANSFER_SECONDS
 
 UNIT = KIT / "systemd" / "holdfast@.service"
+RECONCILER_UNIT = KIT / "systemd" / "holdfast-reconcile@.service"
 EXPOSURE_MAX = 2.0
 """Of `systemd-analyze security`, from 0 to 10: what is left is the network, which is the node's whole purpose."""
 
@@ -24,20 +25,20 @@ EXPOSURE_MAX = 2.0
 class Unit(configparser.RawConfigParser):
     """A unit file: names keep their case, and one that is given twice adds up."""
 
-    def __init__(self) -> None:
+    def __init__(self, path: Path = UNIT) -> None:
         super().__init__(strict=False, interpolation=None, delimiters=("=",))
-        self.read(UNIT)
+        self.read(path)
 
     def optionxform(self, optionstr: str) -> str:
         return optionstr
 
 
-@pytest.fixture
-def here(tmp_path: Path) -> Path:
+@pytest.fixture(params=[UNIT, RECONCILER_UNIT], ids=["node", "reconciler"])
+def here(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """The unit as it would be where Holdfast is installed in this very environment, for a user that exists."""
     holdfast = Path(sys.executable).parent / "holdfast"
-    text = UNIT.read_text().replace("/opt/holdfast/bin/holdfast", str(holdfast))
-    unit = tmp_path / "holdfast@n1.service"
+    text = re.sub(r"(?<=ExecStart=)\S+", str(holdfast), request.param.read_text())
+    unit = tmp_path / request.param.name.replace("@", "@n1")
     unit.write_text(text)
     return unit
 
@@ -82,6 +83,14 @@ def test_a_temporary_bind_failure_is_retried_without_limit() -> None:
     unit = Unit()
     assert unit["Service"]["Restart"] == "on-failure"
     assert str(os.EX_TEMPFAIL) not in unit["Service"]["RestartPreventExitStatus"].split()
+    assert unit["Unit"]["StartLimitIntervalSec"] == "0"
+
+
+def test_reconciler_unit_restarts_after_every_failure_without_limit() -> None:
+    unit = Unit(RECONCILER_UNIT)
+    assert unit["Service"]["ExecStart"].split()[1] == "reconcile"
+    assert unit["Service"]["Restart"] == "on-failure"
+    assert "RestartPreventExitStatus" not in unit["Service"]
     assert unit["Unit"]["StartLimitIntervalSec"] == "0"
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from holdfast.once.heartbeat import Heartbeat, ReconcilerSummary
 from holdfast.table import Limits
 from holdfast_coordinator.http.server.metrics import Metrics
 from holdfast_coordinator.node import Node
@@ -46,6 +47,7 @@ def metrics_of_a_node() -> Metrics:
     )
     metrics = Metrics()
     metrics.register_node(node)
+    metrics.reconcilers = ReconcilerSummary([Heartbeat("pay/{}", 1)])
     metrics.observe_request("/v1/locks", "GET", 200, 0.1)
     metrics.observe_acquire("granted", 0.1)
     metrics.count_rejected("limit_reached", "waiters_max")

@@ -42,6 +42,7 @@ from holdfast.once import (
     find_once_function,
 )
 from holdfast.once.collisions import warn_of_shared_template
+from holdfast.once.heartbeat import HeartbeatWriter
 from holdfast.once.passes import list_open_keys, run_in_threads
 from holdfast.once.reconcile import ReconcileKeywords, ReconcilePass
 from holdfast.options import (
@@ -56,6 +57,7 @@ from holdfast.options import (
 from holdfast.payments.function import PaymentFunction, PaymentKeywords
 from holdfast.payments.outcomes import Outcome
 from holdfast.runtime import forks
+from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.contexts import ThreadHolderIdentity
 from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.durations import Duration
@@ -300,7 +302,15 @@ class Client(BlockingClusterCalls):
         work = ReconcilePass(functions, keywords, self, is_async=False)
         thread = self._ensure_loop_thread()
         work.add_keys(thread.run_coroutine(list_open_keys(thread.client, work.prefixes)))
-        run_in_threads(work, lambda flow: run_flow(flow, self))
+        heartbeats = HeartbeatWriter(thread.client, functions, boot_seconds, is_async=False)
+        thread.run_coroutine(heartbeats.write())
+
+        def run_lookup(flow: Flow) -> Any:
+            if heartbeats.is_due:
+                thread.run_coroutine(heartbeats.write())
+            return run_flow(flow, self)
+
+        run_in_threads(work, run_lookup)
         return work.finish()
 
     @acts_for_task

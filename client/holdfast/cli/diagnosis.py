@@ -34,6 +34,7 @@ from holdfast.cli.denials import classify_denial, find_denial
 from holdfast.cli.doubts import check_doubts
 from holdfast.cli.finding import Finding, Severity
 from holdfast.cli.incarnation import check_incarnation
+from holdfast.cli.reconcilers import check_reconcilers
 from holdfast.cli.slow_disks import explain_slow_disks
 from holdfast.cli.snapshot_backlog import check_snapshots
 from holdfast.cli.versions import check_versions, find_builds
@@ -404,6 +405,7 @@ _LOCK_TABLE_CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
     _check_format_levels,
     check_limits,
     check_doubts,
+    check_reconcilers,
     check_history_budget,
     check_history_damage,
     _check_redis_port,

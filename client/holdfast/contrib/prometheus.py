@@ -1,4 +1,4 @@
-"""Client-side Prometheus metrics: lease margins, lost locks, and writes refused by a fence.
+"""Client-side Prometheus metrics: lease margins, lost locks, writes refused by a fence, and the reconcilers of a SQL store.
 
     metrics = ClientMetrics()
     hf = holdfast.connect(endpoints, **metrics.hooks())
@@ -10,19 +10,27 @@ The coordinator has its own metrics at `/metrics`; docs/reference/metrics.md lis
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING, Final, TypedDict
 
 from prometheus_client import REGISTRY, Counter, Histogram
+from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.registry import Collector
 
+from holdfast.errors import HoldfastError
 from holdfast.fencing import REFUSED_TOTAL
+from holdfast.once.heartbeat import read_store_summary
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from prometheus_client import CollectorRegistry
 
+    from holdfast.blocking.client import Client
     from holdfast.fencing import Stale
     from holdfast.grant import Grant
+
+log: Final = logging.getLogger("holdfast")
 
 MARGIN_BUCKETS: Final = (0.1, 0.25, 0.5, 1, 2, 3, 4, 5, 6, 7, 8, 10, 15, 20, 30, 60)
 """Histogram buckets for the lease left at renewal; a 10 s lease normally has over 6 s left."""
@@ -94,3 +102,41 @@ class ClientMetrics:
         """
         del stale  # a key is never a label
         self._refused.inc()
+
+
+class ReconcilerMetrics(Collector):
+    """The metrics about reconcilers that a node has, for a SQLite or PostgreSQL store. Each scrape reads the store.
+
+    Create it in a process that outlives the reconciler, such as a worker or the web application.
+
+    Args:
+        client: A blocking client of the store.
+        registry: The registry to add the metrics to. Create only one instance per registry.
+
+    Raises:
+        ValueError: The client's store is neither SQLite nor PostgreSQL.
+    """
+
+    def __init__(self, client: Client, registry: CollectorRegistry = REGISTRY) -> None:
+        address = client._settings.store  # noqa: SLF001 - our own client
+        store = "a cluster" if address is None else address.capabilities.store
+        if store not in ("sqlite", "postgresql"):
+            raise ValueError(
+                f"ReconcilerMetrics needs SQLite or PostgreSQL, not {store}; the nodes of a cluster have these metrics at /metrics"
+            )
+        self._client = client
+        registry.register(self)
+
+    def describe(self) -> list[GaugeMetricFamily]:
+        """Return no metrics, so that the registration does not read the store."""
+        return []
+
+    def collect(self) -> list[GaugeMetricFamily]:
+        """Return the gauges. If the store fails, log that and return none, so that the rest of the scrape succeeds."""
+        try:
+            thread = self._client._ensure_loop_thread()  # noqa: SLF001 - our own client
+            summary = thread.run_coroutine(read_store_summary(thread.client))
+        except HoldfastError as error:
+            log.warning("the metrics about reconcilers are left out of this scrape: %s", error)
+            return []
+        return [GaugeMetricFamily(*each) for each in summary.list_gauges()]

@@ -33,6 +33,12 @@ class ListPeriodsBody(msgspec.Struct, frozen=True):
     """A request for the verification periods."""
 
 
+class SessionAgesBody(msgspec.Struct, frozen=True):
+    """A request to a SQL store for the time since the last renewal, for each owner of sessions that starts with a prefix."""
+
+    owner_prefix: str
+
+
 Request: TypeAlias = msgspec.Struct
 """An instance of one of the request types in this module or in `bodies.py`."""
 

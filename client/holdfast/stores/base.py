@@ -297,6 +297,10 @@ class OnceResultStore(Protocol):
         """Return up to `limit` closed keys, sorted by key."""
         ...
 
+    async def read_session_ages(self, owner_prefix: str) -> dict[str, int]:
+        """Return the milliseconds since the last renewal of a live session, for each owner that starts with a prefix."""
+        ...
+
     async def list_periods(self) -> PeriodsView:
         """Return the verification periods."""
         ...

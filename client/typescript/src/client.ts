@@ -24,6 +24,7 @@ import {
   type OnceOptions,
 } from "./once.js";
 import { checkNames, checkRange, toList } from "./options.js";
+import { createHeartbeatWriter } from "./heartbeat.js";
 import { reconcile, type ReconciledKey, type ReconcileOptions } from "./reconcile.js";
 import { Hold, Session } from "./session.js";
 import { type TlsOptions, Transport } from "./transport.js";
@@ -207,7 +208,15 @@ export class Client {
     return this.#track(async () => {
       this.#closed.signal.throwIfAborted();
       const definitions = toList(functions).map((each) => this.#findRecoverable(each));
-      return reconcile(this.#core, [...new Set(definitions)], options);
+      const templates = definitions.map((each) => each.key);
+      const writeHeartbeats = createHeartbeatWriter(this.#transport, templates);
+      const acquire: Core["acquire"] = async (...args) => {
+        await writeHeartbeats();
+        return this.#core.acquire(...args);
+      };
+      const keys = await reconcile({ ...this.#core, acquire }, [...new Set(definitions)], options);
+      await writeHeartbeats();
+      return keys;
     });
   }
 

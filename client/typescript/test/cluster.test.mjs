@@ -266,6 +266,22 @@ test("pending work is only looked up, until settle finds its result", async () =
   assert.equal(steps.join(), "body,recover,recover,recover");
 });
 
+test("passes of reconcile share one heartbeat, which covers their keys", async () => {
+  const readReconcilers = async () => {
+    const url = `${process.env.HOLDFAST_ENDPOINTS.split(",")[0]}/v1/cluster/node`;
+    return (await (await fetch(url)).json()).reconcilers;
+  };
+  const { call, reconcile, prefix } = script([timeout()]);
+  await assert.rejects(call(ARGS), /timeout/);
+  const before = await readReconcilers();
+  assert.deepEqual([await reconcile({}), await reconcile({})], ["young", "young"]);
+  const { heartbeats, uncovered_keys } = await readReconcilers();
+  assert.equal(heartbeats.filter((each) => each.template === `${prefix}/{}`).length, 1);
+  assert.equal(uncovered_keys, before.uncovered_keys - 1);
+  const { sessions } = await post("sessions/read", { owner: `holdfast reconcile: ${prefix}` });
+  assert.ok(sessions.length === 1 || Date.now() % 86_400_000 < 60_000); // each day has its own
+});
+
 test("verify looks before the first attempt, always or in a verification period", async () => {
   const always = script([NOT_DONE, "charged"], { verify: "always" });
   assert.equal(await always.call(ARGS), "charged");

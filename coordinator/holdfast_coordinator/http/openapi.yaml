@@ -2627,6 +2627,7 @@ components:
         - settings
         - locks
         - doubts
+        - reconcilers
         - limits
         - redis_databases
         - usage
@@ -2771,6 +2772,21 @@ components:
             oldest_age_ms:
               $ref: "#/components/schemas/OptionalCount"
               description: The age of the oldest doubt, since its first attempt ended or since it was due. 0 without one; null below format level 8.
+        reconcilers:
+          description: When a pass of `reconcile` last covered each key template. With more than 5,000 sessions and waiting keys, the figures may be 20 s old.
+          type: object
+          required: [heartbeats, uncovered_keys]
+          properties:
+            heartbeats:
+              description: Oldest first, and at most 500. A template is forgotten a day after its last pass.
+              type: array
+              items:
+                type: object
+                required: [template, age_ms]
+                properties:
+                  template: {type: [string, "null"], description: "As in `payments/{}/collect`. Null if the caller may read none of its keys."}
+                  age_ms: {$ref: "#/components/schemas/Count"}
+            uncovered_keys: {$ref: "#/components/schemas/Count", description: The keys of `once` that are in doubt or pending and match no template.}
         limits:
           description: Four of the replicated limits; `usage` has all that can fill up.
           type: object

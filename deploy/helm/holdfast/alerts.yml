@@ -121,6 +121,13 @@ groups:
         annotations:
           summary: "{{ $value }} keys of {{ $labels.cluster }} wait for somebody to decide what became of their work."
           runbook: docs/operations/runbook.md#holdfastkeysindoubt
+      - alert: HoldfastReconcilerStopped
+        expr: max by (cluster) (holdfast_reconciler_age_seconds) > 600 or max by (cluster) (holdfast_keys_without_reconciler) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A reconciler of {{ $labels.cluster }} has stopped, or keys wait for one that does not run.
+          runbook: docs/operations/runbook.md#holdfastreconcilerstopped
       - alert: HoldfastDeadlocks
         expr: max by (cluster) (increase(holdfast_deadlocks_total[1h])) > 0
         labels: {severity: warning}

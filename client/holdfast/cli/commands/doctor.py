@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import click
 
 import holdfast
-from holdfast.cli import diagnosis, doubts, exit_codes, periods
+from holdfast.cli import diagnosis, doubts, exit_codes, periods, reconcilers
 from holdfast.cli.address_probe import find_http_faults
 from holdfast.cli.arguments import EXISTING_DIRECTORY, SecondsRange
 from holdfast.cli.cluster_poll import (
@@ -37,6 +37,7 @@ from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
 from holdfast.cli.proxied_poll import poll_all_members
 from holdfast.cli.stalled_nodes import explain_stalls
+from holdfast.once.heartbeat import ReconcilerSummary
 from holdfast.protocol.advice import advise_on_wrong_http_address
 from holdfast.runtime.clock import BootClock
 
@@ -54,11 +55,12 @@ SQL_STORES: Final = ("sqlite", "postgresql")
 
 
 class _Diagnosis(NamedTuple):
-    """The findings, and the data behind two of them; None if unknown."""
+    """The findings, and the data behind three of them; None if unknown."""
 
     findings: list[Finding]
     unsettled: doubts.Doubts | None = None
     verified: list[holdfast.VerificationPeriod] | None = None
+    reconciling: ReconcilerSummary | None = None
 
 
 @click.command(short_help="Check the cluster's health and suggest remedies.")
@@ -81,9 +83,9 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
 
     The checks cover reachability, members and their addresses, refused data directories, leadership,
     replication lag, quorum, disk latency and space, clock drift, versions and format levels, certificate expiry,
-    differing settings, keys in doubt, verification periods, and every limit that is 80 % used.
+    differing settings, keys in doubt, reconcilers, verification periods, and every limit that is 80 % used.
 
-    For SQLite and PostgreSQL, they cover reachability, keys in doubt and verification periods.
+    For SQLite and PostgreSQL, they cover reachability, keys in doubt, reconcilers and verification periods.
 
     \b
     Exit codes:
@@ -93,7 +95,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
     """
     require_existing_store(endpoints)
     is_store = find_store_kind(endpoints) in SQL_STORES
-    findings, unsettled, verified = run_coroutine_or_exit(
+    findings, unsettled, verified, reconciling = run_coroutine_or_exit(
         _diagnose_store(endpoints) if is_store else _poll_and_diagnose(endpoints, seconds)
     )
     if data_dir is not None:
@@ -105,6 +107,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
                 "findings": listed,
                 "doubts": unsettled and unsettled.to_json(),
                 "periods": verified and [periods.period_to_json(each) for each in verified],
+                "reconcilers": reconciling and reconcilers.summary_to_json(reconciling),
             }
         )
     else:
@@ -132,10 +135,12 @@ async def _diagnose_store(endpoints: str) -> _Diagnosis:
             return _Diagnosis([Finding("answers", "bad", (), str(error), advice)])
         unsettled = await doubts.read_store_doubts(client)
         findings, verified = await periods.check_periods(client)
+        of_reconcilers, reconciling = await reconcilers.check_store(client)
     findings.insert(0, Finding("answers", "ok", (), "the store responded"))
     if unsettled is not None:
         findings.append(doubts.build_finding(unsettled))
-    return _Diagnosis(diagnosis.sort_by_severity(findings), unsettled, verified)
+    findings = diagnosis.sort_by_severity(findings + of_reconcilers)
+    return _Diagnosis(findings, unsettled, verified, reconciling)
 
 
 async def _poll_and_diagnose(endpoints: str, seconds: float) -> _Diagnosis:
@@ -156,7 +161,8 @@ async def _poll_and_diagnose(endpoints: str, seconds: float) -> _Diagnosis:
         named = doubts.build_finding(unsettled)
         findings = [named if each.check == doubts.CHECK else each for each in findings]
     findings = [*explain_stalls(findings, second), *await _check_http_addresses(second)]
-    return _Diagnosis(diagnosis.sort_by_severity(findings + of_periods), unsettled, verified)
+    findings = diagnosis.sort_by_severity(findings + of_periods)
+    return _Diagnosis(findings, unsettled, verified, reconcilers.find_reported_summary(second))
 
 
 async def _poll(client: holdfast.AsyncClient) -> ClusterPoll:

@@ -108,6 +108,17 @@ def keys_in_use(connection: Connection, prefix: str, after: str | None, limit: i
     )
 
 
+def read_session_ages(connection: Connection, owner_prefix: str) -> dict[str, int]:
+    """Return the milliseconds since the last renewal of a live session, for each owner that starts with a prefix."""
+    rows = connection.execute(
+        select(sessions.c.owner, func.min(now_ms() - sessions.c.deadline_ms + sessions.c.ttl_ms))
+        .where(func.substr(sessions.c.owner, 1, len(owner_prefix)) == owner_prefix)
+        .where(session_is_alive())
+        .group_by(sessions.c.owner)
+    )
+    return {owner: int(age_ms) for owner, age_ms in rows}
+
+
 def read_clock_ms(connection: Connection) -> int:
     """Return the database's clock in Unix milliseconds."""
     return int(connection.execute(select(now_ms())).scalar_one())

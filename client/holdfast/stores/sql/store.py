@@ -200,6 +200,10 @@ class SqlStore:
                 log.info("could not date the doubts of earlier releases: %s", error)
         return page
 
+    async def read_session_ages(self, owner_prefix: str) -> dict[str, int]:
+        """Return the milliseconds since the last renewal of a live session, for each owner that starts with a prefix."""
+        return await self._read_txn(reads.read_session_ages, owner_prefix)
+
     async def list_periods(self) -> PeriodsView:
         """Return the verification periods."""
         return await self._read_txn(periods.list_periods)

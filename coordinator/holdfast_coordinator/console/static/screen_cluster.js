@@ -1,7 +1,7 @@
-// The cluster screen: leader, members, load and health findings.
+// The cluster screen: leader, members, reconcilers, load and health findings.
 import { stepDown } from "./actions.js";
 import { a, button, code, dd, div, dl, dt, h1, li, p, span, strong, table, tbody, td, th, thead, tr, ul } from "./elements.js";
-import { badge, titledSection } from "./components.js";
+import { badge, empty, titledSection } from "./components.js";
 import { buildHash } from "./routes.js";
 import { count, duration } from "./format.js";
 
@@ -25,6 +25,7 @@ export function view({ page }) {
     h1({ class: "unseen" }, "Cluster"),
     titledSection("What to do", advice(findings, report)),
     titledSection("Nodes", nodes(cluster, report), canTransfer(cluster) ? button({ type: "button", onClick: () => page.open(stepDown(cluster)) }, "Transfer the leadership…") : null),
+    report.reconcilers ? titledSection("Reconcilers", reconcilers(report.reconcilers.heartbeats)) : null, // an older node reports none
     titledSection(
       "Load",
       dl(
@@ -80,6 +81,22 @@ const nodes = (cluster, report) =>
       }),
     ),
   );
+
+const reconcilers = (heartbeats) =>
+  heartbeats.length === 0
+    ? empty("None has run in the last day.")
+    : table(
+        { class: "rows" },
+        thead(tr(th("Key template"), th({ class: "figure" }, "Last ran"))),
+        tbody(
+          heartbeats.map(({ template, age_ms }) =>
+            tr(
+              td({ class: "main" }, template === null ? "Keys that you may not read" : code(template)),
+              td({ "data-label": "Last ran", class: "figure" }, `${duration(age_ms)} ago`),
+            ),
+          ),
+        ),
+      );
 
 function formatLag(node, cluster, report) {
   if (node.name === cluster.node) return report.lag_ms === null ? "never caught up" : duration(report.lag_ms);

@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import hdrs, web
 
+from holdfast.once.heartbeat import PLACEHOLDER, Heartbeat, ReconcilerSummary
 from holdfast.protocol import bodies, operations, queries, views
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.wire import Code
-from holdfast_coordinator.access import Right
+from holdfast_coordinator.access import Identity, Right
 from holdfast_coordinator.http.auth.authentication import get_audit_fields, get_identity
 from holdfast_coordinator.http.auth.rights import require_rights_on_all_keys
 from holdfast_coordinator.http.routes.handler_context import (
@@ -77,7 +78,7 @@ class ClusterHandlers:
     async def get_node_report(self, request: web.Request) -> web.Response:
         """Respond with this node's diagnostic report."""
         parse_query(request, queries.NO_PARAMETERS)
-        return build_response(request, await read_node_report(self._context))
+        return build_response(request, await read_node_report(self._context, get_identity(request)))
 
     async def step_down(self, request: web.Request) -> web.Response:
         """Transfer leadership to another node and respond with the new leader's name."""
@@ -140,16 +141,29 @@ class ClusterHandlers:
     async def get_metrics(self, request: web.Request) -> web.Response:
         """Respond with the node's Prometheus metrics."""
         self._context.metrics.doubts = await self._context.doubts.read_summary()
+        self._context.metrics.reconcilers = await self._context.reconcilers.read_summary()
         await self._context.node.table_for_diagnostics()  # the collectors read the lock table
         accept = request.headers.get(hdrs.ACCEPT, "")
         body, content_type = self._context.metrics.render(accept)
         return web.Response(body=body, headers={"Content-Type": content_type})
 
 
-async def read_node_report(context: HandlerContext) -> NodeReportView:
+async def read_node_report(context: HandlerContext, identity: Identity) -> NodeReportView:
     """Return this node's diagnostic report, read while no log entry is partly applied."""
     doubts = await context.doubts.read_summary()
-    return build_node_report_view(context, await context.node.table_for_diagnostics(), doubts)
+    reconcilers = _hide_unreadable_templates(await context.reconcilers.read_summary(), identity)
+    machine = await context.node.table_for_diagnostics()
+    return build_node_report_view(context, machine, doubts, reconcilers)
+
+
+def _hide_unreadable_templates(summary: ReconcilerSummary, identity: Identity) -> ReconcilerSummary:
+    heartbeats = [
+        each
+        if identity.permitted_prefixes(Right.READ, (each.template or "").partition(PLACEHOLDER)[0])
+        else Heartbeat(None, each.age_ms)
+        for each in summary.heartbeats
+    ]
+    return ReconcilerSummary(heartbeats, summary.uncovered_keys)
 
 
 def _compute_state_hash(machine: Machine) -> bytes:

@@ -19,7 +19,7 @@ SINGLE_NODE_CHECKS: Final = frozenset(
     {
         *("majority", "data directory", "members", "lag", "disk", "certificates", "cluster.yml"),
         *("disk space", "limits", "done records", "redis keys", "history", "timeouts", "doubts"),
-        *("incarnation", "store"),
+        *("incarnation", "store", "reconcilers"),
     }
 )
 """Names of the health checks that need only one node's report."""

@@ -33,6 +33,7 @@ from holdfast_coordinator.http.auth.visibility import redact_deadlock_cycle
 from holdfast_coordinator.http.routes.late_writes import RejectedStaleWriteLog
 from holdfast_coordinator.http.server import media, problem_responses
 from holdfast_coordinator.http.server.doubt_monitor import DoubtMonitor
+from holdfast_coordinator.http.server.reconciler_monitor import ReconcilerMonitor
 from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
 from holdfast_coordinator.node.submissions import FutureSubmission
 from holdfast_coordinator.node.types import NodePort, Unknown
@@ -91,11 +92,13 @@ class HandlerContext:
     time_slices: TimeSliceScheduler = field(default_factory=TimeSliceScheduler)
     late_writes: RejectedStaleWriteLog = field(default_factory=RejectedStaleWriteLog)
     doubts: DoubtMonitor = field(init=False)
+    reconcilers: ReconcilerMonitor = field(init=False)
     _can_limits_change: bool = field(default=False, init=False)
     _configured_labels: Mapping[str, str] = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
         self.doubts = DoubtMonitor(self.node, self.time_slices, self.metrics.now)
+        self.reconcilers = ReconcilerMonitor(self.node, self.time_slices, self.metrics.now)
 
     def follow_limits(self) -> None:
         """Copy the limits from the lock table; call it after each applied entry."""

@@ -164,7 +164,7 @@ class OverviewHandlers:
     async def get_health_findings(self, request: web.Request) -> web.Response:
         """Respond with the health problems that this node can detect by itself."""
         parse_query(request, queries.NO_PARAMETERS)
-        report = await read_node_report(self._context)
+        report = await read_node_report(self._context, get_identity(request))
         now = datetime.now(UTC)  # certificate expiry uses wall-clock time
         found = diagnose_node(msgspec.to_builtins(report), int(now.timestamp() * 1000))
         views = [

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from holdfast.once.heartbeat import ReconcilerSummary
 from holdfast.protocol.views import ClusterView, MemberView
 from holdfast.table.doubt_summary import DoubtSummary
 from holdfast.table.incarnations import incarnation_of
@@ -130,6 +131,7 @@ class NodeReportView(msgspec.Struct, frozen=True):
     settings: dict[str, str]
     locks: LockCountsView
     doubts: DoubtSummary
+    reconcilers: ReconcilerSummary
     limits: LimitsView
     redis_databases: RedisDatabasesView
     usage: list[LimitUsage]
@@ -141,7 +143,7 @@ class NodeReportView(msgspec.Struct, frozen=True):
 
 
 def build_node_report_view(
-    context: HandlerContext, machine: Machine, doubts: DoubtSummary
+    context: HandlerContext, machine: Machine, doubts: DoubtSummary, reconcilers: ReconcilerSummary
 ) -> NodeReportView:
     """Combine a node's Raft status, health data and lock counts into its diagnostic report."""
     node, metrics = context.node, context.metrics
@@ -186,6 +188,7 @@ def build_node_report_view(
         settings={"limits": hash_limits(limits).hex(), **vitals.settings},
         locks=msgspec.structs.replace(locks, in_doubt=doubts.in_doubt),
         doubts=doubts,
+        reconcilers=reconcilers,
         limits=LimitsView(
             limits.done_max,
             limits.done_bytes_max,

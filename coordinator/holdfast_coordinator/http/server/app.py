@@ -185,6 +185,7 @@ def create_app(
     async def clean_up(app: web.Application) -> None:
         audit.flush()
         await context.doubts.stop()
+        await context.reconcilers.stop()
 
     app.on_shutdown.append(stop_watching)
     app.on_cleanup.append(clean_up)

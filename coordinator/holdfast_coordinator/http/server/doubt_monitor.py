@@ -1,4 +1,4 @@
-"""The summary of doubts that metrics, node reports and findings share.
+"""The summary of doubts that metrics, node reports and findings share, and the monitor behind such summaries.
 
 A small table is counted for each request. A large one is counted in time slices, by one scan at a time, and its summary is reused,
 so that any number of scrapers and consoles cost about one percent of the event loop.
@@ -7,7 +7,8 @@ so that any number of scrapers and consoles cost about one percent of the event 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 
 from holdfast.table import doubt_summary
 from holdfast.table.doubt_summary import DoubtScan, DoubtSummary
@@ -15,6 +16,7 @@ from holdfast.table.doubt_summary import DoubtScan, DoubtSummary
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from holdfast.table.state import State
     from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
     from holdfast_coordinator.node.types import NodePort
 
@@ -24,9 +26,15 @@ REFRESH_SECONDS_PER_KEY: Final = 1e-5
 AGE_SECONDS_MAX: Final = 20.0
 """The age up to which a summary is returned while the next is computed. Waiting would disturb the clock check of `doctor`."""
 
+Summary_co = TypeVar("Summary_co", covariant=True)
 
-class DoubtMonitor:
-    """The source of a node's summary of doubts. `now` returns monotonic seconds."""
+
+class _Scan(Protocol[Summary_co]):
+    def step(self) -> Summary_co | None: ...
+
+
+class SummaryMonitor(ABC, Generic[Summary_co]):
+    """The source of a summary of a node's lock table. `now` returns monotonic seconds."""
 
     def __init__(
         self, node: NodePort, time_slices: TimeSliceScheduler, now: Callable[[], float]
@@ -34,14 +42,20 @@ class DoubtMonitor:
         self._node = node
         self._time_slices = time_slices
         self._now = now
-        self._last: tuple[float, DoubtSummary] | None = None
-        self._task: asyncio.Task[DoubtSummary] | None = None
+        self._last: tuple[float, Summary_co] | None = None
+        self._task: asyncio.Task[Summary_co] | None = None
 
-    async def read_summary(self) -> DoubtSummary:
-        """Return the summary of doubts, which for a large table may be `AGE_SECONDS_MAX` old."""
+    def _count_records(self, state: State) -> int:
+        return len(state.closures) + len(state.recoveries)
+
+    @abstractmethod
+    def _create_scan(self, state: State) -> _Scan[Summary_co]: ...
+
+    async def read_summary(self) -> Summary_co:
+        """Return the summary, which for a large table may be `AGE_SECONDS_MAX` old."""
         state = (await self._node.table_for_diagnostics()).state
-        count = len(state.closures) + len(state.recoveries)
-        if count <= doubt_summary.KEYS_PER_STEP and (summary := DoubtScan(state).step()):
+        count = self._count_records(state)
+        if count <= doubt_summary.KEYS_PER_STEP and (summary := self._create_scan(state).step()):
             self._last = None
             return summary
         if self._last is not None:
@@ -53,19 +67,19 @@ class DoubtMonitor:
                 return summary
         return await asyncio.shield(self._start_scan())  # other requests share the scan
 
-    def _start_scan(self) -> asyncio.Task[DoubtSummary]:
+    def _start_scan(self) -> asyncio.Task[Summary_co]:
         if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._scan_in_slices(), name="count doubts")
+            self._task = asyncio.create_task(self._scan_in_slices(), name=type(self).__name__)
         return self._task
 
-    async def _scan_in_slices(self) -> DoubtSummary:
+    async def _scan_in_slices(self) -> Summary_co:
         scan, summary = None, None
         while summary is None:
             await self._time_slices.wait_for_slice()
             state = (await self._node.table_for_diagnostics()).state
             began = self._now()
             if scan is None:
-                scan = DoubtScan(state)
+                scan = self._create_scan(state)
             else:
                 summary = scan.step()
             self._time_slices.charge_time(self._now() - began)
@@ -77,3 +91,10 @@ class DoubtMonitor:
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait({self._task})
+
+
+class DoubtMonitor(SummaryMonitor[DoubtSummary]):
+    """The source of a node's summary of doubts."""
+
+    def _create_scan(self, state: State) -> DoubtScan:
+        return DoubtScan(state)

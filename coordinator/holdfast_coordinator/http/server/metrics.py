@@ -19,6 +19,7 @@ from prometheus_client.registry import Collector
 
 from holdfast import wire
 from holdfast._version import __version__
+from holdfast.once.heartbeat import ReconcilerSummary
 from holdfast.table.doubt_summary import DoubtSummary
 from holdfast_coordinator.http.server.histogram import DurationHistogram
 from holdfast_coordinator.node import usage
@@ -74,6 +75,8 @@ class Metrics:
         """Callbacks that return the usage and the maximum of this node's own limits, by limit name."""
         self.doubts = DoubtSummary(0, 0, 0, 0)
         """The summary of doubts, which is set before each scrape because counting may take several time slices."""
+        self.reconcilers = ReconcilerSummary()
+        """The summary of reconcilers, which is set before each scrape too."""
         self.registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self.registry)
         counter = partial(Counter, registry=self.registry)
@@ -314,6 +317,7 @@ class _NodeMetricsCollector(Collector):
         yield from _collect_health_metrics(report.vitals)
         yield from _collect_backlog_metrics(report)
         yield from _collect_closed_key_metrics(counts.delayed, counts.done, self._metrics.doubts)
+        yield from (GaugeMetricFamily(*each) for each in self._metrics.reconcilers.list_gauges())
         yield _build_verification_metric(self._node.machine)
         counters = (
             ("raft_leader_changes", "Leader changes observed by this node.", status.leader_changes),

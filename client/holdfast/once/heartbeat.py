@@ -1,0 +1,180 @@
+"""The heartbeats that show when a pass of `reconcile` last covered each key template.
+
+A heartbeat is a session that holds no lock. Its owner names the template, a pass renews it, and its age is the used part of its
+lease, by the store's clock. So it is no key, record or event, and needs no right beyond those of the pass. All reconcilers of a
+template derive the same session id, so that short-lived clients do not pile up sessions. A retired template is forgotten when
+its lease ends; from then on, the keys that wait for it count as uncovered.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+import math
+import re
+import weakref
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from holdfast import wire
+from holdfast.errors import BadRequest, HoldfastError, Refused
+from holdfast.once.function import find_once_function
+from holdfast.protocol.bodies import OpenSessionBody
+from holdfast.protocol.requests import RenewBody, Request, SessionAgesBody
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
+
+    from holdfast.cluster_calls import ClusterCalls
+
+log: Final = logging.getLogger("holdfast")
+
+OWNER_PREFIX: Final = "holdfast reconcile: "
+PLACEHOLDER: Final = "{}"
+LEASES_MS: Final = (wire.TTL_MS_MAX, 3_600_000, 60_000)
+"""How long a heartbeat is remembered. The shorter leases are for a cluster with a lower `ttl_ms_max`."""
+SESSION_IDS_MAX: Final = 4
+"""The ids that are tried for a heartbeat. A restore may end its session early, and the id of an ended session is refused."""
+REPEAT_SECONDS: Final = 30.0
+"""The time after which a long pass repeats its heartbeats, before its next lookup."""
+TEMPLATES_MAX: Final = 500
+"""The most templates in a summary. Any client may open sessions, and each template slows down the count of uncovered keys."""
+LISTING_SECONDS_MAX: Final = 3.0
+"""The time for counting the uncovered keys of a SQL store, which must fit a Prometheus scrape."""
+
+_SESSION_GONE: Final = (wire.Code.NO_SUCH_SESSION, wire.Code.SESSION_EXPIRED)
+_failing_clients: Final[weakref.WeakSet[ClusterCalls]] = weakref.WeakSet()
+
+
+class Heartbeat(msgspec.Struct, frozen=True):
+    """The time since a pass last covered a template. The template is None for a reader without rights to its keys."""
+
+    template: str | None
+    age_ms: int
+
+
+class ReconcilerSummary(msgspec.Struct, frozen=True):
+    """The heartbeats of a store, oldest first, and the number of keys in doubt or pending that match none of them."""
+
+    heartbeats: list[Heartbeat] = []
+    uncovered_keys: int = 0
+
+    def list_gauges(self) -> list[tuple[str, str, float]]:
+        """Return the name, description and value of each Prometheus gauge."""
+        text = "Keys in doubt or pending that match no template with a heartbeat."
+        gauges = [("holdfast_keys_without_reconciler", text, float(self.uncovered_keys))]
+        text = "Time since the last pass of `reconcile`, for the template that has waited longest."
+        return gauges + [
+            ("holdfast_reconciler_age_seconds", text, oldest.age_ms / wire.MS_PER_SECOND)
+            for oldest in self.heartbeats[:1]
+        ]
+
+
+class HeartbeatWriter:
+    """The writer of the heartbeats of one pass. `now` returns the client's time in seconds."""
+
+    def __init__(
+        self,
+        client: ClusterCalls,
+        functions: Iterable[object],
+        now: Callable[[], float],
+        *,
+        is_async: bool,
+    ) -> None:
+        found = (find_once_function(each, is_async=is_async)[0] for each in functions)
+        self._owners = sorted({_build_owner(each.templates.literal_texts) for each in found})
+        self._client = client
+        self._now = now
+        self._due_at = -math.inf
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the pass should call `write` before its next lookup."""
+        return self._now() >= self._due_at
+
+    async def write(self) -> None:
+        """Write the heartbeats. A failure is not raised, and is logged once until the client has succeeded again."""
+        self._due_at = math.inf  # for the other workers of the pass
+        try:
+            store_ms = round((await self._client.status()).cluster_time * wire.MS_PER_SECOND)
+            for owner in self._owners:
+                await self._write_heartbeat(owner, store_ms)
+            _failing_clients.discard(self._client)
+        except HoldfastError as error:
+            if self._client not in _failing_clients:
+                _failing_clients.add(self._client)
+                message = "reconcile could not write its heartbeat, so `holdfast doctor` may report it as stopped: %s"
+                log.warning(message, error)
+        finally:
+            self._due_at = self._now() + REPEAT_SECONDS
+
+    async def _write_heartbeat(self, owner: str, store_ms: int) -> None:
+        for lease_ms in LEASES_MS:
+            try:
+                return await self._renew_or_open(owner, lease_ms, store_ms)
+            except BadRequest as refusal:
+                if refusal.field != "ttl_ms" or lease_ms == LEASES_MS[-1]:
+                    raise
+        return None
+
+    async def _renew_or_open(self, owner: str, lease_ms: int, store_ms: int) -> None:
+        """Renew or open the session of the current period. A period is as long as a lease, so its session outlasts it."""
+        requests: list[Request] = []
+        for number in range(SESSION_IDS_MAX):
+            name = f"{owner} {lease_ms} {store_ms // lease_ms} {number}"
+            session = hashlib.sha256(name.encode()).hexdigest()
+            requests += [RenewBody(session), OpenSessionBody(lease_ms, session, owner)]
+        for request in requests:
+            try:
+                await _send_request(self._client, request)
+            except Refused as refusal:
+                if refusal.code not in _SESSION_GONE or request is requests[-1]:
+                    raise
+            else:
+                return
+
+
+def _build_owner(literal_texts: Sequence[str]) -> str:
+    """Return the owner of a template's heartbeat. A template that does not fit is cut short with a placeholder."""
+    owner = (OWNER_PREFIX + PLACEHOLDER.join(literal_texts)).encode(errors="replace")
+    if len(owner) > wire.OWNER_BYTES_MAX:
+        owner = owner[: wire.OWNER_BYTES_MAX - len(PLACEHOLDER)].rstrip(b"{") + PLACEHOLDER.encode()
+    return owner.decode(errors="ignore")
+
+
+async def _send_request(client: ClusterCalls, request: Request) -> Any:
+    return await client._request_or_raise(request)  # noqa: SLF001 - sessions have no public call
+
+
+def select_heartbeats(ages_ms: Iterable[tuple[str, int]]) -> list[Heartbeat]:
+    """Return the newest heartbeat of each template, oldest first, from the owners and ages of heartbeat sessions."""
+    newest = dict(sorted(ages_ms, key=lambda each: -each[1]))
+    oldest_first = sorted(newest.items(), key=lambda each: (-each[1], each[0]))[:TEMPLATES_MAX]
+    return [Heartbeat(owner.removeprefix(OWNER_PREFIX), max(0, ms)) for owner, ms in oldest_first]
+
+
+def compile_templates(heartbeats: Iterable[Heartbeat]) -> re.Pattern[str]:
+    """Return the pattern that fully matches the keys of the templates. Atomic groups keep its time linear."""
+    patterns = []
+    for each in heartbeats:
+        first, *later = map(re.escape, (each.template or "").split(PLACEHOLDER))
+        between = "".join(f"(?>.+?{text})" for text in later[:-1])
+        patterns.append(f"{first}{between}.+{later[-1]}" if later else first)
+    return re.compile("|".join(patterns))
+
+
+async def read_store_summary(client: ClusterCalls) -> ReconcilerSummary:
+    """Read the summary of a SQL store. If the listing runs out of time, the number of uncovered keys is a lower bound."""
+    found = await _send_request(client, SessionAgesBody(OWNER_PREFIX))
+    heartbeats = select_heartbeats(found["ages_ms"].items())
+    covered, uncovered = compile_templates(heartbeats), 0
+    try:
+        async with asyncio.timeout(LISTING_SECONDS_MAX):
+            for by in ("in_doubt", "pending"):
+                async for closed in client.all_closures(by=by):
+                    uncovered += not covered.fullmatch(closed.key)
+    except TimeoutError:
+        log.info("the count of keys without a reconciler stopped after %g s", LISTING_SECONDS_MAX)
+    return ReconcilerSummary(heartbeats, uncovered)

@@ -1,0 +1,61 @@
+// The heartbeats from which `holdfast doctor` tells when a pass of `reconcile` last covered each key template.
+//
+// A heartbeat is a session without locks, whose owner names the template. Its age is the used part of its lease, by the
+// cluster's clock. The date only names the session, so that all reconcilers of a template share one each day.
+
+import { createHash } from "node:crypto";
+import { now } from "./clock.js";
+import { errorFromProblem, HoldfastError } from "./errors.js";
+import type { Template } from "./template.js";
+import type { Transport } from "./transport.js";
+import { DAY_MS, isSessionGone, type Problem } from "./wire.js";
+
+const OWNER_BYTES_MAX = 256;
+/** A restore may end a session early, and the id of an ended session is refused. */
+const SESSION_IDS_MAX = 4;
+const REPEAT_MS = 30_000;
+
+const failingTransports = new WeakSet<Transport>();
+
+/** Return a function that writes the heartbeats of one pass if they are due. It warns once of a failure, and does not throw it. */
+export function createHeartbeatWriter(
+  transport: Transport,
+  templates: Template[],
+): () => Promise<void> {
+  let dueAt = 0;
+  return async () => {
+    if (now() < dueAt) return;
+    dueAt = now() + REPEAT_MS;
+    try {
+      for (const owner of new Set(templates.map(buildOwner))) await renewOrOpen(transport, owner);
+      failingTransports.delete(transport);
+    } catch (error) {
+      if (!(error instanceof HoldfastError)) throw error;
+      if (!failingTransports.has(transport))
+        process.emitWarning(
+          `reconcile could not write its heartbeat, so holdfast doctor may report it as stopped: ${error.message}`,
+          "HoldfastWarning",
+        );
+      failingTransports.add(transport);
+    }
+  };
+}
+
+function buildOwner(template: Template): string {
+  const owner = Buffer.from(`holdfast reconcile: ${template.text.replace(/\{.*?\}/g, "{}")}`);
+  if (owner.length <= OWNER_BYTES_MAX) return owner.toString();
+  return `${owner.toString("utf8", 0, OWNER_BYTES_MAX - 2).replace(/[{\uFFFD]$/, "")}{}`;
+}
+
+async function renewOrOpen(transport: Transport, owner: string): Promise<void> {
+  let problem: Problem | undefined;
+  for (let number = 0; number < SESSION_IDS_MAX; number++) {
+    const name = `${owner} ${DAY_MS} ${Math.floor(Date.now() / DAY_MS)} ${number}`;
+    const session = createHash("sha256").update(name).digest("hex");
+    ({ problem } = await transport.post("sessions/renew", () => ({ session })));
+    if (isSessionGone(problem))
+      ({ problem } = await transport.post("sessions", () => ({ session, ttl_ms: DAY_MS, owner })));
+    if (!isSessionGone(problem)) break;
+  }
+  if (problem) throw errorFromProblem(problem, "its session was refused");
+}

@@ -1,0 +1,61 @@
+"""The summary of reconcilers that metrics, node reports and findings share."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from holdfast.once.heartbeat import (
+    OWNER_PREFIX,
+    Heartbeat,
+    ReconcilerSummary,
+    compile_templates,
+    select_heartbeats,
+)
+from holdfast.table import doubt_summary
+from holdfast_coordinator.http.server.doubt_monitor import SummaryMonitor
+
+if TYPE_CHECKING:
+    from holdfast.table.state import State
+
+
+class ReconcilerScan:
+    """An incremental search of a lock table for heartbeats, and then for the `once` keys that none of them covers."""
+
+    def __init__(self, state: State) -> None:
+        self._sessions = list(state.sessions.values())
+        self._closures = [*state.closures.values(), *state.recoveries.values()]
+        self._now_ms = state.cluster_time_ms
+        self._ages_ms: list[tuple[str, int]] = []
+        self._heartbeats: list[Heartbeat] | None = None
+        self._uncovered = 0
+
+    def step(self) -> ReconcilerSummary | None:
+        """Examine the next sessions or keys, and return the summary if they were the last."""
+        count = doubt_summary.KEYS_PER_STEP
+        self._ages_ms += [
+            (each.owner, self._now_ms - (each.deadline_ms - each.ttl_ms))
+            for each in self._sessions[-count:]
+            if each.owner and each.owner.startswith(OWNER_PREFIX) and each.deadline_ms
+        ]
+        del self._sessions[-count:]
+        if self._sessions:
+            return None
+        if self._heartbeats is None:
+            self._heartbeats = select_heartbeats(self._ages_ms)
+            self._is_covered = compile_templates(self._heartbeats).fullmatch
+        self._uncovered += sum(
+            each.by == "in_doubt" and each.digest is not None and not self._is_covered(each.key)
+            for each in self._closures[-count:]
+        )
+        del self._closures[-count:]
+        return None if self._closures else ReconcilerSummary(self._heartbeats, self._uncovered)
+
+
+class ReconcilerMonitor(SummaryMonitor[ReconcilerSummary]):
+    """The source of a node's summary of reconcilers."""
+
+    def _count_records(self, state: State) -> int:
+        return super()._count_records(state) + len(state.sessions)
+
+    def _create_scan(self, state: State) -> ReconcilerScan:
+        return ReconcilerScan(state)

@@ -1,0 +1,105 @@
+"""The heartbeats of reconcilers on SQLite and PostgreSQL, as `doctor` and `ReconcilerMetrics` show them."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+import sqlalchemy as sa
+from click.testing import CliRunner
+from prometheus_client import CollectorRegistry
+
+import holdfast
+from holdfast.cli.app import command
+from holdfast.contrib.prometheus import ReconcilerMetrics
+from holdfast.stores.sql.schema import sessions
+
+AGE, UNCOVERED = "holdfast_reconciler_age_seconds", "holdfast_keys_without_reconciler"
+
+
+@pytest.fixture(
+    params=["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))]
+)
+def url(request, tmp_path):
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path}/locks.db"
+    return request.getfixturevalue("postgres_url")
+
+
+@pytest.fixture
+def hf(url):
+    with holdfast.connect_sync(url) as client:
+        yield client
+
+
+@pytest.fixture
+def registry(hf):
+    registry = CollectorRegistry()
+    ReconcilerMetrics(hf, registry)
+    return registry
+
+
+def answer_later(item: str) -> str:
+    raise holdfast.Pending(check_after=3_600) if item == "pending" else TimeoutError
+
+
+def declare(hf, template):
+    return hf.once(template, recover=answer_later)(answer_later)
+
+
+def age_heartbeats(url, seconds):
+    earlier = sessions.update().values(deadline_ms=sessions.c.deadline_ms - seconds * 1_000)
+    with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
+        connection.execute(earlier.where(sessions.c.owner.startswith("holdfast reconcile")))
+
+
+def run_doctor(url, *words):
+    return CliRunner().invoke(command, ["doctor", "--endpoints", url, *words]).stdout
+
+
+def test_live_reconciler_does_not_hide_a_stopped_one(url, hf, registry):
+    collect, send = declare(hf, "pay/{item}"), declare(hf, "mail/{item}")
+    hf.reconcile(collect, send)
+    age_heartbeats(url, 7_200)
+    hf.reconcile(send)
+    output = run_doctor(url)
+    assert "warning reconcilers: the reconciler of pay/{} last ran 2 h ago\n" in output
+    assert "ok      reconcilers: the reconciler of mail/{} last ran" in output
+    stopped, live = json.loads(run_doctor(url, "--json"))["reconcilers"]["heartbeats"]
+    assert (stopped["template"], live["template"]) == ("pay/{}", "mail/{}")
+    assert 0 <= live["age_seconds"] < 600
+    assert 7_200 <= stopped["age_seconds"] <= registry.get_sample_value(AGE) < 7_800
+
+
+def test_retired_reconciler_is_forgotten_after_a_day_unless_keys_wait_for_it(url, hf, registry):
+    collect = declare(hf, "pay/{item}")
+    hf.reconcile(collect)
+    age_heartbeats(url, 86_400)
+    assert "ok      reconcilers: none has run in the last day, and no key waits" in run_doctor(url)
+    assert registry.get_sample_value(AGE) is None
+    for item, error in (("pending", holdfast.Pending), ("lost", TimeoutError)):
+        with pytest.raises(error):
+            collect(item)
+    hf.reconcile(declare(hf, "mail/{item}"))
+    assert "warning reconcilers: none has run in the last day for 2 keys" in run_doctor(url)
+    assert registry.get_sample_value(UNCOVERED) == 2
+    hf.reconcile(collect)
+    assert "warning reconcilers" not in run_doctor(url)
+    assert registry.get_sample_value(UNCOVERED) == 0
+
+
+def test_heartbeat_is_no_lock_closed_key_or_exported_record(hf, registry):
+    hf.reconcile(declare(hf, "pay/{item}"))
+    assert registry.get_sample_value(AGE) is not None
+    assert not (hf.list_locks().locks or hf.closures().closed or hf.read_records().records)
+
+
+def test_scrape_leaves_the_metrics_out_if_the_client_fails(hf, registry, caplog):
+    hf.close()
+    assert list(registry.collect()) == []
+    assert "left out of this scrape" in caplog.text
+
+
+def test_metrics_refuse_a_store_that_is_not_sql():
+    with holdfast.connect_sync("memory://") as hf, pytest.raises(ValueError, match="not memory"):
+        ReconcilerMetrics(hf, CollectorRegistry())
