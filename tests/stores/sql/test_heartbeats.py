@@ -91,7 +91,9 @@ def test_retired_reconciler_is_forgotten_after_a_day_unless_keys_wait_for_it(url
 def test_heartbeat_is_no_lock_closed_key_or_exported_record(hf, registry):
     hf.reconcile(declare(hf, "pay/{item}"))
     assert registry.get_sample_value(AGE) is not None
-    assert not (hf.list_locks().locks or hf.closures().closed or hf.read_records().records)
+    assert not hf.list_locks().locks
+    assert not hf.closures().closed
+    assert not hf.read_records().records
 
 
 def test_scrape_leaves_the_metrics_out_if_the_client_fails(hf, registry, caplog):
