@@ -323,7 +323,7 @@ class _InferringCodec(_ParameterCodec):
     ) -> None:
         super().__init__(function, parameter, scope)
         self._names = ChainMap(scope, getattr(innermost_function(function), "__globals__", {}))
-        self._codec_for = functools.cache(
+        self._codec_for: Callable[[type], _ParameterCodec] = functools.cache(
             lambda kind: _ParameterCodec(function, parameter.replace(annotation=kind), scope)
         )
 
