@@ -9,7 +9,7 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from holdfast import tracing, wire
 from holdfast.async_grant import SharedGrant
@@ -30,6 +30,7 @@ from holdfast.options import DEFAULTS, AttemptOptions, SkippableOptions
 from holdfast.results.granted import GrantResponse
 from holdfast.runtime.contexts import TaskAndThreadNames
 from holdfast.sessions.hold import MANUAL, Hold
+from holdfast.sessions.kept_holds import show_borrowed_keys
 from holdfast.sessions.lease import HoldTimeLimit
 
 if TYPE_CHECKING:
@@ -124,7 +125,17 @@ class Acquirer:
                 keys, options, holder, user, stop_body, blocking=blocking, in_span=True
             )
             return await recorder.trace_acquire(work, keys, _may_skip(options, user))
-        if options.reentrant and (held := self._holds.find_reenterable(keys, options, holder)):
+        lenders = self._holds.find_lenders(keys, options, holder)
+        if lenders and (rest := tuple(each for each in keys if each not in lenders)):
+            hold = await self.acquire(rest, options, holder, user, stop_body, blocking, True)
+            hold.lenders = tuple(set(lenders.values()))
+            for lender in hold.lenders:
+                lender.users[hold] = None
+            show_borrowed_keys(cast("Grant", hold.grant), keys, lenders)
+            return hold
+        if (lenders or options.reentrant) and (
+            held := self._find_hold_to_enter(keys, options, holder, lenders)
+        ):
             held.is_reentered = True
             held.is_unclean_on_error |= options.unclean_on_error
             if blocking is not None or held.enter(user, stop_body):
@@ -178,6 +189,19 @@ class Acquirer:
                 replaced += 1
                 await self._back_off_before_new_session(replaced, wait_until)
             now = self._clock.now()
+
+    def _find_hold_to_enter(
+        self, keys: tuple[str, ...], options: LockOptions, holder: object, lenders: dict[str, Hold]
+    ) -> Hold | None:
+        """Return the hold that a reentrant lock enters again, or the one that lends all `keys`, with a new grant for them."""
+        if len(set(lenders.values())) != 1:
+            return (
+                self._holds.find_reenterable(keys, options, holder) if options.reentrant else None
+            )
+        grant = self._make_grant() if options.mode == "exclusive" else _new_shared_grant()
+        wrap_hold(grant, lenders[keys[0]])
+        show_borrowed_keys(grant, keys, lenders)
+        return lenders[keys[0]]
 
     async def _open_session(
         self,

@@ -496,6 +496,8 @@ class AsyncClient(ClusterCalls):
                 `reopen_after`: seconds after which a late request is implausible, so that `NOT_DONE` reopens the key; the
                 default is one hour. A pending key is never reopened.
                 `rerun`: whether to run the body instead of reopening the key.
+                `rerun_within`: seconds after the first attempt from which `rerun` leaves the key open for a person; the default
+                is 23 hours. Keep it below the time for which the provider remembers an idempotency key.
                 `rate`: the most lookups a second; the default is 500, and it falls to 20 while they fail.
                 `concurrency`: the number of lookups at a time; the default is 1.
                 `on_progress`: called after each key with its `ReconciledKey`, the number of keys so far, and their total.
@@ -524,7 +526,7 @@ class AsyncClient(ClusterCalls):
         return work.finish()
 
     async def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> None:
-        """Run the flow that stores a committed result. A client that was closed inside the transaction is replaced for it."""
+        """Run the flow that ends a transaction's attempt. A client that was closed inside the transaction is replaced for it."""
         with guard:
             if not self._is_closed:
                 await run_flow(flow, self)

@@ -7,21 +7,21 @@ however the flow ends. To extend a call, change its flow; only a new kind of I/O
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 from collections.abc import Callable, Generator
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
 
 from holdfast.grant import Grant, hold_of, running_grant
 from holdfast.lock import Lock
 from holdfast.options import LockOptions
+from holdfast.sessions.kept_holds import release_kept_hold
 from holdfast.wire import AttemptMark
 
 if TYPE_CHECKING:
-    from holdfast.cluster_calls import ClusterCalls
     from holdfast.lock import CoreProvider
+    from holdfast.sessions.hold import Hold
 
 
 class Acquire(msgspec.Struct):
@@ -54,19 +54,13 @@ class Mark(msgspec.Struct):
     note: str | None = None
 
 
-class Read(msgspec.Struct):
-    """The step that lists the first key in doubt from `key` on, even while an attempt holds it. Its result is the `ClosedPage`."""
+class Release(msgspec.Struct):
+    """The step, outside any lock, that ends a hold which a transaction has kept. Its result is whether the store has agreed."""
 
-    key: str
-
-
-class Pause(msgspec.Struct):
-    """The step that leaves the lock, if the flow has one, and waits."""
-
-    seconds: float
+    hold: Hold
 
 
-Step: TypeAlias = Acquire | Call | Complete | Mark | Read | Pause
+Step: TypeAlias = Acquire | Call | Complete | Mark | Release
 Flow: TypeAlias = Generator[Step, Any, Any]
 
 
@@ -100,19 +94,16 @@ def resume_after_error(flow: Flow, error: Exception) -> Step | Finished:
 async def run_flow(flow: Flow, client: CoreProvider) -> Any:
     """Run a flow on the event loop, and return its result."""
     step = resume(flow, None)
-    while isinstance(step, Acquire | Read | Pause):
-        if isinstance(step, Pause):
-            await asyncio.sleep(step.seconds)
-            step = resume(flow, None)
-            continue
-        if isinstance(step, Read):
-            step = await _read_key(flow, step, client)
+    while isinstance(step, Acquire | Release):
+        if isinstance(step, Release):
+            core = client._current_core()  # noqa: SLF001 - the client's interface for its locks
+            step = resume(flow, await release_kept_hold(core, step.hold))
             continue
         lock: Lock[Grant] = Lock(client, step.keys, step.options)
         grant = None
         try:
             async with lock as grant:
-                step = await _run_under_lock(flow, grant, lock, client)
+                step = await _run_under_lock(flow, grant, lock)
         except Exception as error:
             if grant is not None:
                 raise
@@ -122,23 +113,10 @@ async def run_flow(flow: Flow, client: CoreProvider) -> Any:
     return step.result
 
 
-async def _read_key(flow: Flow, step: Read, client: CoreProvider) -> Step | Finished:
-    try:
-        found = await cast("ClusterCalls", client).closures(step.key, by="in_doubt", limit=1)
-    except Exception as error:  # noqa: BLE001 - the flow handles or raises it
-        return resume_after_error(flow, error)
-    return resume(flow, found)
-
-
-async def _run_under_lock(
-    flow: Flow, grant: Grant, user: object, client: CoreProvider
-) -> Acquire | Pause | Finished:
+async def _run_under_lock(flow: Flow, grant: Grant, user: object) -> Acquire | Release | Finished:
     hold = hold_of(grant)
     step = resume(flow, hold)
-    while not isinstance(step, Acquire | Pause | Finished):
-        if isinstance(step, Read):
-            step = await _read_key(flow, step, client)
-            continue
+    while not isinstance(step, Acquire | Release | Finished):
         result = None
         try:
             if isinstance(step, Complete):

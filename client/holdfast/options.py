@@ -25,7 +25,7 @@ from holdfast.runtime.contexts import check_context_label
 from holdfast.runtime.docstrings import join_paragraphs, split_paragraphs
 from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
 from holdfast.runtime.values import hashable_dataclass
-from holdfast.sessions.hold import NO_HOOKS, Hooks
+from holdfast.sessions.hold import NO_HOOKS, Hold, Hooks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -175,6 +175,8 @@ class AttemptOptions(LockOptions):
     reopen: bool = False
     is_rebuilt: bool = False
     """Whether `reconcile` has rebuilt the arguments, so that only their own digest confirms them."""
+    kept_holds: tuple[Hold, ...] = ()
+    """The holds that the call's transactions keep, whose further keys it borrows even on another task or thread."""
 
     def __post_init__(self) -> None:
         """Skip the checks, which ran when the function was decorated."""

@@ -126,7 +126,7 @@ class SpanRecorder:
             hold.is_attempt and hold.error_type is not None and issubclass(hold.error_type, Pending)
         ):
             outcome = "pending"
-        elif hold.error_type is not None and hold.error_type.__name__ == "AwaitingCommit":
+        elif hold.kept is not None and hold.kept.completion is not None:
             outcome = "released"
         if outcome in ("failed", "lost"):
             span.set_status(self._api.StatusCode.ERROR)

@@ -280,6 +280,33 @@ def test_arguments_in_the_key_are_used_only_if_the_digest_confirms_them(hf):
     assert collect("usual") == "usual paid 100"
 
 
+def test_rerun_ends_23_hours_after_the_first_attempt_and_leaves_the_key_to_a_person(cluster):
+    runs = []
+
+    def define(hf):
+        @hf.once("p/{payment}", recover=lambda payment: holdfast.NOT_DONE)
+        def collect(payment: str) -> str:
+            runs.append(payment)
+            raise TimeoutError
+
+        return collect
+
+    def reconcile_after(hours, **options):
+        cluster.advance_sync(hours * 3600)
+        with cluster.connect_sync() as hf:
+            (key,) = hf.reconcile(define(hf), **options).keys
+        return key
+
+    with cluster.connect_sync() as hf:
+        leave_in_doubt(define(hf), "1")
+    assert [reconcile_after(it, rerun=True).outcome for it in (11, 11.9)] == ["failed", "failed"]
+    late = reconcile_after(1.1, rerun=True)
+    assert (late.outcome, late.is_open, len(runs)) == ("review", True, 3)
+    assert "first attempt was 24.0 h ago" in late.detail
+    assert reconcile_after(1, rerun=True, rerun_within=timedelta(days=2)).outcome == "failed"
+    assert reconcile_after(1.1).outcome == "reopened"
+
+
 @pytest.mark.parametrize("uses_card", [False, True])
 def test_argument_that_was_not_kept_is_never_guessed(hf, uses_card):
     def find(payment: str, card: str) -> str | holdfast.NotDone:
@@ -447,6 +474,7 @@ def test_key_is_parsed_only_where_it_has_one_reading(template, key, may_match, v
         {"rate": 0},
         {"concurrency": 0},
         {"rerun": "no"},
+        {"rerun_within": -1},
     ],
 )
 def test_invalid_option_of_reconcile_is_named(hf, options):

@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session
 
 import holdfast
 from holdfast.contrib import _sqlalchemy_transactions, _statement_watch
+from kit.waiting import block_until
 
 from .test_transactions import (
     CREATE,
@@ -168,6 +169,7 @@ def test_caught_error_in_a_transaction_older_than_the_tracking_leaves_the_doubt(
     with postgres_shop.database.begin():
         postgres_shop.database.execute("SELECT 1")
         _sqlalchemy_transactions._connections.clear()
+        _sqlalchemy_transactions._tracked.clear()
         collect("o")
         catch_error(postgres_shop)
     assert_retry_books(postgres_shop, collect)
@@ -228,10 +230,10 @@ def test_session_on_a_connection_waits_for_the_commit_of_the_connection(postgres
         connection.exec_driver_sql("INSERT INTO late VALUES (1), (1)")
         with pytest.raises(sqlalchemy.exc.IntegrityError):
             connection.commit()
-    assert shop.totals() == (1, 0, "in_doubt")
+    block_until(lambda: shop.totals() == (1, 0, "in_doubt"))
     with engine.begin() as connection:
         call_in_session(collect, connection, join_transaction_mode=mode)
-        assert shop.state() == "in_doubt"
+        assert shop.state() == "held"
     assert shop.totals() == (1, 1, "done")
 
 
@@ -242,7 +244,7 @@ def test_sessions_on_one_connection_share_a_result_until_it_begins_again(shop):
         with connection.begin():
             call_in_session(collect, connection)
             call_in_session(collect, connection)
-            assert shop.state() == "in_doubt"
+            assert shop.state() == "held"
         connection.begin()
         assert shop.state() == "done"
 
@@ -262,7 +264,8 @@ def test_abandoned_connection_with_a_waiting_result_is_collected(postgres_shop):
     reference = weakref.ref(connection)
     del connection
     gc.collect()
-    assert (reference(), postgres_shop.totals()) == (None, (1, 0, "in_doubt"))
+    assert reference() is None
+    block_until(lambda: postgres_shop.totals() == (1, 0, "in_doubt"))
 
 
 async def test_async_session_on_a_connection_waits_for_its_real_commit(locks, postgres_url):

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
-import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -18,11 +16,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import holdfast
-from holdfast import flows
 from holdfast.contrib.celery import OnceTask, client_of
-from holdfast.once import commits, transactions
 from kit.cluster import run_in_background
-from kit.waiting import block_until, until
+from kit.waiting import block_until
 
 from .test_celery_outcomes import payments
 
@@ -97,6 +93,10 @@ class AlchemyDatabase:
         self.engine.dispose()
 
 
+def describe_state(lock):
+    return "held" if lock.holders else lock.closed and lock.closed.by
+
+
 class Shop:
     """An application that charges at a provider without idempotency keys, and books each charge in its database."""
 
@@ -121,8 +121,7 @@ class Shop:
         )
 
     def state(self, order="o"):
-        closed = self.hf.read_lock(KEY.format(order=order)).closed
-        return closed and closed.by
+        return describe_state(self.hf.read_lock(KEY.format(order=order)))
 
     def totals(self):
         """Return the number of charges, the number of rows, and the state of the key."""
@@ -169,26 +168,6 @@ def shop(kind, locks):
         yield made
 
 
-@pytest.fixture
-def impatient(monkeypatch):
-    """Make duplicates behave as they do when a transaction has lasted too long."""
-    monkeypatch.setattr(commits, "PATIENCE_BEFORE_RECOVER_SECONDS", 0.0)
-    monkeypatch.setattr(commits, "PATIENCE_BEFORE_BODY_SECONDS", 0.0)
-
-
-@pytest.fixture
-def paused(monkeypatch):
-    """An event that is set when a duplicate pauses for a commit."""
-    event = threading.Event()
-
-    def pause(seconds):
-        event.set()
-        return flows.Pause(min(seconds, 0.02))
-
-    monkeypatch.setattr(commits, "Pause", pause)
-    return event
-
-
 def warnings_in(caplog):
     return [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
 
@@ -202,7 +181,7 @@ def roll_back_then_commit(shop, **options):
         collect("o")
     with shop.database.begin():
         assert collect("o") == {"paid": "o"}
-        assert shop.state() == "in_doubt"
+        assert shop.state() == "held"
     assert shop.totals() == (1, 1, "done")
     assert collect("o") == {"paid": "o"}
 
@@ -241,35 +220,14 @@ def test_result_waits_for_commit_on_postgresql(kind, postgres_url):
 
 
 @both
-@pytest.mark.usefixtures("impatient")
-def test_duplicate_that_waits_for_the_uncommitted_row_charges_nothing(kind, postgres_url, caplog):
-    with open_shop(kind, postgres_url, postgres_url) as shop:
-        collect = shop.define()
-
-        def duplicate():
-            with shop.database.begin():
-                return collect("o")
-
-        with shop.database.begin():
-            collect("o")
-            other = shop.in_other_thread(duplicate)
-            block_until(lambda: shop.hf.read_lock("orders/o/collect").holders)
-        assert other.result(50) == {"paid": "o"}
-        assert shop.totals() == (1, 1, "done")
-    assert not warnings_in(caplog)
-
-
-@both
-@pytest.mark.usefixtures("impatient")
 def test_second_call_in_transaction_returns_the_result_without_recover(shop):
-    collect = shop.define(recover=None, lock="customer")
+    collect = shop.define(recover=None, lock="customer", wait=0)
     with shop.database.begin():
         assert collect("o") == collect("o") == {"paid": "o"}
         collect("other")
         with pytest.raises(holdfast.PayloadMismatch):
             collect("o", 6)
-        with pytest.raises(holdfast.InDoubt):
-            shop.in_other_thread(lambda: collect("o")).result(50)
+        assert shop.in_other_thread(lambda: collect("o")).exception(50).code == "held"
     assert shop.totals() == (2, 2, "done")
 
 
@@ -284,20 +242,17 @@ def test_savepoint_rollback_discards_only_the_results_inside_it(shop):
             collect("again")
         with database.savepoint():
             collect("again")
-        assert shop.state("again") == "in_doubt"
+        assert shop.state("again") == "held"
+        assert shop.state() == "in_doubt"
     assert shop.totals() == (3, 2, "in_doubt")
     assert shop.state("before") == shop.state("again") == "done"
 
 
 @both
-def test_rolled_back_result_is_freed_and_not_stored_by_a_later_commit(shop):
+def test_rolled_back_result_is_not_stored_by_a_later_commit(shop):
     collect = shop.define(recover=None)
-    of_earlier_tests = list(transactions._uncommitted.values())  # until the next garbage collection
     with rolled_back(shop.database.begin()):
         collect("o")
-    assert [
-        each for each in transactions._uncommitted.values() if each not in of_earlier_tests
-    ] == []
     with shop.database.begin(), pytest.raises(holdfast.InDoubt):
         collect("o")
     assert shop.totals() == (1, 0, "in_doubt")
@@ -310,7 +265,7 @@ def test_settle_and_reconcile_wait_for_commit(shop):
     with rolled_back(shop.database.begin()):
         assert shop.hf.settle(collect, "o") == {"paid": "o"}
     with rolled_back(shop.database.begin()):
-        assert shop.hf.reconcile(collect, older_than=0).keys[0].outcome == "settled"
+        assert shop.hf.reconcile(collect, older_than=0).keys[0].outcome == "uncommitted"
     assert shop.totals() == (1, 0, "in_doubt")
     with shop.database.begin():
         shop.hf.reconcile(collect, older_than=0)
@@ -335,7 +290,7 @@ def test_pending_key_stays_pending_until_settle_commits(shop):
 
 
 @only_django
-def test_decline_is_stored_although_it_rolls_the_transaction_back(shop):
+def test_decline_without_a_write_is_stored_although_it_rolls_the_transaction_back(shop):
     @shop.hf.once(KEY, final=PermissionError)
     def collect(order: str) -> None:
         raise PermissionError
@@ -369,43 +324,8 @@ def test_result_waits_for_every_database_alias(shop):
     with transaction.atomic():
         with shop.database.begin():
             collect("o")
-        assert (collect("o"), shop.state()) == ({"paid": "o"}, "in_doubt")
+        assert (collect("o"), shop.state()) == ({"paid": "o"}, "held")
     assert (shop.state("lost"), shop.state()) == ("in_doubt", "done")
-
-
-@only_django
-def test_key_that_was_reopened_before_the_commit_gets_the_result(shop):
-    collect = shop.define(recover=lambda order, amount: holdfast.NOT_DONE)
-    with shop.database.begin():
-        collect("o")
-        shop.in_other_thread(
-            lambda: shop.hf.reconcile(collect, older_than=0, reopen_after=0)
-        ).result(50)
-        assert shop.state() is None
-    assert shop.totals() == (1, 1, "done")
-
-
-@only_django
-@pytest.mark.usefixtures("impatient")
-def test_doubt_of_a_later_attempt_is_logged_and_later_callbacks_run(shop, caplog):
-    def time_out(order: str) -> dict:
-        raise TimeoutError
-
-    later = shop.hf.once(KEY, recover=lambda order: holdfast.NOT_DONE)(time_out)
-    called = []
-    with shop.database.begin():
-        shop.define()("o")
-        transaction.on_commit(lambda: called.append(True), shop.database.alias)
-        assert isinstance(shop.in_other_thread(lambda: later("o")).exception(50), TimeoutError)
-    assert (called, shop.state()) == ([True], "in_doubt")
-    assert "has committed, but 'orders/o/collect' may still be in doubt" in caplog.text
-
-
-@only_django
-def test_client_that_was_closed_before_the_commit_still_stores_the_result(shop, locks):
-    with shop.database.begin(), locks.client() as other:
-        other.once(KEY)(shop.book)("o")
-    assert shop.state() == "done"
 
 
 @only_django
@@ -477,13 +397,13 @@ def test_async_function_under_atomic_warns_once(locks, caplog):
     assert "`async def` inside Django's atomic()" in warning
 
 
-@pytest.mark.parametrize(("option", "state"), [(True, "in_doubt"), (False, "done")])
+@pytest.mark.parametrize(("option", "state"), [(True, "held"), (False, "done")])
 def test_eager_celery_task_waits_for_commit_unless_turned_off(payments, option, state):
     payments.define(OnceTask, once_transaction=option)
     hf = client_of(payments.app)
     with transaction.atomic():
         assert payments.task.apply(("1", 500)).get() == "charged"
-        assert hf.read_lock("payments/1").closed.by == state
+        assert describe_state(hf.read_lock("payments/1")) == state
     assert hf.read_lock("payments/1").closed.by == "done"
 
 
@@ -589,105 +509,5 @@ def test_older_django_without_the_undocumented_attributes_waits_for_commit(shop,
         for name in ("atomic_blocks", "commit_on_exit"):
             patch.delattr(connections[shop.database.alias], name)
         shop.define()("o")
-        assert shop.state() == "in_doubt"
+        assert shop.state() == "held"
     assert shop.totals() == (1, 1, "done")
-
-
-def find_nothing(order, amount):
-    """A `recover` that reads only rows, of which it sees none before their commit."""
-    return holdfast.NOT_DONE
-
-
-def commit_while_duplicate_waits(shop, paused, duplicate, first):
-    with shop.database.begin():
-        first("o")
-        other = shop.in_other_thread(lambda: duplicate("o"))
-        block_until(lambda: paused.is_set() or other.done())
-    assert other.result(50) == {"paid": "o"}
-    assert shop.totals() == (1, 1, "done")
-
-
-@both
-@pytest.mark.parametrize("recover", [None, find_nothing])
-def test_duplicate_before_the_commit_gets_the_result(shop, paused, recover, caplog):
-    collect = shop.define(recover=recover)
-    commit_while_duplicate_waits(shop, paused, collect, collect)
-    assert not warnings_in(caplog)
-
-
-@only_django
-def test_duplicate_before_the_commit_gets_the_result_on_postgresql(kind, postgres_url, paused):
-    with open_shop(kind, postgres_url, postgres_url) as shop:
-        collect = shop.define(recover=find_nothing)
-        commit_while_duplicate_waits(shop, paused, collect, collect)
-
-
-@only_django
-def test_settle_before_the_commit_gets_the_result(shop, paused):
-    collect = shop.define()
-    commit_while_duplicate_waits(shop, paused, lambda it: shop.hf.settle(collect, it), collect)
-
-
-@only_django
-def test_duplicate_whose_recover_finds_nothing_waits_longer(shop, paused, monkeypatch):
-    monkeypatch.setattr(commits, "PATIENCE_BEFORE_RECOVER_SECONDS", 0.0)
-    collect = shop.define(recover=find_nothing)
-    commit_while_duplicate_waits(shop, paused, collect, collect)
-
-
-@only_django
-def test_duplicate_that_may_not_wait_is_refused_instead_of_running_the_body(shop):
-    collect = shop.define(recover=find_nothing, wait=0)
-    with shop.database.begin():
-        collect("o")
-        error = shop.in_other_thread(lambda: collect("o")).exception(50)
-    assert (type(error), error.code) == (holdfast.NotAcquired, "held")
-    assert shop.totals() == (1, 1, "done")
-
-
-@both
-@pytest.mark.parametrize("is_same_process", [True, False])
-def test_retry_after_rollback_pauses_only_in_another_process(
-    shop, paused, is_same_process, monkeypatch
-):
-    collect = shop.define()
-    with rolled_back(shop.database.begin()):
-        collect("o")
-    if not is_same_process:
-        transactions._recent.clear()
-        # One pause uses up the patience.
-        monkeypatch.setattr(commits, "_POLL_SECONDS_MIN", commits.PATIENCE_BEFORE_RECOVER_SECONDS)
-        monkeypatch.setattr(commits, "_POLL_SECONDS_MAX", commits.PATIENCE_BEFORE_RECOVER_SECONDS)
-    assert collect("o") == {"paid": "o"}
-    assert (shop.totals(), paused.is_set()) == ((1, 1, "done"), not is_same_process)
-
-
-@pytest.mark.parametrize("recover", [None, lambda order, session: holdfast.NOT_DONE])
-async def test_async_duplicate_before_the_commit_gets_the_result(locks, paused, recover):
-    charges = []
-
-    async def charge(order: str, session: AsyncSession | None) -> str:
-        charges.append(order)
-        return order
-
-    async with holdfast.connect(locks.address) as hf, AsyncSession() as session:
-        collect = hf.once(KEY, transaction="session", recover=recover)(charge)
-        async with session.begin():
-            await collect("o", session)
-            other = asyncio.create_task(collect("o", None))
-            await until(lambda: paused.is_set() or other.done())
-        assert (await other, charges) == ("o", ["o"])
-
-
-@only_django
-def test_retry_without_the_right_to_read_recovers_at_once(shop, paused, monkeypatch):
-    def refuse(*_, **__):
-        raise holdfast.NotAllowed("no right to read", code="forbidden", detail="", status=403)
-
-    collect = shop.define()
-    with rolled_back(shop.database.begin()):
-        collect("o")
-    transactions._recent.clear()
-    monkeypatch.setattr(holdfast.Client, "closures", refuse)
-    assert collect("o") == {"paid": "o"}
-    assert (shop.totals(), paused.is_set()) == ((1, 1, "done"), False)

@@ -382,7 +382,7 @@ class Client(BlockingClusterCalls):
         thread.call_soon(thread.core.late_writes.report, stale)
 
     def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> None:
-        """Run the flow that stores a committed result. A client that was closed inside the transaction is replaced for it."""
+        """Run the flow that ends a transaction's attempt. A client that was closed inside the transaction is replaced for it."""
         with guard:
             if not self._is_closed:
                 run_flow(flow, self)

@@ -67,6 +67,7 @@ class BlockingDriver:
         self._thread = thread
         self._sessions = core.sessions
         self._acquirer = core.acquirer
+        self._holds = core.holds
         self._clock = core.requester.clock
         self._now = core.requester.clock.now
         self._streams = ThreadStreams(core.requester, core.settings)
@@ -88,6 +89,7 @@ class BlockingDriver:
                 session is None
                 or not (options is DEFAULTS or _is_direct(options))
                 or tracing.recorder
+                or self._holds.find_lenders(keys, options, holder)
             ):
                 begun = BlockingAcquire(started_at)
             else:

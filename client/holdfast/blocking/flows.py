@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
@@ -12,19 +11,18 @@ from holdfast.flows import (
     Complete,
     Finished,
     Mark,
-    Pause,
-    Read,
+    Release,
     resume,
     resume_after_error,
 )
 from holdfast.grant import hold_of, running_grant
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.functions import function_name
+from holdfast.sessions.kept_holds import release_kept_hold
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.blocking.cluster_calls import BlockingClusterCalls
     from holdfast.blocking.driver import BlockingDriver
     from holdfast.blocking.lock import LockClientProtocol
     from holdfast.flows import Call, Flow, Step
@@ -125,12 +123,9 @@ def _run_step(step: Step, client: LockClientProtocol, scope: LockScope) -> objec
     if isinstance(step, Mark):
         scope.mark(step)
         return None
-    if isinstance(step, Read):
-        return cast("BlockingClusterCalls", client).closures(step.key, by="in_doubt", limit=1)
-    if isinstance(step, Pause):
-        scope.leave(None)
-        time.sleep(step.seconds)
-        return None
+    if isinstance(step, Release):
+        thread = client._ensure_loop_thread()  # noqa: SLF001 - the client's interface for its locks
+        return thread.run_coroutine(release_kept_hold(thread.core, step.hold))
     return call_with_value(running_grant, scope.grant, _call, step, scope)
 
 

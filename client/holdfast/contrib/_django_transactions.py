@@ -6,8 +6,10 @@ attribute that shows one is missing, a result waits for the commit, or a warning
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import sys
+import threading
 import weakref
 from typing import TYPE_CHECKING, Any
 
@@ -19,16 +21,21 @@ from django.db import connections, transaction
 from holdfast.contrib._statement_watch import StatementWatch, has_survived_failure, is_aborted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
+
+    from holdfast.contrib._statement_watch import WaitingObserver
+    from holdfast.once.transactions import TransactionObserver
 
 
 class DjangoTransaction:
     """The open transaction of one database alias in the calling thread."""
 
     is_awaitable = False
+    has_only_read = False
 
     def __init__(self, connection: Any) -> None:
         self.owner = connection
+        self.owners = (connection,)
 
     @property
     def obstacle(self) -> str | None:
@@ -44,34 +51,55 @@ class DjangoTransaction:
         """The name of the database, if it is SQLite."""
         return str(self.owner.settings_dict["NAME"]) if self.owner.vendor == "sqlite" else None
 
-    def call_on_commit(self, callback: Callable[[], Any]) -> None:
-        """Call `callback` after the commit, unless the transaction or a savepoint that is open now rolls back."""
+    def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
+        """Report the end of the transaction, and return a test for it, because Django skips callbacks after one that raises."""
         wrappers = self.owner.execute_wrappers
-        found = next((each for each in wrappers if isinstance(each, _WatchingWrapper)), None)
-        (found or _WatchingWrapper(self.owner)).call_on_commit(callback)
+        found = next(
+            (it for it in wrappers if isinstance(it, _WatchingWrapper) and it.observers), None
+        )
+        (found or _WatchingWrapper(self.owner)).observe(observer)
+        return lambda: bool(self.owner.autocommit and not self.owner.in_atomic_block)
+
+    @contextlib.contextmanager
+    def watch_writes(self) -> Iterator[Callable[[], bool]]:
+        """Give a block a function that tells whether the block has written in the transaction."""
+        wrapper = _WatchingWrapper(self.owner)
+        try:
+            yield lambda: bool(wrapper.watch.last_write)
+        finally:
+            wrapper.remove()
 
 
 class _WatchingWrapper:
-    """An execute wrapper that stays on a connection for as long as Django keeps one of its commit callbacks."""
+    """An execute wrapper that follows a transaction. One with observers stays for as long as Django keeps their callbacks."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
-        self._watch = StatementWatch()
-        self._callbacks = 0
+        self._thread = threading.get_ident()
+        self.watch = StatementWatch()
+        self.observers: dict[weakref.ref[WaitingObserver], TransactionObserver] = {}
         # `execute_wrapper()` removes the last of the list, and a block of the caller may end before the transaction.
         connection.execute_wrappers.insert(0, self)
 
-    def call_on_commit(self, callback: Callable[[], Any]) -> None:
-        waiting = self._watch.add(callback)
-        self._callbacks += 1
-        weakref.finalize(waiting, self._forget_callback)  # Django reports no rollback
+    def observe(self, observer: TransactionObserver) -> None:
+        waiting = self.watch.add(observer)
+        self.observers[weakref.ref(waiting, self._note_dropped_callback)] = observer
         if is_aborted(self._connection.connection):
-            self._watch.note_failure()
-        transaction.on_commit(functools.partial(self._watch.call, waiting), self._connection.alias)
+            self.watch.note_failure()
+        transaction.on_commit(functools.partial(self.watch.end, waiting), self._connection.alias)
 
-    def _forget_callback(self) -> None:
-        self._callbacks -= 1
-        if not self._callbacks and self in self._connection.execute_wrappers:
+    def _note_dropped_callback(self, reference: weakref.ref[WaitingObserver]) -> None:
+        """End an observer whose callback Django has dropped, which is the only sign of a rollback."""
+        observer = self.observers.pop(reference)
+        if not self.observers:
+            self.remove()
+        observer.discard()
+        # On another thread this is the garbage collector, which must not wait.
+        if threading.get_ident() == self._thread:
+            observer.end()
+
+    def remove(self) -> None:
+        if self in self._connection.execute_wrappers:
             self._connection.execute_wrappers.remove(self)
 
     def __call__(self, execute: Callable[..., Any], sql: Any, *arguments: Any) -> Any:
@@ -82,11 +110,11 @@ class _WatchingWrapper:
             result = execute(sql, *arguments)
         except BaseException:
             if not has_survived_failure(driver_connection):
-                self._watch.note_failure()
+                self.watch.note_failure()
             raise
         if hasattr(sql, "as_string"):  # composed with psycopg
             sql = sql.as_string(driver_connection)
-        self._watch.note_statement(sql.decode("latin-1") if isinstance(sql, bytes) else str(sql))
+        self.watch.note_statement(sql.decode("latin-1") if isinstance(sql, bytes) else str(sql))
         return result
 
 

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import logging
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import event, util
+from sqlalchemy import event, exc, util
 
 from holdfast.contrib._statement_watch import (
     StatementWatch,
@@ -26,7 +27,9 @@ if TYPE_CHECKING:
     from sqlalchemy.engine import ExceptionContext
     from sqlalchemy.pool import ConnectionPoolEntry, PoolResetState
 
-    from holdfast.contrib._statement_watch import WaitingCallback
+    from holdfast.contrib._statement_watch import WaitingObserver
+
+log: Final = logging.getLogger("holdfast")
 
 _INFO_KEY: Final = "holdfast_committing_watches"
 
@@ -35,7 +38,7 @@ _await: Final = getattr(util, "await_", None) or util.await_only  # its name bef
 _listeners: Final[weakref.WeakKeyDictionary[Connection, weakref.ref[_Listeners]]] = (
     weakref.WeakKeyDictionary()
 )
-"""The values are weak too, because a callback refers to its connection, which must be collected if it is abandoned."""
+"""The values are weak too, because an observer refers to its connection, which must be collected if it is abandoned."""
 
 _dialects: Final[weakref.WeakSet[Dialect]] = weakref.WeakSet()
 """Those whose engine has its listeners. The copies of an engine share its dialect and pool."""
@@ -45,10 +48,11 @@ class ConnectionWatch:
     """The connections of one transaction of a session. One that was given to the session may commit later than it does."""
 
     def __init__(self) -> None:
-        self.statements: Final = StatementWatch()
+        self.statements: Final = StatementWatch(_await_if_needed)
         self._open: weakref.WeakSet[Connection] = weakref.WeakSet()
         self._commits_outstanding = 0
-        self._ready: list[WaitingCallback] = []
+        self._ready: list[WaitingObserver] = []
+        self._has_session_ended = False
 
     def attach(self, connection: Connection) -> None:
         """Follow the open transaction of a connection to its end."""
@@ -58,26 +62,43 @@ class ConnectionWatch:
             self._open.add(connection)
             self._commits_outstanding += 1
 
-    def call_after_commits(self, callbacks: list[WaitingCallback]) -> None:
-        """Call the callbacks of a session that has ended: now, or after the commit of the connections that are still open."""
-        self._ready = callbacks
-        if not callbacks:
+    def end_after_commits(self, waiting: list[WaitingObserver]) -> None:
+        """End the observers of a session that has ended: now, or after the commit of the connections that are still open."""
+        self._ready, self._has_session_ended = waiting, True
+        if not waiting:
             for listeners in filter(None, map(_find_listeners, self._open)):
                 listeners.watches = [each for each in listeners.watches if each is not self]
-        self.call_if_committed()
+        self.end_if_committed()
+
+    def has_ended(self) -> bool:
+        """Return whether the transactions of the session and of its connections are over. Safe from any thread."""
+        return self._has_session_ended and not any(each.in_transaction() for each in self._open)
 
     def note_commit(self) -> bool:
-        """Count a commit that is about to be sent. Return whether callbacks wait for its outcome, as the session has ended."""
+        """Count a commit that is about to be sent. Return whether observers wait for its outcome, as the session has ended."""
         self._commits_outstanding -= 1
         return bool(self._ready)
 
-    def call_if_committed(self) -> None:
-        """Call the callbacks if no commit is outstanding."""
+    def note_rollback(self) -> None:
+        """Discard the observers at a rollback that is about to be sent. The end of the session ends them, unless it is past."""
+        self._commits_outstanding -= 1
+        self.statements.discard_after()
+        self.end_if_committed()
+
+    def end_if_committed(self) -> None:
+        """End the observers if no commit is outstanding."""
         if not self._commits_outstanding:
             ready, self._ready = self._ready, []
             for waiting in ready:
-                if inspect.isawaitable(result := self.statements.call(waiting)):
-                    _await(result)  # asyncio's sessions and connections work in a greenlet
+                self.statements.end(waiting)
+
+
+def _await_if_needed(result: object) -> None:
+    if inspect.isawaitable(result):
+        try:
+            _await(result)  # asyncio's sessions and connections work in a greenlet
+        except exc.MissingGreenlet:
+            log.warning("a key stays in doubt: end the transaction through its AsyncSession")
 
 
 class _Listeners:
@@ -103,7 +124,7 @@ class _Listeners:
     def _note_rollback(self, *_: object) -> None:
         watches, self.watches = self.watches, []
         for watch in watches:
-            watch.statements.note_rollback()
+            watch.note_rollback()
 
     def _note_commit(self, connection: Connection, *details: object) -> None:
         watches, self.watches = self.watches, []
@@ -141,6 +162,18 @@ def _will_roll_back(connection: Connection) -> bool:
     return False
 
 
+def has_unseen_write(connection: Connection) -> bool:
+    """Return whether a blocking PostgreSQL connection has written, which also shows a `COPY` on the driver's own cursor."""
+    if connection.dialect.name != "postgresql" or connection.dialect.is_async:
+        return False
+    try:
+        with contextlib.closing(connection.connection.cursor()) as cursor:
+            cursor.execute("SELECT txid_current_if_assigned()")
+            return any(each[0] is not None for each in cursor.fetchall())
+    except (connection.dialect.loaded_dbapi.Error, exc.SQLAlchemyError):
+        return True
+
+
 def _note_error(context: ExceptionContext) -> None:
     connection = context.connection
     if connection is None or (listeners := _find_listeners(connection)) is None:
@@ -169,4 +202,4 @@ def _finish_commit(watches: list[ConnectionWatch], driver_connection: Any) -> No
     # Another listener may have prevented the commit.
     if not is_uncommitted(driver_connection):
         for watch in watches:
-            watch.call_if_committed()
+            watch.end_if_committed()

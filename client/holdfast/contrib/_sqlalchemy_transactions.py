@@ -3,52 +3,124 @@
 from __future__ import annotations
 
 import functools
-import logging
+import operator
 import sys
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import Connection, event
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, SessionTransactionOrigin, sessionmaker
 
-from holdfast.contrib._sqlalchemy_connections import ConnectionWatch
+from holdfast.contrib._sqlalchemy_connections import ConnectionWatch, has_unseen_write
+from holdfast.contrib._statement_watch import BEFORE_ALL, StatementWatch, next_position
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from sqlalchemy.orm import SessionTransaction
 
-    from holdfast.contrib._statement_watch import WaitingCallback
-
-log: Final = logging.getLogger("holdfast")
+    from holdfast.contrib._statement_watch import WaitingObserver
+    from holdfast.once.transactions import TransactionObserver
 
 _INFO_KEY: Final = "holdfast_commit_callbacks"
 
-_connections: Final[weakref.WeakKeyDictionary[SessionTransaction, weakref.WeakSet[Connection]]] = (
+_connections: Final[weakref.WeakKeyDictionary[Session, weakref.WeakSet[Connection]]] = (
     weakref.WeakKeyDictionary()
 )
-"""The connections of each outermost transaction that has begun since `track_connections`. A session does not list them."""
+"""The connections that each session has used since `track_connections`. A session does not list them."""
+
+_tracked: Final[weakref.WeakSet[SessionTransaction]] = weakref.WeakSet()
+"""The outermost transactions that have begun since then, whose connections are therefore all known."""
+
+_statements: Final[weakref.WeakKeyDictionary[Connection, StatementWatch]] = (
+    weakref.WeakKeyDictionary()
+)
+"""The statements of the current transaction of each of those connections."""
 
 
 @functools.cache
 def track_connections() -> None:
-    """Begin to record the connections of all sessions, which may take theirs before a call."""
+    """Begin to record the connections and writes of all sessions, which may begin before a call."""
     event.listen(Session, "after_transaction_create", _note_transaction)
     event.listen(Session, "after_begin", _note_connection)
 
 
 def _note_transaction(_: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
-        _connections[transaction] = weakref.WeakSet()
+        _tracked.add(transaction)
 
 
-def _note_connection(_: Session, transaction: SessionTransaction, connection: Connection) -> None:
-    if (known := _connections.get(transaction)) is not None:
-        known.add(connection)
+def _note_connection(session: Session, _: SessionTransaction, connection: Connection) -> None:
+    _connections.setdefault(session, weakref.WeakSet()).add(connection)
+    _watch_statements(connection, is_given=connection in _list_binds(session))
+
+
+def _watch_statements(connection: Connection, *, is_given: bool) -> StatementWatch:
+    if connection not in _statements:
+        _statements[connection] = watch = StatementWatch()
+        watch.last_write = BEFORE_ALL if is_given else 0
+        event.listen(connection, "after_cursor_execute", _note_statement)
+        event.listen(connection, "begin", _forget_statements)
+    return _statements[connection]
+
+
+def _note_statement(connection: Connection, _: object, statement: str, *__: object) -> None:
+    _statements[connection].note_statement(statement)
+
+
+def _forget_statements(connection: Connection) -> None:
+    _statements[connection] = StatementWatch()
+
+
+def _list_binds(session: Session) -> list[Any]:
+    """Return the engines and connections that a session was given. It shows `binds` from SQLAlchemy 2.1 on."""
+    return [each for each in (session.bind, *getattr(session, "binds", {}).values()) if each]
+
+
+def _list_open_connections(session: Session) -> list[Connection]:
+    known = {*_connections.get(session, ()), *_list_binds(session)}
+    return [each for each in known if isinstance(each, Connection) and each.in_transaction()]
+
+
+def _find_last_write(session: Session) -> int:
+    watches = [_watch_statements(each, is_given=True) for each in _list_open_connections(session)]
+    return max((each.last_write for each in watches), default=0)
+
+
+def _list_unflushed(session: Session) -> list[object]:
+    """Return the objects that the next flush would write, and the values of their attributes."""
+    changed = (*session.new, *session.dirty, *session.deleted)
+    return [value for each in changed for value in (each, *vars(each).values())]
+
+
+def watch_writes(session: Session) -> Callable[[], bool]:
+    """Return a function that tells whether the session has uncommitted changes that it does not have now."""
+    _find_last_write(session)  # begins to watch the connections that the session was given
+    position, before = next_position(), _list_unflushed(session)
+
+    def has_written() -> bool:
+        after = _list_unflushed(session)
+        is_same = len(after) == len(before) and all(map(operator.is_, after, before))
+        return _find_last_write(session) > position or bool(after and not is_same)
+
+    return has_written
+
+
+def is_free_to_commit(session: Session) -> bool:
+    """Return whether a commit of the session would end no transaction that its caller relies on."""
+    return not is_in_transaction(session) or SessionCommit.of(session).has_only_read
+
+
+def end_transaction(session: Session, *, commits: bool) -> Any:
+    """Commit or roll back a session. For the one below an `AsyncSession`, return the coroutine that does so."""
+    asyncio = sys.modules.get("sqlalchemy.ext.asyncio")
+    outer = (asyncio and asyncio.async_session(session)) or session
+    return outer.commit() if commits else outer.rollback()
 
 
 def resolve_session(given: object, *, is_async: bool) -> Session | None:
     """Return the session that `given` is or returns; for an `AsyncSession`, the one below it. Return None for anything else."""
+    track_connections()
     asyncio = sys.modules.get("sqlalchemy.ext.asyncio")  # importing it would require greenlet
     if isinstance(given, sessionmaker) or (
         asyncio and isinstance(given, asyncio.async_sessionmaker)
@@ -61,25 +133,23 @@ def resolve_session(given: object, *, is_async: bool) -> Session | None:
 
 
 def is_in_transaction(session: Session) -> bool:
-    """Return whether a session has a transaction, or is bound to a connection that has one."""
-    bind = session.bind
-    return session.in_transaction() or (isinstance(bind, Connection) and bind.in_transaction())
+    """Return whether a session or one of its connections has a transaction."""
+    return session.in_transaction() or bool(_list_open_connections(session))
 
 
 class SessionCommit:
-    """The callbacks that wait for the commit of one session, by the transaction or savepoint whose rollback discards them."""
+    """The observers that wait for the commit of one session, by the transaction or savepoint whose rollback discards them."""
 
     obstacle: Final = None
     is_awaitable: Final = True
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._waiting: dict[SessionTransaction | None, list[WaitingCallback]] = {}
+        self._waiting: dict[SessionTransaction | None, list[WaitingObserver]] = {}
         self._committed: SessionTransaction | None = None
         self._watch: ConnectionWatch | None = None
-        track_connections()
         event.listen(session, "after_begin", self._watch_connection)
-        event.listen(session, "before_commit", self._watch_untracked_connection)
+        event.listen(session, "before_commit", self._watch_untracked_connections)
         event.listen(session, "after_commit", self._note_commit)
         event.listen(session, "after_transaction_end", self._end_transaction)
 
@@ -92,10 +162,22 @@ class SessionCommit:
         return found
 
     @property
-    def owner(self) -> Session | Connection:
-        """The session, or the connection to which it is bound, whose transaction may span several sessions."""
-        bind = self._session.bind
-        return bind if isinstance(bind, Connection) else self._session
+    def owners(self) -> tuple[object, ...]:
+        """The session and its connections, whose transactions may span several sessions."""
+        return self._session, *_list_open_connections(self._session)
+
+    @property
+    def has_only_read(self) -> bool:
+        """Whether a read has begun the transaction, as that of an expired attribute does, and nothing was changed since."""
+        session, outermost = self._session, self._session.get_transaction()
+        return (
+            outermost is not None
+            and outermost in _tracked
+            and outermost.origin is SessionTransactionOrigin.AUTOBEGIN
+            and not session.in_nested_transaction()
+            and not (_find_last_write(session) or _list_unflushed(session))
+            and not any(map(has_unseen_write, _list_open_connections(session)))
+        )
 
     @property
     def sqlite_file(self) -> str | None:
@@ -103,19 +185,18 @@ class SessionCommit:
         bind = self._session.bind
         return bind.engine.url.database if bind and bind.dialect.name == "sqlite" else None
 
-    def call_on_commit(self, callback: Callable[[], Any]) -> None:
-        """Call `callback` after the commit, unless the transaction or a savepoint that is open now rolls back."""
-        watch, outermost = self._watch or ConnectionWatch(), self._session.get_transaction()
-        waiting = watch.statements.add(callback)
-        if isinstance(owner := self.owner, Connection) and owner.in_transaction():
-            watch.attach(owner)
-        if outermost is None:
-            watch.call_after_commits([waiting])
-            return
-        self._watch = watch
-        for connection in _connections.get(outermost, ()):
+    def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
+        """Report the end of the transaction, and return a test for it, because a connection reports no finished commit."""
+        watch = self._watch or ConnectionWatch()
+        waiting = watch.statements.add(observer)
+        for connection in _list_open_connections(self._session):
             watch.attach(connection)
-        self._waiting.setdefault(self._find_innermost(), []).append(waiting)
+        if self._session.get_transaction() is None:
+            watch.end_after_commits([waiting])
+        else:
+            self._watch = watch
+            self._waiting.setdefault(self._find_innermost(), []).append(waiting)
+        return watch.has_ended
 
     def _find_innermost(self) -> SessionTransaction | None:
         return self._session.get_nested_transaction() or self._session.get_transaction()
@@ -124,22 +205,26 @@ class SessionCommit:
         if self._watch is not None:
             self._watch.attach(connection)
 
-    def _watch_untracked_connection(self, session: Session) -> None:
-        if self._watch and session.bind and session.get_transaction() not in _connections:
-            self._watch.attach(session.connection())
+    def _watch_untracked_connections(self, session: Session) -> None:
+        if self._watch and session.get_transaction() not in _tracked:
+            for bind in _list_binds(session):
+                self._watch.attach(session.connection(bind_arguments={"bind": bind}))
 
     def _note_commit(self, _: Session) -> None:
         # The event also reports the release of a savepoint.
         self._committed = self._find_innermost()
 
     def _end_transaction(self, _: Session, ended: SessionTransaction) -> None:
-        callbacks = self._waiting.pop(ended, [])
-        if callbacks and ended is not self._committed:
-            log.info("%d keys stay in doubt: their transaction did not commit", len(callbacks))
-            callbacks = []
+        if (watch := self._watch) is None:
+            return
+        waiting = self._waiting.pop(ended, [])
+        kept, undone = (waiting, []) if ended is self._committed else ([], waiting)
+        for each in undone:
+            each.discard()
         if ended.parent is None:
-            watch, self._watch = self._watch, None
-            if watch is not None:
-                watch.call_after_commits(callbacks)
-        elif callbacks:
-            self._waiting.setdefault(self._find_innermost(), []).extend(callbacks)
+            self._watch = None
+            watch.end_after_commits(kept)
+        elif kept:
+            self._waiting.setdefault(self._find_innermost(), []).extend(kept)
+        for each in undone:
+            watch.statements.end(each)

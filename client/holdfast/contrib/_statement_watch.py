@@ -1,4 +1,4 @@
-"""What the statements of a transaction do to the results that wait for its commit.
+"""What the statements of a transaction do to the results that wait for its commit, and whether they have written.
 
 A framework reports a commit although a raw `ROLLBACK TO SAVEPOINT` has undone the rows, or PostgreSQL has rolled back because a
 statement failed. Where the effect of a failure is unknown, the key stays in doubt.
@@ -6,6 +6,7 @@ statement failed. Where the effect of a failure is unknown, the key stays in dou
 
 from __future__ import annotations
 
+import functools
 import itertools
 import logging
 import re
@@ -14,6 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from holdfast.once.transactions import TransactionObserver
 
 log: Final = logging.getLogger("holdfast")
 
@@ -33,41 +36,70 @@ _CONTROL: Final = re.compile(
     re.VERBOSE,
 )
 
+_QUOTED: Final = re.compile(r"""--[^\n]*|/\*.*?\*/|('[^']*'|"[^"]*"|`[^`]*`)""", re.DOTALL)
+_READ: Final = re.compile(r"[\s(]*(?:select|with|show|set|begin|savepoint|release|rollback)\b")
+_HIDDEN_WRITE: Final = re.compile(
+    r"""\b(?:insert|delete|merge|into|(?<!for\ )(?<!key\ )update)\b
+    |;\s*\S
+    |\b(?!(?:select|from|join|on|using|where|having|and|or|not|in|as|by|any|all|exists|union|distinct|over|filter|values
+        |when|then|else|cast|count|sum|min|max|avg|coalesce|lower|upper|now|varchar|numeric)\b)\w+\s*\(  # a function may write
+    """,
+    re.VERBOSE,
+)
+_CACHED_CHARACTERS_MAX: Final = 8192
 
-class WaitingCallback:
-    """A callback that waits for a commit, and its position among the transaction's savepoints and failures."""
+BEFORE_ALL: Final = 1
+"""The position of a write that may have happened before its connection was watched."""
 
-    def __init__(self, callback: Callable[[], Any], position: int) -> None:
-        self.callback: Callable[[], Any] | None = callback
-        self.position: Final = position
+next_position: Final = itertools.count(BEFORE_ALL + 1).__next__
+"""Return a number that orders an event after all earlier ones of this process."""
+
+
+class WaitingObserver:
+    """An observer that waits for a commit, and its position among the transaction's savepoints and failures."""
+
+    def __init__(self, observer: TransactionObserver) -> None:
+        self.observer: Final = observer
+        self.position: Final = next_position()
+        self.is_discarded: bool = False
+
+    def discard(self) -> None:
+        """Note that the observer's rows are rolled back."""
+        self.is_discarded = True
+        self.observer.discard()
 
 
 class StatementWatch:
-    """The savepoints and failures of a transaction since its first result. It does not keep a `WaitingCallback` alive."""
+    """The writes, savepoints and failures of a transaction since some moment. It does not keep a `WaitingObserver` alive."""
 
-    def __init__(self) -> None:
-        self._positions = itertools.count(1)
-        self._waiting: list[weakref.ref[WaitingCallback]] = []
-        self._savepoints: list[tuple[str, int]] = []
+    def __init__(self, finish: Callable[[Any], object] = bool) -> None:
+        """`finish` gets what the end of an observer returns."""
+        self.last_write: int = 0
+        """The position of the latest statement that may have written and was not rolled back, or 0."""
+        self._finish = finish
+        self._waiting: list[weakref.ref[WaitingObserver]] = []
+        self._savepoints: list[tuple[str, int, int]] = []  # with `last_write` at that time
         self._failures: list[int] = []
 
-    def add(self, callback: Callable[[], Any]) -> WaitingCallback:
-        """Return the handle of a callback whose rows have just been written."""
-        waiting = WaitingCallback(callback, next(self._positions))
+    def add(self, observer: TransactionObserver) -> WaitingObserver:
+        """Return the handle of an observer whose rows have just been written."""
+        waiting = WaitingObserver(observer)
         self._waiting.append(weakref.ref(waiting))
         return waiting
 
     def note_statement(self, sql: str) -> None:
         """Follow a statement that has succeeded."""
+        if not (_is_read if len(sql) <= _CACHED_CHARACTERS_MAX else _is_read.__wrapped__)(sql):
+            self.last_write = next_position()
         if not _KEYWORD.search(sql):
             return
         bare = _COMMENT_OR_STRING.sub(lambda it: f" {(it[1] or '').replace(';', '')} ", sql)
         for match in _CONTROL.finditer(bare.lower()):
             verb, name = match["verb"], (match["name"] or "").strip()
             if verb is None:
-                self.note_rollback()
+                self._roll_back_to(0, 0)
             elif verb == "savepoint":
-                self._savepoints.append((name, next(self._positions)))
+                self._savepoints.append((name, next_position(), self.last_write))
             else:
                 # A savepoint that is not listed is older than every result.
                 while self._savepoints and self._savepoints[-1][0] != name:
@@ -75,35 +107,49 @@ class StatementWatch:
                 if verb == "release":
                     del self._savepoints[-1:]
                 else:
-                    self.note_rollback(self._savepoints[-1][1] if self._savepoints else 0)
+                    self._roll_back_to(*(self._savepoints[-1][1:] if self._savepoints else (0, 0)))
 
-    def note_rollback(self, position: int = 0) -> None:
-        """Drop the callbacks and forget the failures after a position."""
+    def _roll_back_to(self, position: int, last_write: int) -> None:
+        self.last_write = last_write
+        for waiting in self.discard_after(position):
+            self.end(waiting)
+
+    def discard_after(self, position: int = 0) -> list[WaitingObserver]:
+        """Forget the failures after a position, and discard and return the observers after it."""
         while self._failures and self._failures[-1] > position:
             self._failures.pop()
+        discarded = []
         while self._waiting:
             if (last := self._waiting[-1]()) is not None:
                 if last.position < position:
-                    return
-                last.callback = None
+                    break
+                last.discard()
+                discarded.append(last)
             self._waiting.pop()
+        return discarded
 
     def note_failure(self) -> None:
         """Record that the transaction cannot commit, unless it rolls back to an earlier savepoint."""
-        self._failures.append(next(self._positions))
+        self._failures.append(next_position())
 
-    def call(self, waiting: WaitingCallback) -> Any:
-        """Call a callback after the reported commit, unless its rows may have been rolled back."""
-        callback, waiting.callback = waiting.callback, None
-        if callback is None:
-            return None
-        if self._failures and self._failures[-1] > waiting.position:
+    def end(self, waiting: WaitingObserver) -> None:
+        """End an observer, and discard it first if a failed statement may have rolled its rows back."""
+        if not waiting.is_discarded and self._failures and self._failures[-1] > waiting.position:
             log.warning(
                 "a key stays in doubt, because a statement failed in its transaction and the database may have rolled back "
                 "instead of committing; put a savepoint around a statement whose error you catch"
             )
-            return None
-        return callback()
+            waiting.discard()
+        self._finish(waiting.observer.end())
+
+
+@functools.lru_cache(maxsize=512)
+def _is_read(sql: str) -> bool:
+    """Return whether a statement certainly changes no rows."""
+    if sql[:6].lower() in ("insert", "update", "delete"):
+        return False
+    bare = _QUOTED.sub(lambda it: " x" if it[1] else " ", sql).lower()
+    return bool(_READ.match(bare)) and not _HIDDEN_WRITE.search(bare)
 
 
 def reports_status(driver_connection: object) -> bool:

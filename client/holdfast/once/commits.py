@@ -1,6 +1,14 @@
-"""The steps of a `once` call that concern a caller's transaction: leaving a result to its commit, and waiting for another's.
+"""The steps of a `once` call that concern the caller's transactions. Like the flows that use them, they do no I/O.
 
-`transactions.py` finds the transactions and states the invariant. Like the flows that use them, these steps do no I/O.
+Invariants:
+* A result reaches the store only after every transaction that was open when it became ready has committed.
+* Until all of them have ended, the attempt keeps its keys. Otherwise a duplicate could book a payment twice:
+
+      time 0  the body inserts a row and returns; the view goes on
+      time 1  a duplicate runs `recover`, cannot see that row, and inserts another
+      time 2  both transactions commit
+
+* Every other end, such as a rollback or a crash, leaves the key in doubt.
 """
 
 from __future__ import annotations
@@ -8,47 +16,44 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-import math
+import weakref
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from holdfast import wire
-from holdfast.errors import AlreadyDone, InDoubt, NotAcquired, NotAllowed
-from holdfast.flows import Complete, Mark, Pause, Read
-from holdfast.once.transactions import (
-    AwaitingCommit,
-    UncommittedResult,
-    find_commit_age,
-    find_uncommitted,
-)
+from holdfast.errors import AlreadyDone, InDoubt, LossCode, PayloadMismatch
+from holdfast.flows import Complete, Mark, Release
+from holdfast.sessions.hold import TransactionUse
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Hashable, Iterator
 
-    from holdfast.flows import Flow
+    from holdfast.flows import Call, Flow
     from holdfast.once.transactions import CommitClient, Transaction, TransactionOption
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import Hold
 
 log: Final = logging.getLogger("holdfast")
 
-COMMIT_WAIT_SECONDS: Final = 5.0
-"""The wait for a key after a commit. Only a call with `recover` can hold it then, and that stores the result too."""
+LATE_STORE_WAIT_SECONDS: Final = 5.0
+"""The wait for a key whose hold was lost before the commit. A call with `recover` that holds it stores a result too."""
 
-PATIENCE_BEFORE_RECOVER_SECONDS: Final = 2.0
-"""How long after the body its duplicates wait for the commit. It is short, because another process cannot see a rollback."""
+KEEPING_WAIT_SECONDS: Final = 30.0
+"""The limit of `wait=None` in a transaction that keeps another key. Not every store detects a deadlock of two transactions."""
 
-PATIENCE_BEFORE_BODY_SECONDS: Final = 10.0
-"""The same for a duplicate that would run the body again, because its `recover` may read rows that are not visible yet."""
 
-_POLL_SECONDS_MIN: Final = 0.02
-_POLL_SECONDS_MAX: Final = 0.25
+class NotCommitted(Exception):
+    """The error type recorded for a key in doubt whose transaction did not commit. It is never raised."""
 
 
 class _Function(Protocol):
     name: str
     retain_ms: int
     transaction: TransactionOption
+
+    def iterate_alternatives(
+        self, options: AttemptOptions, arguments: dict[str, Any]
+    ) -> Iterator[AttemptOptions]: ...
 
 
 class CallState(Protocol):
@@ -58,11 +63,12 @@ class CallState(Protocol):
     client: CommitClient | None
     digest: str
     has_run_body: bool
+    has_written: bool
     hold: Hold
+    kept: KeptAttempt | None
     keys: tuple[str, ...]
     options: AttemptOptions
     session: Any
-    waited: float
 
     @property
     def function(self) -> _Function:
@@ -75,137 +81,221 @@ class CallState(Protocol):
         """Return a new call with the same arguments that takes no further lock."""
 
 
-def take_key_after_commit(call: CallState) -> Flow:
-    """Acquire the keys. Without `recover`, a doubt that waits for a commit gets a moment to become a result."""
-    try:
-        return (yield from call.take_key())
-    except InDoubt:
-        if call.options.recover or not call.function.transaction.may_wait:
-            raise
-        yield from _wait_for_commit(call, PATIENCE_BEFORE_RECOVER_SECONDS)
-    yield from call.take_key()
+class KeptAttempt:
+    """An attempt whose call has ended, and whose hold and result wait for the caller's transactions."""
 
+    def __init__(self, call: CallState, client: CommitClient, text: str | None) -> None:
+        self.hold: Final = call.hold
+        self.digests: Final = (call.digest, call.options.digest)
+        self.text: str | None = text
+        """The encoded result or final error; None if the call had none, or a rollback has undone it."""
+        self.is_stored: bool = False
+        self.open: Final[dict[Transaction, Callable[[], bool]]] = {}
+        """The transactions that have not reported their end, each with a test for that end."""
+        self._client = client
+        self._owners: list[object] = []  # kept alive, so that their ids stay unique
+        self._use = TransactionUse(
+            functools.partial(_has_ended, weakref.ref(self)), call.hold.token
+        )
+        self._call = call.copy_for_own_key(call.options)
 
-def give_way_to_commit(call: CallState, *, is_before_body: bool = False) -> Flow:
-    """Leave the key and wait if its doubt has just begun to wait for a commit. Return whether the call must begin again.
+    def wait_for(self, transactions: list[Transaction]) -> None:
+        """Keep the hold until `transactions` have ended, or are collected with this object."""
+        hold = self.hold
+        weakref.finalize(self, hold.session.leave_in_background, hold, self._use).atexit = False
+        self.open.update(dict.fromkeys(transactions, bool))
+        hold.session.keep(hold, self._use)
+        for each in transactions:
+            self.open[each] = each.observe(_Observer(self, each))
+            self._owners += each.owners
+        for owner in self._owners:
+            for key in hold.response.keys:
+                _kept[_name_in(self._client, owner, key)] = self
+            if not ((first := _kept.get(id(owner))) and first.open):
+                _kept[id(owner)] = self
 
-    Before the body, raise `NotAcquired` if the option `wait` ends before the patience does.
-    """
-    patience = PATIENCE_BEFORE_BODY_SECONDS if is_before_body else PATIENCE_BEFORE_RECOVER_SECONDS
-    age_ms = call.hold.response.doubt_age_ms
-    if age_ms is None or age_ms >= patience * wire.MS_PER_SECOND:
-        return False
-    if not (
-        call.function.transaction.may_wait and (yield from _is_commit_expected(call, patience))
-    ):
-        return False
-    if call.waited < _wait_max(call):
-        call.hold.outcome = "unused"
-        yield from _wait_for_commit(call, patience, is_expected=True)
-        return True
-    if not is_before_body:
-        return False
-    call.hold.outcome = "unused"
-    raise NotAcquired(
-        f"another call has just done the work of {call.keys[0]!r}, and its transaction may still commit; "
-        f"try again within {patience:g} s, or pass a longer wait",
-        keys=call.keys,
-        code="wait_timeout" if call.waited else "held",
-    )
+    def note_end(self, transaction: Transaction) -> Any:
+        """End the hold after the last of its transactions. With an `async def`, return the coroutine that does so."""
+        if self.open.pop(transaction, None) is None or self.open:
+            return None
+        if (loss := self.hold.find_loss()) is not None and loss[0] is LossCode.FORKED:
+            return None
+        return self._client._run_after_commit(self.finish(), self._log_failure())  # noqa: SLF001 - see `CommitClient`
 
+    def finish(self) -> Flow:
+        """End the hold, with the result if there still is one."""
+        self.open.clear()
+        if (text := self.text) is None:
+            yield Release(self.hold)
+            return
+        self._use.completion = text, self._call.function.retain_ms
+        if not (yield Release(self.hold)):
+            yield from self._store_late(text)
+        self.is_stored = True
 
-def _wait_for_commit(call: CallState, patience: float, *, is_expected: bool = False) -> Flow:
-    is_expected = is_expected or (yield from _is_commit_expected(call, patience))
-    while is_expected and call.waited < _wait_max(call):
-        pause = min(max(call.waited / 2, _POLL_SECONDS_MIN), _POLL_SECONDS_MAX)
-        call.waited += pause
-        yield Pause(pause)
-        is_expected = yield from _is_commit_expected(call, patience)
-
-
-def _is_commit_expected(call: CallState, patience: float) -> Flow:
-    if call.client is None or call.waited >= patience:
-        return False
-    try:
-        page = yield Read(call.keys[0])
-    except NotAllowed:  # `once` needs only the right to acquire
-        return False
-    closed = next((each for each in page.closed if each.key == call.keys[0]), None)
-    age = closed and find_commit_age(closed, _name_in(call, call.client))
-    return age is not None and age < patience
-
-
-def _wait_max(call: CallState) -> float:
-    return math.inf if call.options.wait is None else call.options.wait
-
-
-def complete_now_or_after_commit(call: CallState, text: str) -> Flow:
-    """Store an encoded result, or leave that to the commit of the caller's transactions."""
-    client, option = call.client, call.function.transaction
-    if client and (awaited := option.list_awaited(call.session, call.arguments, client)):
-        yield from _leave_in_doubt_until_commit(call, text, awaited, client)
-    else:
+    def _store_late(self, text: str) -> Flow:
+        """Take over the doubt that the lost hold has left, and store the result. A reopened key gets it too."""
+        call, own, is_payment = self._call, self.hold.response, self._call.options.payment
+        call.options = replace(
+            call.options,
+            recover=True,
+            lookup=call.options.lookup or is_payment,
+            verify=False,
+            payment=False,  # which would reopen a done key
+            reopen=False,
+            arguments=None,
+            wait=LATE_STORE_WAIT_SECONDS,
+        )
+        try:
+            yield from call.take_key()
+        except AlreadyDone:  # by a duplicate or `reconcile`
+            return
+        found = call.hold.response
+        # Any later lookup of a payment may have recorded a newer outcome.
+        later_attempts = 0 if own.recovering is None else own.doubt_later_attempts + 1
+        if found.recovering not in (None, own.token, own.recovering) or (
+            is_payment and found.doubt_later_attempts > later_attempts
+        ):
+            call.hold.outcome = "unused"
+            raise InDoubt("a later attempt may have changed the outcome", keys=call.keys)
         yield Complete(text, call.function.retain_ms)
 
-
-def _leave_in_doubt_until_commit(
-    call: CallState, text: str, awaited: list[Transaction], client: CommitClient
-) -> Flow:
-    """Let the attempt end in doubt, and have the commit store its result. No lock is held while the transaction lasts."""
-    hold = call.hold
-    if hold.response.recovering is None and not call.has_run_body:
-        yield Mark("body")  # a lookup of an unused key would leave no doubt
-    hold.outcome, hold.error_type = "failed", AwaitingCommit
-    options = replace(
-        call.options, recover=True, verify=False, arguments=None, wait=COMMIT_WAIT_SECONDS
-    )
-    later = call.copy_for_own_key(options)
-    flow = store_committed_result(later, text, (hold.token, hold.response.recovering))
-    guard = _log_failure_after_commit(call.function.name, call.keys[0])
-    store = functools.partial(client._run_after_commit, flow, guard)  # noqa: SLF001 - see `CommitClient`
-    token = hold.token if call.has_run_body else hold.response.recovering or hold.token
-    UncommittedResult(text, call.digest, store).wait_for(awaited, _name_in(call, client), token)
+    @contextlib.contextmanager
+    def _log_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - the caller's transaction has ended, and must not fail
+            log.warning(
+                "the transaction of %s has %s, but %r may still be in doubt (%s: %s); "
+                "the next call or reconcile recovers it, or else use `holdfast resolve`",
+                self._call.function.name,
+                "ended" if self.text is None else "committed",
+                self._call.keys[0],
+                type(error).__name__,
+                error,
+            )
+        finally:
+            self.hold.session.leave_in_background(self.hold, self._use)
 
 
-def store_committed_result(call: CallState, text: str, own_tokens: tuple[int | None, ...]) -> Flow:
-    """Take over the doubt that an attempt has left until its commit, and store the result.
+class _Observer:
+    """Reports the end of one transaction to a kept attempt."""
 
-    A key that was reopened meanwhile gets the result too, because the work has happened.
-    """
-    try:
-        yield from call.take_key()
-    except AlreadyDone:  # by a duplicate or `reconcile`
-        return
-    if call.hold.response.recovering not in (None, *own_tokens):
-        call.hold.outcome = "unused"
-        raise InDoubt("a later attempt may have run the body again", keys=call.keys)
-    yield Complete(text, call.function.retain_ms)
+    def __init__(self, attempt: KeptAttempt, transaction: Transaction) -> None:
+        self._attempt = attempt
+        self._transaction = transaction
+
+    def discard(self) -> None:
+        if self._transaction in self._attempt.open:
+            self._attempt.text = None
+
+    def end(self) -> Any:
+        return self._attempt.note_end(self._transaction)
+
+
+def _has_ended(reference: weakref.ref[KeptAttempt]) -> bool:
+    attempt = reference()
+    return attempt is None or all(each() for each in list(attempt.open.values()))
+
+
+_kept: Final[weakref.WeakValueDictionary[Hashable, KeptAttempt]] = weakref.WeakValueDictionary()
+"""The kept attempts, by `_name_in` for each of their keys. The id of a transaction's owner alone finds its first attempt."""
+
+
+def _name_in(client: CommitClient, owner: object, key: str) -> Hashable:
+    """Return what identifies a key among all transactions and stores."""
+    settings = client._settings  # noqa: SLF001 - see `CommitClient`
+    return id(owner), settings.endpoints, settings.store and settings.store.url, key
+
+
+def _list_owners(call: CallState) -> list[object]:
+    """Return the owners of the caller's open transactions, or nothing if this process keeps no attempt."""
+    if call.client is None or not _kept:
+        return []
+    return [it for each in call.function.transaction.list_open(call.session) for it in each.owners]
+
+
+def _find_kept(call: CallState, owners: list[object], key: str) -> KeptAttempt | None:
+    found = (call.client and _kept.get(_name_in(call.client, each, key)) for each in owners)
+    return next((each for each in found if each and each.open), None)
 
 
 def find_uncommitted_result(call: CallState) -> str | None:
-    """Return the result of the same call earlier in the caller's open transaction, if no rollback has undone it."""
-    if call.client is None:
+    """Return the result or final error of the same call earlier in the caller's open transaction, if no rollback has undone it.
+
+    Raises:
+        PayloadMismatch: That call had other arguments.
+    """
+    key = call.keys[0]
+    found = _find_kept(call, _list_owners(call), key)
+    if found is None or found.text is None or found.hold.response.keys[0] != key:
         return None
-    found = find_uncommitted(call.function.transaction, call.session, _name_in(call, call.client))
-    return found.text if found is not None and found.digest == call.digest else None
+    others = call.function.iterate_alternatives(call.options, call.arguments)
+    if call.digest in found.digests or any(
+        each.any_digest or each.digest in found.digests for each in others
+    ):
+        return found.text
+    detail = "was first used with different arguments, earlier in this transaction"
+    raise PayloadMismatch(
+        f"{key!r} {detail}", code=wire.Code.PAYLOAD_MISMATCH, detail=detail, status=409
+    )
 
 
-def _name_in(call: CallState, client: CommitClient) -> tuple[object, ...]:
-    """Return what identifies the call's key among all stores."""
-    settings = client._settings  # noqa: SLF001 - see `CommitClient`
-    return settings.endpoints, settings.store and settings.store.url, call.keys[0]
+def prepare_acquire(call: CallState) -> Flow:
+    """Keep a call from waiting for its own transaction: end its attempt without a result, and name the holds to borrow from."""
+    if not (owners := _list_owners(call)):
+        return
+    own, *further = (_find_kept(call, owners, each) for each in call.keys)
+    if own and own.text is None and own.hold.response.keys[0] == call.keys[0]:
+        yield from own.finish()
+    wait = call.options.wait
+    if wait is None and any((it := _kept.get(id(each))) and it.open for each in owners):
+        wait = KEEPING_WAIT_SECONDS
+    holds = tuple(each.hold for each in further if each)
+    call.options = replace(call.options, wait=wait, kept_holds=holds)
 
 
-@contextlib.contextmanager
-def _log_failure_after_commit(name: str, key: str) -> Iterator[None]:
-    try:
-        yield
-    except Exception as error:  # noqa: BLE001 - the caller has committed, and must not fail
-        log.warning(
-            "the transaction of %s has committed, but %r may still be in doubt (%s: %s); "
-            "the next call or reconcile recovers it, or else use `holdfast resolve`",
-            name,
-            key,
-            type(error).__name__,
-            error,
-        )
+def call_and_note_writes(call: CallState, step: Call) -> Flow:
+    """Return the result of the user's code, and note whether it has written in a transaction of the caller."""
+    if not call.function.transaction.is_possible(call.session):
+        return (yield step)
+    with call.function.transaction.watch_writes(call.session) as has_written:
+        try:
+            result = yield step
+        except Exception:
+            call.has_written |= has_written()
+            raise
+        call.has_written |= has_written()
+        return result
+
+
+def complete_now_or_after_commit(call: CallState, text: str) -> Flow:
+    """Store an encoded result or final error, or leave that and the hold to the caller's transactions."""
+    if not (awaited := _list_awaited(call)):
+        yield Complete(text, call.function.retain_ms)
+        return
+    # A lookup of an unused key would leave no doubt. A payment leaves one, because it has recorded its outcome.
+    if call.hold.response.recovering is None and not (call.has_run_body or call.options.payment):
+        yield Mark("body")
+    call.hold.outcome = "failed"
+    _keep(call, awaited, text, NotCommitted)
+
+
+def keep_without_result(call: CallState, error: Exception) -> None:
+    """Leave the hold of a call that has written and failed to the caller's transactions, which may still commit its rows."""
+    if call.hold.remaining() > 0.0 and (awaited := _list_awaited(call)):
+        _keep(call, awaited, None, type(error))
+
+
+def _list_awaited(call: CallState) -> list[Transaction]:
+    if call.client is None:
+        return []
+    return call.function.transaction.list_awaited(call.session, call.arguments, call.client)
+
+
+def _keep(
+    call: CallState, awaited: list[Transaction], text: str | None, error_type: type[Exception]
+) -> None:
+    call.hold.outcome, call.hold.error_type = call.hold.outcome or "failed", error_type
+    call.kept = KeptAttempt(call, cast("CommitClient", call.client), text)
+    call.kept.wait_for(awaited)

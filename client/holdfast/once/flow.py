@@ -100,13 +100,14 @@ class OnceCall:
         "digest",
         "function",
         "has_run_body",
+        "has_written",
         "hold",
         "is_declined",
+        "kept",
         "keys",
         "options",
         "session",
         "user_error",
-        "waited",
     )
 
     hold: Hold
@@ -125,7 +126,10 @@ class OnceCall:
         self.arguments: dict[str, Any] = arguments
         self.digest: str = options.digest  # `take_key` may change the options to an earlier one
         self.has_run_body: bool = False
-        self.waited: float = 0.0  # the seconds of all pauses for another call's commit
+        self.has_written: bool = False
+        """Whether the body or `recover` has written in a transaction of the caller."""
+        self.kept: commits.KeptAttempt | None = None
+        """The attempt, if the caller's transactions keep it after the call."""
         self.client: CommitClient | None = None
         """The client that stores the result after the application's transactions. Without one, nothing waits for them."""
         self.session: Any = None
@@ -135,7 +139,7 @@ class OnceCall:
         self.user_error: Exception | None = None
         """The exception that the body or `recover` has raised."""
         self.is_declined: bool = False
-        """Whether that exception is now the stored result."""
+        """Whether that exception is the result, which is stored now or after the commit."""
 
     def copy_for_own_key(self, options: AttemptOptions) -> OnceCall:
         """Return a new call with the same arguments that takes no further lock, and waits for no transaction."""
@@ -145,9 +149,9 @@ class OnceCall:
         """Return the stored result, or get one from `recover` or the body and store it."""
         if (text := commits.find_uncommitted_result(self)) is not None:
             report("already_done")
-            return self.function.codec.decode(text)
+            return self._read_uncommitted_result(text)
         try:
-            yield from commits.take_key_after_commit(self)
+            yield from self.take_key()
         except AlreadyDone as error:
             done = error
         else:
@@ -159,15 +163,13 @@ class OnceCall:
         """Return the stored result, or what `recover` finds. The body never runs, and `NOT_DONE` changes nothing."""
         if (text := commits.find_uncommitted_result(self)) is not None:
             report("already_done")
-            return self.function.codec.decode(text)
+            return self._read_uncommitted_result(text)
         self.options = replace(self.options, lookup=True)
         try:
             yield from self.take_key()
         except AlreadyDone as error:
             done = error
         else:
-            if (yield from commits.give_way_to_commit(self)):
-                return (yield from self.settle(report))
             result = yield from self.run_recover()
             if result is not NOT_DONE:
                 report("recovered")
@@ -186,15 +188,11 @@ class OnceCall:
                 # A worker that dies in `recover` then leaves the doubt, and its token, as they were.
                 yield Mark("lookup")
                 is_lookup = True
-            if (yield from commits.give_way_to_commit(self)):
-                return (yield from self.attempt(report))
             result = yield from self.run_recover()
             if result is not NOT_DONE:
                 report("recovered")
                 return (yield from self.store_result(result))
             self._raise_if_pending()
-            if (yield from commits.give_way_to_commit(self, is_before_body=True)):
-                return (yield from self.attempt(report))
         elif response.verification is not None:
             self.function.warn_of_unverified_attempt(self.keys[0], response.verification)
         if is_lookup:
@@ -206,6 +204,7 @@ class OnceCall:
 
     def take_key(self) -> Flow:
         """Acquire the keys. A pending key admits only a lookup, and a key from before a deploy only its earlier digest."""
+        yield from commits.prepare_acquire(self)
         alternatives = None
         while True:
             options = self.options
@@ -238,7 +237,8 @@ class OnceCall:
         """Return what `recover` finds."""
         function = self.function
         try:
-            found = yield function.build_recover_call(self._body.args, self._body.kwargs)
+            step = function.build_recover_call(self._body.args, self._body.kwargs)
+            found = yield from commits.call_and_note_writes(self, step)
         except Exception as error:
             yield from self._record_error(error)
             raise
@@ -269,7 +269,7 @@ class OnceCall:
         """Run the body, and store and return its result."""
         hold, self.has_run_body = self.hold, True
         try:
-            result = yield self._body
+            result = yield from commits.call_and_note_writes(self, self._body)
         except Exception as error:
             kind = yield from self._record_error(error)
             # Below format level 8, the store would delete the doubt of an earlier attempt too.
@@ -298,6 +298,8 @@ class OnceCall:
         function, key = self.function, self.keys[0]
         kind, error = function.classify_error(raised)
         self.user_error, self.hold.error_name = raised, type(error).__name__
+        if self.has_written and (kind != "final" or isinstance(error, Pending)):
+            commits.keep_without_result(self, raised)
         if isinstance(error, Pending):
             if error.key not in (None, key):  # from a `once` function that this one has called
                 return None
@@ -316,9 +318,19 @@ class OnceCall:
             raise marked.with_traceback(error.__traceback__) from error.__cause__
         if kind == "final":
             self.hold.raise_if_lost()
-            yield Complete(function.final_codec.encode(error), function.retain_ms)
+            text = function.final_codec.encode(error)
+            if self.has_written:
+                yield from commits.complete_now_or_after_commit(self, text)
+            else:  # the exception usually rolls the transaction back
+                yield Complete(text, function.retain_ms)
             self.is_declined = True
         return kind
+
+    def _read_uncommitted_result(self, text: str) -> Any:
+        """Return a result that waits for the caller's commit, or raise it if it is an error."""
+        if wire.stored_error_name(text) is not None:
+            raise self.function.final_codec.decode(text)
+        return self.function.codec.decode(text)
 
     def _read_stored_result(self, done: AlreadyDone) -> Any:
         """Return the stored result of the call's own key, or raise it if it is an error."""

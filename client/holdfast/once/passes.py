@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import inspect
 import threading
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from typing import TYPE_CHECKING, Any
@@ -18,8 +19,9 @@ if TYPE_CHECKING:
 
     from holdfast.cluster_calls import ClusterCalls
     from holdfast.flows import Flow
-    from holdfast.once.reconcile import ReconcilePass
+    from holdfast.once.reconcile import KeyLookup, ReconcilePass
     from holdfast.results.closed import Closure
+    from holdfast.results.reconciliation import ReconciledKey
     from holdfast.runtime.clock import Clock
 
 
@@ -38,6 +40,46 @@ async def list_open_keys(client: ClusterCalls, prefixes: list[str]) -> list[Clos
         raise
 
 
+async def _look_up_in_task(
+    lookup: KeyLookup, run_flow: Callable[[Flow], Awaitable[Any]]
+) -> tuple[ReconciledKey, Exception | None]:
+    """Run a lookup in a transaction of its own, and return its report and its error."""
+    failure = commit_error = None
+    try:
+        try:
+            report = await run_flow(lookup.run())
+        except Exception as error:  # noqa: BLE001 - reported for the key, or raised again
+            report, failure = lookup.report_error(error), error
+        try:
+            if inspect.isawaitable(commit := lookup.commit(report)):
+                await commit
+        except Exception as error:  # noqa: BLE001 - reported for the key
+            failure = commit_error = error
+    finally:
+        if inspect.isawaitable(rollback := lookup.roll_back()):
+            await rollback
+    return lookup.confirm(report, commit_error), failure
+
+
+def _look_up_in_thread(
+    lookup: KeyLookup, run_flow: Callable[[Flow], Any]
+) -> tuple[ReconciledKey, Exception | None]:
+    """Run a lookup in a transaction of its own, and return its report and its error."""
+    failure = commit_error = None
+    try:
+        try:
+            report = run_flow(lookup.run())
+        except Exception as error:  # noqa: BLE001 - reported for the key, or raised again
+            report, failure = lookup.report_error(error), error
+        try:
+            lookup.commit(report)
+        except Exception as error:  # noqa: BLE001 - reported for the key
+            failure = commit_error = error
+    finally:
+        lookup.roll_back()
+    return lookup.confirm(report, commit_error), failure
+
+
 async def run_in_tasks(
     work: ReconcilePass, run_flow: Callable[[Flow], Awaitable[Any]], clock: Clock
 ) -> None:
@@ -53,11 +95,8 @@ async def run_in_tasks(
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(pause):
                         await clock.sleep_until(clock.now() + pause)
-            started_at, failure = clock.now(), None
-            try:
-                report = await run_flow(lookup.run())
-            except Exception as error:  # noqa: BLE001 - reported for the key, or raised again
-                report, failure = lookup.report_error(error), error
+            started_at = clock.now()
+            report, failure = await _look_up_in_task(lookup, run_flow)
             pause = work.record(report, clock.now() - started_at, failure)
 
     async def run_or_stop() -> None:
@@ -85,11 +124,8 @@ def run_in_threads(work: ReconcilePass, run_flow: Callable[[Flow], Any]) -> None
                 continue
             if is_stopped.wait(pause):
                 return
-            started_at, failure = boot_seconds(), None
-            try:
-                report = run_flow(lookup.run())
-            except Exception as error:  # noqa: BLE001 - reported for the key, or raised again
-                report, failure = lookup.report_error(error), error
+            started_at = boot_seconds()
+            report, failure = _look_up_in_thread(lookup, run_flow)
             pause = work.record(report, boot_seconds() - started_at, failure)
 
     if (count := work.options.concurrency) == 1:

@@ -72,6 +72,7 @@ class ReconcileKeywords(TypedDict, total=False):
     older_than: Duration
     reopen_after: Duration
     rerun: bool
+    rerun_within: Duration
     rate: float
     concurrency: int
     on_progress: ProgressCallback | None
@@ -84,12 +85,13 @@ class ReconcileOptions:
     older_than: float = 60.0
     reopen_after: float = 3600.0
     rerun: bool = False
+    rerun_within: float = 23 * 3600.0
     rate: float = 500.0
     concurrency: int = 1
     on_progress: ProgressCallback | None = None
 
     def __post_init__(self) -> None:
-        for name in ("older_than", "reopen_after"):
+        for name in ("older_than", "reopen_after", "rerun_within"):
             if not (is_number(seconds := to_seconds(getattr(self, name))) and seconds >= 0):
                 raise ValueError(f"{name} must be a number of seconds, 0 or more, not {seconds!r}")
             object.__setattr__(self, name, confirm_seconds(name, seconds))
@@ -113,6 +115,8 @@ class KeyLookup:
         self._calls = calls
         self._call: OnceCall = calls[0].call
         self._options = options
+        self._session: Any = None
+        """The SQLAlchemy session whose transaction belongs to this lookup, and not to the caller of the pass."""
 
     def run(self) -> Flow:
         """Look the key up under its locks, act on the answer, and return a `ReconciledKey`."""
@@ -120,6 +124,7 @@ class KeyLookup:
         for restored in self._calls:
             self._call = call = restored.call
             call.options = replace(call.options, wait=wait)
+            self._adopt_session()
             try:
                 yield from call.take_key()
                 break
@@ -148,10 +153,64 @@ class KeyLookup:
             return self._report("missing", PENDING_NOT_FOUND_MESSAGE)
         return (yield from self._reopen_or_rerun(restored))
 
+    def _adopt_session(self) -> None:
+        call, function = self._call, self._call.function
+        call.session = call.session or function.transaction.find_default_session()
+        if call.session is not None:
+            from holdfast.contrib._sqlalchemy_transactions import is_free_to_commit
+
+            self._session = call.session if is_free_to_commit(call.session) else None
+
+    def commit(self, report: ReconciledKey) -> Any:
+        """Commit the lookup's own transaction unless `run` has failed. With an `async def`, return the coroutine that does so."""
+        has_failed = report.outcome in ("failed", "no_arguments")
+        return None if has_failed else self._end_transaction(commits=True)
+
+    def roll_back(self) -> Any:
+        """Roll back what is left of the lookup's own transaction. With an `async def`, return the coroutine that does so."""
+        return self._end_transaction(commits=False)
+
+    def _end_transaction(self, *, commits: bool) -> Any:
+        if self._session is None:
+            return None
+        from holdfast.contrib._sqlalchemy_transactions import end_transaction
+
+        return end_transaction(self._session, commits=commits)
+
+    def confirm(self, report: ReconciledKey, commit_error: Exception | None) -> ReconciledKey:
+        """Return the report after the end of the transaction. Only what the store has counts as settled or declined."""
+        kept = self._call.kept
+        if commit_error is not None:
+            name = type(commit_error).__name__
+            return self._report("failed", f"its commit has failed: {name}: {commit_error}")
+        if kept is None or kept.is_stored or report.outcome not in ("settled", "declined"):
+            return report
+        if kept.open and kept.text is not None:
+            return self._report("uncommitted", "it is stored when the caller's transaction commits")
+        return self._report("failed", "its result was not stored; the log has the reason")
+
+    def _measure_first_age(self) -> float:
+        """Return the seconds since the first attempt, by the store's clocks. Each run of the body restarts the doubt's own age."""
+        response, listed = self._call.hold.response, self._closed
+        age = max(response.doubt_age_ms or 0, response.doubt_first_age_ms or 0) / MS_PER_SECOND
+        doubt = listed.doubt
+        if doubt is None or doubt.later_at is None or listed.ended_at is None:
+            return age
+        since_listing = (response.doubt_age_ms or 0) / MS_PER_SECOND - doubt.age
+        until_later = (doubt.later_at - listed.ended_at).total_seconds()
+        return max(age, until_later + (doubt.later_age or 0.0) + since_listing)
+
     def _reopen_or_rerun(self, restored: RestoredCall) -> Flow:
         call, options = restored.call, self._options
         left = options.reopen_after - (call.hold.response.doubt_age_ms or 0) / MS_PER_SECOND
         if left <= 0 and options.rerun and restored.is_complete:
+            if (age := self._measure_first_age()) >= options.rerun_within:
+                call.hold.outcome = "no_effect"
+                detail = (
+                    f"not found, but its first attempt was {age / 3600:.1f} h ago, which exceeds rerun_within; "
+                    "if the work is still wanted, deliver the message again, and otherwise resolve the key"
+                )
+                return self._report("review", detail)
             yield Mark("body")
             yield from call.run_body()
             return self._report("settled", "the body ran again")

@@ -1,30 +1,24 @@
-"""Defers storing the result of a `once` function until the application's Django or SQLAlchemy transactions commit.
+"""Finds the Django and SQLAlchemy transactions of the application that concern a `once` call.
 
-Invariant: a result reaches the store only after every transaction that was open when it became ready has committed. Until then its
-key is in doubt and not held, so a rollback or a crash needs no action. Django and SQLAlchemy are touched only if the program has
-imported them.
+Django and SQLAlchemy are touched only if the program has imported them. `commits.py` has the steps that wait for a transaction.
 """
 
 from __future__ import annotations
 
-import functools
+import contextlib
 import inspect
 import logging
 import os
 import sys
-import weakref
-from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from holdfast.once.collisions import remember
 from holdfast.runtime.functions import function_name, signature_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping
     from contextlib import AbstractContextManager
 
     from holdfast.flows import Flow
-    from holdfast.results.closed import Closure
     from holdfast.settings import Settings
 
 log: Final = logging.getLogger("holdfast")
@@ -37,19 +31,28 @@ _TRANSACTION_CLASSES: Final = (
 )
 _ASYNC_IN_DJANGO: Final = "it is an `async def` inside Django's atomic(); use a blocking function and holdfast.connect_sync"
 _PLAIN_TYPES: Final = frozenset((str, int, bool, float, type(None), dict, list, tuple))
-_RECENT_RESULTS_MAX: Final = 1024
 
 
-class AwaitingCommit(Exception):
-    """The error type recorded for a key in doubt whose result waits for a commit, or was rolled back. It is never raised."""
+class TransactionObserver(Protocol):
+    """What waits for the end of one transaction. Both methods can be repeated."""
+
+    def discard(self) -> None:
+        """Note that the rows of the call are rolled back, or will be."""
+
+    def end(self) -> Any:
+        """Note that the rows are committed, unless they were discarded. With an `async def`, await what this returns."""
 
 
 class Transaction(Protocol):
     """An open database transaction of the application, for whose commit a `once` result can wait."""
 
     @property
-    def owner(self) -> object:
-        """The Django connection or SQLAlchemy session that runs the transaction."""
+    def owners(self) -> tuple[object, ...]:
+        """The Django connection, or the SQLAlchemy session and its connections, by which a later call finds the transaction."""
+
+    @property
+    def has_only_read(self) -> bool:
+        """Whether reads alone have begun and used the transaction, so that nobody needs to commit it."""
 
     @property
     def is_awaitable(self) -> bool:
@@ -63,8 +66,11 @@ class Transaction(Protocol):
     def sqlite_file(self) -> str | None:
         """The file name of the transaction's database if that is SQLite, or else None."""
 
-    def call_on_commit(self, callback: Callable[[], Any]) -> None:
-        """Call `callback` after the commit, or drop it as soon as the transaction or a savepoint that is open now rolls back."""
+    def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
+        """Report the commit, or the rollback of the transaction or of a savepoint that is open now.
+
+        Returns a function that tells on any thread whether the transaction is over, because some ends cannot be reported.
+        """
 
 
 class CommitClient(Protocol):
@@ -84,6 +90,7 @@ class TransactionOption:
         self._given = True if given is None else given
         self._is_async = inspect.iscoroutinefunction(function)
         self._warned: set[str] = set()
+        self._default: object = None
         self.parameter: str | None = given if isinstance(given, str) else None
         """The function's parameter that takes the SQLAlchemy session. `once` neither compares nor keeps its argument."""
         if self.parameter is not None:
@@ -91,6 +98,8 @@ class TransactionOption:
                 raise ValueError(
                     f"transaction names {given!r}, which is not an argument; choose from: {', '.join(parameters)}"
                 )
+            if (default := parameters[self.parameter].default) is not inspect.Parameter.empty:
+                self._default = default
         elif not (isinstance(self._given, bool) or callable(given)):
             self._resolve(given)
         if not isinstance(self._given, bool) and "sqlalchemy.orm" in sys.modules:
@@ -105,6 +114,14 @@ class TransactionOption:
         given = self._given if self.parameter is None else arguments[self.parameter]
         return None if given is None else self._resolve(given)
 
+    def find_default_session(self) -> Any:
+        """Return the session of a call that `reconcile` has rebuilt, where that is the default of a parameter."""
+        if self._default is None or "sqlalchemy.orm" not in sys.modules:
+            return None
+        from holdfast.contrib._sqlalchemy_transactions import resolve_session
+
+        return resolve_session(self._default, is_async=self._is_async)
+
     def _resolve(self, given: object) -> Any:
         if "sqlalchemy.orm" in sys.modules:
             from holdfast.contrib._sqlalchemy_transactions import resolve_session
@@ -117,12 +134,24 @@ class TransactionOption:
             f"pass the {wanted}, a scoped session, a function that returns it, the name of an argument, or False"
         )
 
-    @property
-    def may_wait(self) -> bool:
-        """Whether a call of the function, in any process of this program, may store its result only after a commit."""
-        if self._given is True:
-            return "django.db" in sys.modules and not self._is_async
-        return self._given is not False
+    def is_possible(self, session: Any) -> bool:
+        """Return whether a call with this session can be inside a transaction at all."""
+        return session is not None or ("django.db" in sys.modules and self._given is not False)
+
+    @contextlib.contextmanager
+    def watch_writes(self, session: Any) -> Iterator[Callable[[], bool]]:
+        """Give a block a function that tells whether the block has written in a transaction that is still open."""
+        checks = []
+        with contextlib.ExitStack() as stack:
+            if "django.db" in sys.modules and self._given is not False:
+                from holdfast.contrib._django_transactions import find_transactions
+
+                checks += [stack.enter_context(each.watch_writes()) for each in find_transactions()]
+            if session is not None:
+                from holdfast.contrib._sqlalchemy_transactions import watch_writes
+
+                checks.append(watch_writes(session))
+            yield lambda: any(each() for each in checks)
 
     def list_open(self, session: Any) -> list[Transaction]:
         """Return the open transactions of Django in the calling thread, and that of `session`."""
@@ -153,6 +182,8 @@ class TransactionOption:
             is_unawaitable = self._is_async and not each.is_awaitable
             if (obstacle := _ASYNC_IN_DJANGO if is_unawaitable else each.obstacle) is not None:
                 self._warn_of_early_result(obstacle)
+                continue
+            if each.has_only_read:
                 continue
             awaited.append(each)
             if _is_store_file(each.sqlite_file, client._settings):  # noqa: SLF001 - see `CommitClient`
@@ -198,60 +229,3 @@ def _is_store_file(name: str | None, settings: Settings) -> bool:
         return False
     own = settings.store.url.partition(":///")[2].partition("?")[0]
     return os.path.realpath(own) == os.path.realpath(name)
-
-
-class UncommittedResult:
-    """An encoded `once` result that waits for commits. Only the commit callbacks refer to it, so a rollback frees it."""
-
-    def __init__(self, text: str, digest: str, store: Callable[[], Any]) -> None:
-        self.text: Final = text
-        self.digest: Final = digest
-        self._store = store
-        self._awaited: dict[Transaction, weakref.ref[Callable[[], Any]]] = {}
-
-    def wait_for(self, transactions: Sequence[Transaction], name: Hashable, token: int) -> None:
-        """Store the result after all `transactions` commit. Until then, `name` and the `token` of its key in doubt find it."""
-        _recent.pop((name, token), None)
-        remember(_recent, (name, token), weakref.ref(self), _RECENT_RESULTS_MAX)
-        callbacks = {each: functools.partial(self._note_commit, each) for each in transactions}
-        self._awaited = {each: weakref.ref(callback) for each, callback in callbacks.items()}
-        for each, callback in callbacks.items():
-            each.call_on_commit(callback)
-            _uncommitted[id(each.owner), name] = self
-
-    def is_waiting(self) -> bool:
-        """Return whether the result still waits for a commit, and none of its transactions has rolled back."""
-        return bool(self._awaited) and all(each() is not None for each in self._awaited.values())
-
-    def _note_commit(self, transaction: Transaction) -> Any:
-        is_awaited = self._awaited.pop(transaction, None) is not None
-        return self._store() if is_awaited and not self._awaited else None
-
-
-_uncommitted: Final[weakref.WeakValueDictionary[Hashable, UncommittedResult]] = (
-    weakref.WeakValueDictionary()
-)
-_recent: Final[OrderedDict[Hashable, weakref.ref[UncommittedResult]]] = OrderedDict()
-"""This process's latest deferred results, by name and token. A dead reference means that the transaction has ended."""
-
-
-def find_commit_age(closed: Closure, name: Hashable) -> float | None:
-    """Return the seconds for which a key in doubt has waited for a commit, or None if this process knows of no such wait."""
-    doubt, own = closed.doubt, _recent.get((name, closed.token))
-    if doubt is None or (own is not None and own() is None):
-        return None
-    if doubt.later_error == AwaitingCommit.__name__:
-        return doubt.later_age
-    has_run_again = doubt.later_age == doubt.age
-    return doubt.age if doubt.error == AwaitingCommit.__name__ and not has_run_again else None
-
-
-def find_uncommitted(
-    option: TransactionOption, session: Any, name: Hashable
-) -> UncommittedResult | None:
-    """Return the result of an earlier call under `name` that waits for one of the caller's open transactions, or None."""
-    for each in option.list_open(session) if _uncommitted else ():
-        found = _uncommitted.get((id(each.owner), name))
-        if found is not None and found.is_waiting():
-            return found
-    return None

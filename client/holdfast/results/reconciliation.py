@@ -8,6 +8,7 @@ from typing import Final, Literal, TypeAlias
 KeyOutcome: TypeAlias = Literal[
     "settled", "declined", "reopened", "changed",
     "young", "backoff", "pending", "missing", "busy", "not_done", "failed", "no_arguments", "review",
+    "uncommitted",
 ]  # fmt: skip
 
 FINISHED_OUTCOMES: Final = frozenset({"settled", "declined", "reopened", "changed"})
@@ -22,7 +23,8 @@ class ReconciledKey:
         outcome: `settled` or `declined` (a result or a final error is stored), `reopened`, or `changed` (somebody else has
             settled or reopened it). Any other value says why the key is still open: `young` (below `older_than`), `backoff`
             (looked up recently), `pending`, `missing` (pending, but `recover` does not find it), `busy` (held by another call),
-            `not_done` (below `reopen_after`), `failed`, `no_arguments` or `review` (a payment that needs a person).
+            `not_done` (below `reopen_after`), `failed`, `no_arguments`, `review` (it needs a person) or `uncommitted` (its
+            result waits for a transaction that the caller of `reconcile` has opened).
         detail: The reason in words.
     """
 

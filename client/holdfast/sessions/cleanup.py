@@ -42,8 +42,10 @@ def build_cleanup_request(hold: Hold) -> Request | None:
     return None
 
 
-def build_release(hold: Hold) -> bodies.ReleaseBody:
-    """Return the release of a hold. One that may leave its key in doubt names the class of its error."""
+def build_release(hold: Hold) -> bodies.ReleaseBody | bodies.CompleteBody:
+    """Return the release of a hold, or its committed result. A release that may leave a doubt names the class of its error."""
+    if hold.kept is not None and hold.kept.completion is not None:
+        return bodies.CompleteBody(hold.session.id, hold.token, *hold.kept.completion, None)
     error = None
     is_reported = hold.outcome == "unclean" or (
         hold.is_attempt and hold.outcome not in (None, "unused")
@@ -66,10 +68,16 @@ async def send_with_fallback(
     ended: asyncio.Future[str] | None = None,
     first: FirstAttempt | None = None,
 ) -> Response:
-    """Send a request; if an older cluster rejects the `error` or the `outcome` of a release, release without it."""
+    """Send a request; if an older cluster rejects the `error` or the `outcome` of a release, release without it.
+
+    A hold whose result is refused is released as failed, and the refusal is returned.
+    """
     response = (
         await requester.send_and_retry(request, give_up_at=give_up_at, ended=ended, first=first)
     ).response
+    if isinstance(request, bodies.CompleteBody) and response.code not in (None, *HOLD_ENDED_CODES):
+        failed = bodies.ReleaseBody(request.token, request.session, "failed")
+        await send_with_fallback(requester, failed, give_up_at, ended)
     is_rejected = response.code in (wire.Code.BAD_REQUEST, wire.Code.CONFLICT)
     if not (is_rejected and isinstance(request, bodies.ReleaseBody) and request.outcome):
         return response

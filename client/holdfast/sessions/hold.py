@@ -55,8 +55,21 @@ class Hooks:
 NO_HOOKS: Final = Hooks()
 
 
+@dataclass(eq=False, slots=True)
+class TransactionUse:
+    """The user of an attempt that stands for the application's open transaction. See `kept_holds.py`."""
+
+    has_ended: Callable[[], bool]
+    """Whether the transaction is over, for an end that the framework does not report. It is called on any thread."""
+    newest_token: int
+    """The token of the hold, or of its latest borrower."""
+    completion: tuple[str, int] | None = None
+    """After the commit, the result and its retention in milliseconds, which the end of the hold stores."""
+    was_seen_ended: bool = False
+
+
 class HoldSession(Protocol):
-    """The part of `Session` that the users of a hold call. The first five members are safe from any thread."""
+    """The part of `Session` that the users of a hold call. The first seven members are safe from any thread."""
 
     is_open: bool
 
@@ -69,6 +82,12 @@ class HoldSession(Protocol):
 
     def begin_release(self, hold: Hold) -> bool:
         """End a hold locally, and return whether this call did."""
+
+    def keep(self, hold: Hold, use: TransactionUse) -> None:
+        """Let a transaction keep a hold after its call has ended."""
+
+    def leave_in_background(self, hold: Hold, user: object) -> None:
+        """End a use of a hold without waiting, and release the hold after its last user."""
 
     def forget(self, hold: Hold) -> None:
         """Drop a hold whose release the cluster has acknowledged."""
@@ -110,7 +129,8 @@ class HoldSession(Protocol):
 class Hold(Handover):
     """One acquire of a task or thread, its `holder`.
 
-    A user of the hold is a block that has entered it, or `MANUAL`. A reentrant lock has several, and ends with the last.
+    A user of the hold is a block that has entered it, `MANUAL`, a `TransactionUse`, or a hold that has borrowed one of its keys.
+    The hold ends with its last user.
     """
 
     __slots__ = (
@@ -131,7 +151,9 @@ class Hold(Handover):
         "is_reentered",
         "is_tied_to_context",
         "is_unclean_on_error",
+        "kept",
         "lease",
+        "lenders",
         "on_end",
         "outcome",
         "record",
@@ -167,6 +189,9 @@ class Hold(Handover):
         """The `Grant` that wraps this hold, for the caller and its callbacks."""
         self.users: Final[dict[object, Callable[[], object] | None]] = {}
         """The users, outermost first, each with the function that stops its body at a loss."""
+        self.kept: TransactionUse | None = None
+        self.lenders: tuple[Hold, ...] = ()
+        """The kept holds from which this one has borrowed keys."""
         self.hooks: Hooks = NO_HOOKS
         self.time_limit: HoldTimeLimit | None = None
         self.is_attempt: bool = False
@@ -194,6 +219,14 @@ class Hold(Handover):
     def is_active(self) -> bool:
         """Whether the lock is granted, and the hold has not ended."""
         return self.state in ("granted", "delivered")
+
+    @property
+    def is_only_kept(self) -> bool:
+        """Whether the hold has no other users than transactions, so that no code runs under it."""
+        users = list(self.users)
+        return bool(users) and all(
+            each is self.kept or (isinstance(each, Hold) and each.is_only_kept) for each in users
+        )
 
     # -- the caller's side
 
@@ -284,6 +317,8 @@ class Hold(Handover):
             loss = LossCode.NOT_RENEWED, LEASE_EXPIRED_MESSAGE
         elif self.time_limit is not None:
             loss = self.find_exceeded_limit(now)
+        for lender in self.lenders:
+            loss = loss or lender.find_loss()
         if END not in self._path:  # read last, so that a caller acts on the newest state
             return loss
         return self._loss if self.state == "lost" else None

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, hold_of
+from holdfast.options import AttemptOptions
 from holdfast.results.locks import Holder
 from holdfast.sessions.caller_requests import find_acquire_record, is_ended_by_close, is_remembered
 from holdfast.sessions.context_holds import is_in_context
@@ -115,9 +116,20 @@ class HoldRegistry:
             return
         self._holds[hold] = True
         if user is MANUAL or self._first_blocks.setdefault(hold.holder, hold) is not hold:
-            _add_to_index(self._by_holder, hold.holder, hold)
-            for key in hold.response.keys:
-                _add_to_index(self._by_key, key, hold)
+            self._add_to_indexes(hold)
+
+    def _add_to_indexes(self, hold: Hold) -> None:
+        _add_to_index(self._by_holder, hold.holder, hold)
+        for key in hold.response.keys:
+            _add_to_index(self._by_key, key, hold)
+
+    def index_by_key(self, hold: Hold) -> None:
+        """Make a hold that outlives its block findable by its keys."""
+        self._add_to_indexes(hold)
+        if self._first_blocks.get(hold.holder) is hold:
+            self._first_blocks.pop(hold.holder, None)
+        if not hold.is_active:  # it was lost meanwhile
+            self.unregister(hold)
 
     def finish_manual_acquire(self, hold: Hold, record: AcquireRecord, client: object) -> None:
         """Give a new `acquire_lock` hold to its caller, keep its client alive, and warn if its task ends with it."""
@@ -261,6 +273,8 @@ class HoldRegistry:
             self._remember_loss(hold.response.keys[0], loss[1])
             if hold.record is not None:
                 hold.record.is_ended_by_close = loss[0] is LossCode.CLOSED
+        for lender in hold.lenders:
+            lender.session.leave_in_background(lender, hold)
         if hold.on_end is not None:
             hold.on_end(hold)
         return True
@@ -286,6 +300,25 @@ class HoldRegistry:
                 return hold
         return None
 
+    def find_lenders(
+        self, keys: tuple[str, ...], options: LockOptions, holder: object
+    ) -> dict[str, Hold]:
+        """Return, by key, the holds that a transaction of the caller keeps, and that have one of `keys` as a further key."""
+        if not self._by_key:
+            return {}
+        own: tuple[Hold, ...] = ()
+        if isinstance(options, AttemptOptions):
+            keys, own = keys[1:], options.kept_holds
+        return {
+            key: hold
+            for key in keys
+            for hold in list(self._by_key.get(key, {}).values())
+            if hold.is_only_kept
+            and key != hold.response.keys[0]
+            and hold.remaining() > 0.0
+            and (hold in own or (hold.holder is holder and is_in_context(hold)))
+        }
+
     def raise_if_self_deadlock(
         self, keys: tuple[str, ...], options: LockOptions, holder: object, settings: Settings
     ) -> None:
@@ -295,6 +328,13 @@ class HoldRegistry:
                 if hold.response.mode == options.mode == "shared":
                     continue
                 message = f"{key!r} is held by the caller itself (a lock with reentrant=True can be entered again)"
+                if hold.kept is not None and hold.is_only_kept:
+                    if hold.kept.has_ended():
+                        hold.session.leave_in_background(hold, hold.kept)
+                        continue
+                    if hold.caller is holder and not is_in_context(hold):
+                        continue  # a thread of a pool, whose earlier caller commits on another thread
+                    message = f"{key!r} is held until an open transaction of the caller ends; commit it or roll it back first"
                 if not is_in_context(hold):
                     message = (
                         f"{key!r} is held by another caller on this thread ({describe_holder(hold.caller)}), for which the "

@@ -126,6 +126,7 @@ class LeaseKeeper:
             holds = self._session.active_holds()
             if any(each.find_exceeded_limit(clock.now()) for each in holds):
                 return  # the loop stalled past a time limit, and its monitor has not run yet
+            _release_after_unreported_ends(holds)
             try:
                 final = await self._requester.send_and_retry(
                     request,
@@ -206,3 +207,12 @@ async def fail_over_and_back_off(requester: Requester, response: Response, ttl: 
     """
     requester.endpoints.fail_over_from(response.endpoint)
     await requester.clock.sleep_until(requester.clock.now() + ttl * RETRY_FRACTION)
+
+
+def _release_after_unreported_ends(holds: list[Hold]) -> None:
+    """Release the holds whose transaction was over at the last renewal already, although its framework has not reported that."""
+    for hold in holds:
+        if (use := hold.kept) is not None:
+            if use.was_seen_ended:
+                hold.session.leave_in_background(hold, use)
+            use.was_seen_ended = use.has_ended()

@@ -190,13 +190,16 @@ class SessionPool:
         time 2  the thread finishes its capture
 
         The closing thread gives up its own locks, except in the body of a `once` function, to which a signal handler returns.
+        A hold that a transaction keeps is ended by that transaction, through a new client.
         """
         # Not `is_alive`: after Ctrl-C in `thread.join()` it is False in Python 3.11, although the thread runs.
         running = set(threading.enumerate())
         has_failed = self.has_failed or terminated.is_set()
-        kept, released = [], []
+        kept, released, in_transactions = [], [], []
         for hold in lost:
-            if hold.users and self._is_at_work(hold, running):
+            if hold.kept in hold.users:
+                in_transactions.append(hold)
+            elif hold.users and self._is_at_work(hold, running):
                 kept.append(hold)
             elif hold.users:
                 released.append(hold)
@@ -214,7 +217,7 @@ class SessionPool:
                 "keep the client in a variable for as long as its locks are needed",
                 describe_grants(released),
             )
-        return kept
+        return kept + in_transactions
 
     def _is_at_work(self, hold: Hold, running: set[threading.Thread]) -> bool:
         """Return whether code may run under a hold of a blocking client after the close."""

@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import FirstAttempt, Requester
     from holdfast.connection.stream_frames import Entry
     from holdfast.options import LockOptions
+    from holdfast.sessions.hold import TransactionUse
     from holdfast.sessions.holds import HoldRegistry
 
 log: logging.Logger = logging.getLogger("holdfast")
@@ -314,6 +315,25 @@ class Session:
     def begin_release(self, hold: Hold) -> bool:
         """End a hold locally, and return whether this call did. Safe from any thread."""
         return hold.release() and self._registry.unregister(hold)
+
+    def keep(self, hold: Hold, use: TransactionUse) -> None:
+        """Let a transaction keep a hold after its call has ended. Safe from any thread."""
+        hold.kept = use
+        hold.users[use] = None
+        self._registry.index_by_key(hold)
+        for lender in hold.lenders:
+            if lender.kept in lender.users:  # the transaction keeps that hold too
+                hold.lenders = tuple(each for each in hold.lenders if each is not lender)
+                lender.session.leave_in_background(lender, hold)
+
+    def leave_in_background(self, hold: Hold, user: object) -> None:
+        """End a use of a hold, and release the hold after its last user. It never waits, so a finalizer may call it."""
+        if user in hold.users and hold.leave(user):
+            hold.abandon()
+            try:
+                self.ended.get_loop().call_soon_threadsafe(self.clean_up, hold)
+            except RuntimeError:
+                log.debug("a hold is left to expire: the client's event loop has closed")
 
     def forget(self, hold: Hold) -> None:
         """Drop a released hold after the acknowledgement. Safe from any thread; a retired session then needs `mark_ended`."""

@@ -36,6 +36,7 @@ const BACKOFF_FACTOR_MAX = 5;
 const FAILING_INTERVAL_MS = 50;
 /** Several workers of one pass may meet at a customer's key. */
 const CONCURRENT_WAIT_MS = 5_000;
+const HOUR_MS = 3_600_000;
 
 export interface ReconcileOptions {
   /** Skips younger doubts, whose requests may be in transit. The default is a minute. */
@@ -44,6 +45,8 @@ export interface ReconcileOptions {
   reopenAfterMs?: number;
   /** Runs the body instead of reopening the key. */
   rerun?: boolean;
+  /** The time after the first attempt from which `rerun` leaves the key open for a person. The default is 23 hours. */
+  rerunWithinMs?: number;
   /** The most lookups a second. The default is 500. */
   rate?: number;
   concurrency?: number;
@@ -65,7 +68,8 @@ export type KeyOutcome =
   | "busy"
   | "not_done"
   | "failed"
-  | "no_arguments";
+  | "no_arguments"
+  | "review";
 
 export interface ReconciledKey {
   key: string;
@@ -132,12 +136,13 @@ function checkSettings(options: ReconcileOptions): Settings {
   checkNames(
     "reconcile",
     options,
-    "olderThanMs, reopenAfterMs, rerun, rate, concurrency, onProgress, signal",
+    "olderThanMs, reopenAfterMs, rerun, rerunWithinMs, rate, concurrency, onProgress, signal",
   );
   const {
     olderThanMs = 60_000,
-    reopenAfterMs = 3_600_000,
+    reopenAfterMs = HOUR_MS,
     rerun = false,
+    rerunWithinMs = 23 * HOUR_MS,
     rate = 500,
     concurrency = 1,
   } = options;
@@ -148,6 +153,7 @@ function checkSettings(options: ReconcileOptions): Settings {
   return {
     olderThanMs: checkRange("olderThanMs", olderThanMs, 0),
     reopenAfterMs: checkRange("reopenAfterMs", reopenAfterMs, 0),
+    rerunWithinMs: checkRange("rerunWithinMs", rerunWithinMs, 0),
     concurrency: checkRange("concurrency", concurrency, 1, 256),
     rerun,
     rate,
@@ -327,10 +333,24 @@ async function settleOrReopen(
       "no_arguments",
       "not found, but some arguments were not kept; deliver the message again, or resolve the key",
     ];
+  const firstAgeMs = measureFirstAge(listed, response.doubt_age_ms ?? 0);
+  if (settings.rerun && firstAgeMs >= settings.rerunWithinMs)
+    return [
+      "review",
+      `not found, but its first attempt was ${(firstAgeMs / HOUR_MS).toFixed(1)} h ago, which exceeds rerunWithinMs; ` +
+        "if the work is still wanted, deliver the message again, and otherwise resolve the key",
+    ];
   await call.hold.mark(settings.rerun ? "body" : "not_done");
   if (!settings.rerun) return ["reopened"];
   await call.runBody();
   return ["settled", "the body ran again"];
+}
+
+/** Return the time since the first attempt, by the store's clocks. Each run of the body restarts `ageMs`, which is from the grant. */
+function measureFirstAge({ doubt, ended_wall_ms: firstMs }: ClosedKey, ageMs: number): number {
+  if (!doubt?.later_wall_ms || !firstMs) return ageMs;
+  const listedAgeMs = doubt.later_wall_ms - firstMs + (doubt.later_age_ms ?? 0);
+  return Math.max(ageMs, listedAgeMs + ageMs - doubt.age_ms);
 }
 
 /** Return what an error means for its key, or throw it if it would fail every other key too. */

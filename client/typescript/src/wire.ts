@@ -14,6 +14,7 @@ export interface ClosedKey {
   by: string;
   token: number;
   result: string | null;
+  ended_wall_ms?: number | null;
   doubt?: Doubt;
 }
 
@@ -23,6 +24,7 @@ export interface Doubt {
   check_after_ms: number | null;
   later_attempts: number;
   later_age_ms: number | null;
+  later_wall_ms: number | null;
   later_error: string | null;
   recovering: boolean;
 }

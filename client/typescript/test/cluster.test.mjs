@@ -295,6 +295,8 @@ test("verify looks before the first attempt, always or in a verification period"
 for (const [outcome, answers, settings, options, args = ARGS] of [
   ["settled", [({ amount }) => amount]],
   ["settled", [NOT_DONE, "charged"], { ...NOW, rerun: true }],
+  ["review", [NOT_DONE], { ...NOW, rerun: true, rerunWithinMs: 0 }],
+  ["reopened", [NOT_DONE], { ...NOW, rerunWithinMs: 0 }],
   ["settled", [({ id }) => id + 1], NOW, { keep: false }, { id: 7 }],
   ["settled", [({ id }) => id], NOW, { keep: ["id"] }],
   ["declined", [new Declined()]],
