@@ -16,7 +16,6 @@ import msgspec
 from holdfast.grant import Grant, hold_of, running_grant
 from holdfast.lock import Lock
 from holdfast.options import LockOptions
-from holdfast.sessions.kept_holds import release_kept_hold
 from holdfast.wire import AttemptMark
 
 if TYPE_CHECKING:
@@ -97,7 +96,7 @@ async def run_flow(flow: Flow, client: CoreProvider) -> Any:
     while isinstance(step, Acquire | Release):
         if isinstance(step, Release):
             core = client._current_core()  # noqa: SLF001 - the client's interface for its locks
-            step = resume(flow, await release_kept_hold(core, step.hold))
+            step = resume(flow, await core.sessions.release_kept_hold(step.hold))
             continue
         lock: Lock[Grant] = Lock(client, step.keys, step.options)
         grant = None

@@ -148,4 +148,4 @@ def test_held_lock_marks_span_as_error_only_if_caller_gets_exception(holdfast_cl
 def test_hold_whose_result_waits_for_a_commit_is_no_error(holdfast_cluster, spans):
     with Session() as session, session.begin():
         holdfast_cluster.connect_sync().once("k", transaction=session)(lambda: 1)()
-    assert (outcomes(spans("hold")), errors(spans())) == (["released", "released"], [])
+    assert (outcomes(spans("hold")), errors(spans())) == (["released"], [])

@@ -18,7 +18,6 @@ from holdfast.flows import (
 from holdfast.grant import hold_of, running_grant
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.functions import function_name
-from holdfast.sessions.kept_holds import release_kept_hold
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -125,7 +124,7 @@ def _run_step(step: Step, client: LockClientProtocol, scope: LockScope) -> objec
         return None
     if isinstance(step, Release):
         thread = client._ensure_loop_thread()  # noqa: SLF001 - the client's interface for its locks
-        return thread.run_coroutine(release_kept_hold(thread.core, step.hold))
+        return thread.run_coroutine(thread.core.sessions.release_kept_hold(step.hold))
     return call_with_value(running_grant, scope.grant, _call, step, scope)
 
 

@@ -23,8 +23,7 @@ from holdfast.contrib._statement_watch import StatementWatch, has_survived_failu
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from holdfast.contrib._statement_watch import WaitingObserver
-    from holdfast.once.transactions import TransactionObserver
+    from holdfast.contrib._statement_watch import TransactionObserver, WaitingObserver
 
 
 class DjangoTransaction:

@@ -19,8 +19,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy.orm import SessionTransaction
 
-    from holdfast.contrib._statement_watch import WaitingObserver
-    from holdfast.once.transactions import TransactionObserver
+    from holdfast.contrib._statement_watch import TransactionObserver, WaitingObserver
 
 _INFO_KEY: Final = "holdfast_commit_callbacks"
 

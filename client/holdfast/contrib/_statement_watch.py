@@ -11,12 +11,10 @@ import itertools
 import logging
 import re
 import weakref
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-    from holdfast.once.transactions import TransactionObserver
 
 log: Final = logging.getLogger("holdfast")
 
@@ -53,6 +51,16 @@ BEFORE_ALL: Final = 1
 
 next_position: Final = itertools.count(BEFORE_ALL + 1).__next__
 """Return a number that orders an event after all earlier ones of this process."""
+
+
+class TransactionObserver(Protocol):
+    """What waits for the end of one transaction. Both methods can be repeated."""
+
+    def discard(self) -> None:
+        """Note that the rows of the call are rolled back, or will be."""
+
+    def end(self) -> Any:
+        """Note that the rows are committed, unless they were discarded. With an `async def`, await what this returns."""
 
 
 class WaitingObserver:

@@ -192,13 +192,12 @@ class KeyLookup:
     def _measure_first_age(self) -> float:
         """Return the seconds since the first attempt, by the store's clocks. Each run of the body restarts the doubt's own age."""
         response, listed = self._call.hold.response, self._closed
-        age = max(response.doubt_age_ms or 0, response.doubt_first_age_ms or 0) / MS_PER_SECOND
+        age = (response.doubt_age_ms or 0) / MS_PER_SECOND
         doubt = listed.doubt
         if doubt is None or doubt.later_at is None or listed.ended_at is None:
             return age
-        since_listing = (response.doubt_age_ms or 0) / MS_PER_SECOND - doubt.age
         until_later = (doubt.later_at - listed.ended_at).total_seconds()
-        return max(age, until_later + (doubt.later_age or 0.0) + since_listing)
+        return max(age, until_later + (doubt.later_age or 0.0) + age - doubt.age)
 
     def _reopen_or_rerun(self, restored: RestoredCall) -> Flow:
         call, options = restored.call, self._options

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from contextlib import AbstractContextManager
 
+    from holdfast.contrib._statement_watch import TransactionObserver
     from holdfast.flows import Flow
     from holdfast.settings import Settings
 
@@ -31,16 +32,6 @@ _TRANSACTION_CLASSES: Final = (
 )
 _ASYNC_IN_DJANGO: Final = "it is an `async def` inside Django's atomic(); use a blocking function and holdfast.connect_sync"
 _PLAIN_TYPES: Final = frozenset((str, int, bool, float, type(None), dict, list, tuple))
-
-
-class TransactionObserver(Protocol):
-    """What waits for the end of one transaction. Both methods can be repeated."""
-
-    def discard(self) -> None:
-        """Note that the rows of the call are rolled back, or will be."""
-
-    def end(self) -> Any:
-        """Note that the rows are committed, unless they were discarded. With an `async def`, await what this returns."""
 
 
 class Transaction(Protocol):

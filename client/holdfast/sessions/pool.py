@@ -18,6 +18,7 @@ from holdfast.errors import ClientClosed
 from holdfast.exits import terminated
 from holdfast.protocol.bodies import OpenSessionBody
 from holdfast.runtime.background import BackgroundTasks
+from holdfast.sessions import cleanup
 from holdfast.sessions.holds import describe_grants, describe_holder
 from holdfast.sessions.lease import Lease
 from holdfast.sessions.lease_keeper import remaining_lease_seconds
@@ -151,6 +152,23 @@ class SessionPool:
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Start a background task for which `aclose` waits."""
         self._background.spawn(work, name)
+
+    async def release_kept_hold(self, hold: Hold) -> bool:
+        """End a transaction's use of a hold. Return whether the store has acknowledged its end, or a borrower will send that.
+
+        A hold that was lost, or whose client has closed, may still exist at the store. No code runs under it, so it is ended too.
+        """
+        requester = self._requester
+        requester.bind_loop()
+        if not hold.leave(hold.kept):
+            return hold.remaining() > 0.0
+        if hold.state != "lost" and await hold.session.release(hold):
+            return True
+        if hold.state != "lost":
+            return False
+        give_up_at = requester.clock.now() + self._settings.timeout
+        request = cleanup.build_release(hold)
+        return (await cleanup.send_with_fallback(requester, request, give_up_at)).code is None
 
     # -- closing
 

@@ -75,9 +75,9 @@ def _treat_final_as_no_effect(function: OnceFunction, error: Exception) -> Any:
     return kind and "no_effect", recorded
 
 
-async def _mark_unless_pending(session: Session, hold: Any, mark: Any, after_ms: Any) -> None:
+async def _mark_unless_pending(session: Session, hold: Any, mark: Any, *details: Any) -> None:
     if mark != "pending":
-        await _mark(session, hold, mark, after_ms)
+        await _mark(session, hold, mark, *details)
 
 
 def _grant_lookup_only_if_asked(hold: Any, periods: Any, now_ms: int) -> None:
