@@ -10,17 +10,19 @@ from contextlib import nullcontext, suppress
 
 import pytest
 import sqlalchemy
-from django.db import transaction
+from django.db import IntegrityError, transaction
 from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, create_async_engine
 from sqlalchemy.orm import Session
 
 import holdfast
 from holdfast.contrib._statement_watch import StatementWatch
+from holdfast.contrib.celery import OnceTask, client_of
 from holdfast.once import commits
 from holdfast.testing import Cluster
 from kit.waiting import block_until, until
 
+from .test_celery_outcomes import payments
 from .test_transactions import (
     CREATE,
     INSERT,
@@ -37,7 +39,7 @@ from .test_transactions import (
     warnings_in,
 )
 
-__all__ = ["shop"]
+__all__ = ["payments", "shop"]
 
 PAID = {"paid": "o"}
 
@@ -433,6 +435,21 @@ def test_final_error_is_stored_at_once_if_only_the_caller_has_written(shop):
     assert shop.totals() == (1, 0, "declined")
 
 
+@only_django
+def test_final_error_of_a_celery_task_with_rows_waits_for_the_commit(shop, payments):
+    def refuse(*_, **__):
+        shop.book("o")
+        raise Refused
+
+    payments.define(OnceTask, once_final=Refused)
+    payments.body.side_effect, hf = refuse, client_of(payments.app)
+    with shop.database.begin():
+        for _ in range(2):
+            assert isinstance(payments.task.apply(("1", 500)).result, Refused)
+        assert describe_state(hf.read_lock("payments/1")) == "held"
+    assert (describe_state(hf.read_lock("payments/1")), payments.body.call_count) == ("declined", 1)
+
+
 @only_alchemy
 @pytest.mark.parametrize(("writer", "state"), [("body", "in_doubt"), ("caller", "declined")])
 def test_unflushed_object_counts_as_a_write_of_whoever_added_it(shop, writer, state):
@@ -535,6 +552,42 @@ def test_idle_connection_that_has_committed_does_not_keep_the_key(timed):
         cluster.advance_sync(10)
         block_until(lambda: shop.state() == "in_doubt")
     assert shop.state() == "done"
+
+
+async def test_async_session_frees_a_key_before_any_kind_of_rollback_returns(locks, postgres_url):
+    async def add(order: str, session: AsyncSession) -> None:
+        session.add(Order(id=order))
+
+    engine = create_async_engine(postgres_url)
+    async with holdfast.connect(locks.address) as hf, AsyncSession(engine) as session:
+
+        async def read_states():
+            return [describe_state(await hf.read_lock(KEY.format(order=each))) for each in "op"]
+
+        collect = hf.once(KEY, transaction="session", lock="customer", wait=0)(add)
+        await session.execute(sqlalchemy.text(CREATE))
+        await collect("o", session)
+        savepoint = await session.begin_nested()
+        await collect("p", session)
+        await savepoint.rollback()
+        assert await read_states() == ["held", "in_doubt"]
+        await session.execute(sqlalchemy.text(INSERT.format("twice")))
+        session.add(Order(id="twice"))
+        with pytest.raises(sqlalchemy.exc.IntegrityError):
+            await session.flush()
+        assert await read_states() == ["in_doubt", "in_doubt"]
+    await engine.dispose()
+
+
+@both
+def test_refused_commit_on_postgresql_frees_the_key(kind, postgres_url, locks):
+    with open_shop(kind, postgres_url, locks.address) as shop:
+        shop.database.execute("CREATE TABLE late (id int UNIQUE INITIALLY DEFERRED)")
+        errors = (IntegrityError, sqlalchemy.exc.IntegrityError)
+        with pytest.raises(errors), shop.database.begin():  # noqa: PT012 - the view
+            shop.define()("o")
+            shop.database.execute("INSERT INTO late VALUES (1), (1)")
+        assert shop.totals() == (1, 0, "in_doubt")
 
 
 # -- reconcile

@@ -150,6 +150,7 @@ class SessionCommit:
         event.listen(session, "after_begin", self._watch_connection)
         event.listen(session, "before_commit", self._watch_untracked_connections)
         event.listen(session, "after_commit", self._note_commit)
+        event.listen(session, "after_rollback", self._end_discarded)
         event.listen(session, "after_transaction_end", self._end_transaction)
 
     @classmethod
@@ -212,6 +213,12 @@ class SessionCommit:
     def _note_commit(self, _: Session) -> None:
         # The event also reports the release of a savepoint.
         self._committed = self._find_innermost()
+
+    def _end_discarded(self, _: Session) -> None:
+        """End the observers that a failed flush has rolled back. The session's own transaction lasts until its caller ends it."""
+        for each in [each for waiting in self._waiting.values() for each in waiting]:
+            if each.is_discarded and self._watch is not None:
+                self._watch.statements.end(each)
 
     def _end_transaction(self, _: Session, ended: SessionTransaction) -> None:
         if (watch := self._watch) is None:
