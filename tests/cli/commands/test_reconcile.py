@@ -113,6 +113,13 @@ def test_rerun_runs_the_body_of_a_key_that_is_not_done(project):
     assert project.module.charged == ["1", "2", "3", "2"]
 
 
+def test_rerun_leaves_an_older_attempt_than_rerun_within_to_a_person(project):
+    project.write(SHOP, "answers['2'] = holdfast.NOT_DONE")
+    result = project.run("--once", "--rerun", "--reopen-after", "0", "--rerun-within", "0")
+    assert (result.exit_code, project.module.charged) == (1, ["1", "2", "3"])
+    assert "exceeds rerun_within" in result.stdout
+
+
 def test_async_method_is_reconciled_on_its_own_client_beside_a_blocking_function(project):
     project.write(
         SHOP,

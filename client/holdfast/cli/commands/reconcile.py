@@ -63,6 +63,12 @@ _TRANSIENT_ERRORS: Final = (
 )
 @click.option("--rerun", is_flag=True, help="Run the body instead of reopening the key.")
 @click.option(
+    "--rerun-within",
+    type=SecondsRange(0),
+    default=_DEFAULTS.rerun_within,
+    help="Age of the first attempt from which --rerun leaves a key to a person.",
+)
+@click.option(
     "--rate",
     type=click.FloatRange(0, min_open=True),
     metavar="N",
