@@ -127,6 +127,14 @@ class PaymentCall(OnceCall):
 
     def _continue(self, *, may_send: bool, has_all_arguments: bool = True) -> Flow:
         """Return the outcome of the payment whose key is held, or None if it is unknown."""
+        try:
+            return (yield from self._advance(may_send, has_all_arguments))
+        except Exception as error:
+            if self.has_written:
+                commits.keep_without_result(self, error)
+            raise
+
+    def _advance(self, may_send: bool, has_all_arguments: bool) -> Flow:
         hold = self.hold
         hold.outcome = "no_effect"  # however the hold ends before a request or an outcome
         progress = self._read_progress()
@@ -206,7 +214,7 @@ class PaymentCall(OnceCall):
 
     def _call_user(self, call: Call) -> Flow:
         try:
-            return (yield call)
+            return (yield from commits.call_and_note_writes(self, call))
         except Exception as error:
             self.user_error, self.hold.error_name = error, type(error).__name__
             raise
@@ -263,6 +271,8 @@ class PaymentCall(OnceCall):
             detail = f"it is {progress.outcome!r}, but the provider also reports {progress.second_reference!r} as paid; {_RESOLVE}"
             log.error("%r may have been paid twice: %s", key, detail)
             self._leave_open("review", detail, "SecondPayment")
+            if self.has_written:
+                commits.keep_without_result(self, commits.NotCommitted())
         elif progress.unbooked:
             yield from commits.complete_now_or_after_commit(self, progress.encode_result())
         else:  # a reopened key without news, for which the caller's transaction has nothing to commit

@@ -50,7 +50,7 @@ def build_release(hold: Hold) -> bodies.ReleaseBody | bodies.CompleteBody:
     is_reported = hold.outcome == "unclean" or (
         hold.is_attempt and hold.outcome not in (None, "unused")
     )
-    name = hold.error_name or (hold.error_type and hold.error_type.__name__)
+    name = hold.error_name or getattr(hold.error_type, "__name__", None)
     if is_reported and name:
         error = wire.to_error_label(name)
     return bodies.ReleaseBody(hold.token, hold.session.id, hold.outcome, error)
