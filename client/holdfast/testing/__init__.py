@@ -7,10 +7,13 @@
             ...
 
 The fixture comes with the installation (pytest finds it by itself); `Cluster` works without pytest too. Clients, sessions,
-leases, tokens, queues and retries are the real ones; only the network and the time are simulated.
+leases, tokens, queues and retries are the real ones; only the network and the time are simulated. `check_handler` uses such a
+cluster to fail a payment handler at every point.
 """
 
+from holdfast.testing.checker.search import check_handler
+from holdfast.testing.checker.story import UnsafeHandler
 from holdfast.testing.clock import VirtualClock, VirtualTime
 from holdfast.testing.cluster import Cluster
 
-__all__ = ["Cluster", "VirtualClock", "VirtualTime"]
+__all__ = ["Cluster", "UnsafeHandler", "VirtualClock", "VirtualTime", "check_handler"]

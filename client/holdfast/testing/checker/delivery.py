@@ -1,0 +1,163 @@
+"""One run of a handler with at most one fault: its points of failure, and what the fault does there.
+
+A kill ends the worker's session first, as an expired lease does. It then unwinds the handler with a `BaseException`, so that its
+mutexes are freed and its transactions roll back. From then on, every watched call raises again instead of taking effect.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeAlias
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+Role: TypeAlias = Literal["provider", "books", "handler"]
+
+
+class Killed(BaseException):
+    """Unwinds the handler of a worker that a story has killed."""
+
+
+class Point(NamedTuple):
+    """One call in a run: of a fake, or of the handler's own body, lookup or `book`."""
+
+    role: Role
+    name: str
+    inside: str | None
+    """The function of the handler that makes the call."""
+    number: int
+
+    def __str__(self) -> str:
+        repeat = f" (call {self.number})" if self.number > 1 else ""
+        return self.name + repeat + (f" in {self.inside}" if self.inside else "")
+
+
+class Fault(NamedTuple):
+    """What goes wrong at a point. Without an error, the worker is killed. A `late` request fails, and takes effect later."""
+
+    point: Point
+    when: Literal["before", "after", "late"]
+    error: Exception | None = None
+
+    def __str__(self) -> str:
+        if self.error is None:
+            return f"The worker is killed {self.when} {self.point}."
+        text = {
+            "before": "before it has any effect",
+            "after": "after it has taken effect",
+            "late": "while its request is still on the way",
+        }
+        return f"{self.point} raises {type(self.error).__name__} {text[self.when]}."
+
+
+class Observer(Protocol):
+    """The story that a run belongs to."""
+
+    def note_fault(self, fault: Fault, request: Callable[[], Any] | None) -> None:
+        """Record that a fault happens now, in place of `request` or after it."""
+
+    def note_effects(self, point: Point | None) -> None:
+        """Record what a call of a fake has changed; without a point, what has changed before one."""
+
+    async def note_return(self, point: Point, result: object) -> None:
+        """Record that a function of the handler has returned."""
+
+
+@dataclass
+class Delivery:
+    """The state of one call, `settle` or `reconcile`."""
+
+    fault: Fault | None
+    observer: Observer
+    end_session: Callable[[], object] = lambda: None
+    points: list[Point] = field(default_factory=list)
+    callback: str | None = None
+    """The name of the handler's function that is running."""
+    failed_callback: str | None = None
+    is_in_call: bool = False
+    is_dead: bool = False
+    has_injected: bool = False
+
+    async def run_callback(self, name: str, call: Callable[[], Awaitable[Any]]) -> Any:
+        """Run a function of the handler. After a kill, neither its result nor its exception counts."""
+        point = self._enter("handler", name, None)
+        self.callback = name
+        try:
+            result = await call()
+        except Exception:
+            self.failed_callback = name
+            raise
+        finally:
+            self.callback = None
+            self._inject(point, None, "after")
+        await self.observer.note_return(point, result)
+        return result
+
+    def make_call(self, role: Role, name: str, request: Callable[[], Any]) -> Any:
+        """Make a call of a fake that is no `async def`. It may still return a coroutine."""
+        point, result = self._enter(role, name, request), None
+        try:
+            with self.unwatched():
+                result = request()
+        finally:
+            if not inspect.iscoroutine(result):
+                self._leave(point)
+        return self._await_call(point, result) if inspect.iscoroutine(result) else result
+
+    async def make_async_call(self, role: Role, name: str, request: Callable[[], Any]) -> Any:
+        """Make a call of a fake's `async def`."""
+        return await self._await_call(self._enter(role, name, request), request())
+
+    @contextlib.contextmanager
+    def unwatched(self) -> Iterator[None]:
+        """Let calls pass that a fake makes itself, or a reader."""
+        outer, self.is_in_call = self.is_in_call, True
+        try:
+            yield
+        finally:
+            self.is_in_call = outer
+
+    async def _await_call(self, point: Point, result: Awaitable[Any]) -> Any:
+        try:
+            with self.unwatched():
+                return await result
+        finally:
+            self._leave(point)
+
+    def _enter(self, role: Role, name: str, request: Callable[[], Any] | None) -> Point:
+        earlier = sum(each[:3] == (role, name, self.callback) for each in self.points)
+        self.points.append(point := Point(role, name, self.callback, earlier + 1))
+        with self.unwatched():
+            self.observer.note_effects(None)
+        self._inject(point, request, "before", "late")
+        return point
+
+    def _leave(self, point: Point) -> None:
+        """Raise the fault that follows a call, in place of its result or its own error."""
+        with self.unwatched():
+            self.observer.note_effects(point)
+        self._inject(point, None, "after")
+
+    def _inject(self, point: Point, request: Callable[[], Any] | None, *moments: str) -> None:
+        fault = self.fault
+        if fault is not None and fault.point == point and fault.when in moments:
+            self.has_injected = True
+            with self.unwatched():
+                self.observer.note_fault(fault, request)
+            if fault.error is not None:
+                raise _copy_error(fault.error)
+            self.is_dead = True
+            self.end_session()
+        if self.is_dead:
+            raise Killed
+
+
+def _copy_error(error: Exception) -> Exception:
+    """Return an equal error without a traceback. `copy.copy` would call a constructor whose parameters are unknown."""
+    twin = type(error).__new__(type(error))
+    twin.args = error.args
+    vars(twin).update(vars(error))
+    return twin

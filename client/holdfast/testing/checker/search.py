@@ -1,0 +1,282 @@
+"""`check_handler`: which stories are played, and which failure is reported.
+
+The first story has no fault, and shows the points of a call. Each fault at each point then gets a story. Many of them leave the same
+state, so only one for each state is continued in every way, and gets a second fault in what follows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import functools
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from holdfast.testing.checker.delivery import Fault
+from holdfast.testing.checker.story import (
+    DAYS,
+    HOURS,
+    SOON,
+    ImpossibleStory,
+    Move,
+    Shop,
+    Story,
+    UnsafeHandler,
+)
+from holdfast.testing.checker.watching import REFUSAL_NAME, UNKNOWN_ERROR_NAME, Watcher, find_errors
+from holdfast.testing.checker.worker import BODY, Worker, resolve, run_blocking
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterator, Sequence
+
+    from holdfast.testing.checker.delivery import Point
+    from holdfast.testing.checker.worker import Action
+
+_ACTIONS: Final[tuple[Action, ...]] = ("call", "settle", "reconcile")
+
+
+def check_handler(  # noqa: PLR0913 - keywords that describe the fakes
+    handler: Callable[..., object],
+    call: Callable[[Callable[..., Any]], object],
+    *,
+    provider: object,
+    reset: Callable[[], object],
+    charges: Callable[[], Sequence[object]],
+    bookings: Callable[[], Sequence[object]],
+    books: object = None,
+    later: Callable[[], object] | Sequence[Callable[[], object]] = (),
+    pays: bool = True,
+    errors: Sequence[Exception] = (),
+) -> None:
+    """Fail a `payment` or `once` handler at every point, and check that money moves at most once and that the books agree.
+
+        check_handler(
+            collect, lambda handler: handler(order), provider=fake, reset=reset,
+            charges=lambda: [each.amount for each in fake.paid], bookings=lambda: list(books.values()),
+        )
+
+    The handler runs on a simulated cluster, without the decorators above its own. Its client contacts no server meanwhile. Do not
+    await the check: inside a running event loop, an `async def` handler and the functions below run on another thread and loop.
+
+    Args:
+        handler: The decorated function or bound method.
+        call: Calls its argument as a delivery would call the handler. It runs for each delivery, so it may vary a message id.
+        provider: The object or module through which the handler calls the fake; for an HTTP mock, the SDK's client. Its public
+            methods are made to fail, and those of its attributes.
+        reset: Empties the fake, with its idempotency keys, and the books. It runs before each story.
+        charges: Returns one entry, such as the amount, for each payment whose money the fake has now. A payment that is declined,
+            processing or reversed has none.
+        bookings: Returns an equal entry for each payment that the books count as paid now.
+        books: The object through which the handler books, such as a `Ledger`. Its methods are made to fail too, and its
+            `rollback` is called after a kill. Without it, a booking is not interrupted halfway.
+        later: What the fake does after some days: it decides or reverses a payment, or forgets its idempotency keys. Each function
+            of a list runs once in a story, in order, and only after the body has called the provider.
+        pays: False if no money ever moves, because the fake declines this call.
+        errors: Further exceptions with which the provider reports an unknown outcome. `TimeoutError` and `ConnectionResetError`
+            are always tried, and so are the classes in the provider's module or package that have such a name.
+
+    Raises:
+        UnsafeHandler: A story breaks a rule. It is an `AssertionError` that lists the steps of the shortest one.
+        ValueError: The check would prove nothing: it sees no provider call, `reset` does not reset, or `pays` is wrong.
+        TypeError: An argument is unusable.
+    """
+    __tracebackhide__ = True
+    if not all(isinstance(each, Exception) for each in errors):
+        raise TypeError(f'errors takes instances, as in [ProviderDown("503")], not {errors!r}')
+    with contextlib.ExitStack() as patches:
+        worker = Worker(handler, call, patches)
+        watch_provider, watch_books = (
+            Watcher(patches, functools.partial(worker.intercept, role)).watch
+            for role in ("provider", "books")
+        )
+
+        async def reset_and_watch() -> None:
+            await resolve(reset())
+            watch_books(books, "books")
+            watch_provider(provider, "provider")
+
+        stages = [later] if callable(later) else list(later)
+        shop = Shop(reset_and_watch, charges, bookings, stages, getattr(books, "rollback", tuple))
+        sources = (provider, worker.function.body)
+        unknown = [TimeoutError("timed out"), ConnectionResetError("reset"), *errors]
+        unknown += find_errors(sources, UNKNOWN_ERROR_NAME)
+        search = _Search(worker, shop, unknown, find_errors(sources, REFUSAL_NAME))
+        failure = (_run_on_new_loop if worker.is_async else run_blocking)(search.run(pays=pays))
+    if failure is not None:
+        raise failure.with_traceback(None)
+
+
+def _run_on_new_loop(work: Coroutine[Any, Any, Any]) -> Any:
+    def run() -> Any:
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            return runner.run(work)
+
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        is_loop_running = False
+    else:
+        is_loop_running = True
+    if not is_loop_running:
+        return run()
+    with ThreadPoolExecutor(1, "check_handler") as pool:
+        return pool.submit(contextvars.copy_context().run, run).result()
+
+
+class _State(NamedTuple):
+    """What the moves of a story have left, before its ending."""
+
+    key: str | None
+    charge_count: int
+    charges: int
+    bookings: int
+    is_late: bool
+    sends: frozenset[Point]
+    points: tuple[Point, ...]
+    """The points of the last move."""
+
+
+class _Search:
+    """The stories of one check, and the shortest failure so far."""
+
+    def __init__(
+        self, worker: Worker, shop: Shop, unknown: list[Exception], refusals: list[Exception]
+    ) -> None:
+        self._worker, self._shop = worker, shop
+        self._unknown, self._refusals = unknown, refusals
+        self._failure: UnsafeHandler | None = None
+
+    async def run(self, *, pays: bool) -> UnsafeHandler | None:
+        """Play the stories, and return the shortest failure among those with the fewest faults."""
+        await self._worker.use_client(lambda _: None)  # from here on, the real client is closed
+        try:
+            plain = await self._play_without_faults(pays=pays)
+        except UnsafeHandler as failure:
+            return failure
+        starts = {plain[:-1]: (Move(),)}
+        for fault in self._list_faults(plain):
+            moves = (Move(fault=fault),)
+            if (state := await self._play(moves)) is not None:
+                starts.setdefault(state[:-1], moves)
+        stages = len(self._shop.later) if self._worker.can_look else 0
+        advances = [(Move(), *[Move("settle", DAYS)] * count) for count in range(1, stages + 1)]
+        second_faults = []
+        for moves in (*starts.values(), *advances):
+            for move in self._list_continuations(moves[-1].fault):
+                if (state := await self._play((*moves, move))) is not None:
+                    faults = self._list_second_faults(move, state)
+                    second_faults += [(*moves, move._replace(fault=each)) for each in faults]
+        for moves in second_faults if self._failure is None else ():
+            await self._play(moves)
+        if self._shop.has_unwatched_lookup and not (self._shop.has_watched_lookup or self._failure):
+            raise ValueError(
+                f"{self._worker.lookup_name} finds the payment without a call of provider, so it cannot be made to fail; "
+                "let it call a method of the fake"
+            )
+        return self._failure
+
+    async def _play_without_faults(self, *, pays: bool) -> _State:
+        """Play the story without faults twice, and raise `ValueError` if the check could prove nothing."""
+        counts = []
+        for _ in range(2):
+            story = Story(self._worker, self._shop)
+            await story.begin()
+            try:
+                await story.play(Move())
+                state = _summarize(story)
+                await story.finish()
+            except UnsafeHandler as failure:
+                if counts:
+                    raise ValueError(
+                        f"a run without faults passes once, and then fails; reset must undo all of a run:\n{failure}"
+                    ) from None
+                raise
+            counts.append(story.charge_count)
+            if not story.sends or bool(story.charge_count) is not pays:
+                raise ValueError(_explain_misuse(story, is_repeat=len(counts) > 1))
+        return state
+
+    async def _play(self, moves: Sequence[Move]) -> _State | None:
+        """Play a story to its end. Return the state after `moves`, or None if it has failed."""
+        story = Story(self._worker, self._shop)
+        await story.begin()
+        try:
+            for move in moves:
+                await story.play(move)
+                if move.fault is not None and not story.delivery.has_injected:
+                    raise ValueError(
+                        f"the handler reaches {move.fault.point} in one run, but not in an equal one; "
+                        "reset must undo all of a run, and the fake must not act at random"
+                    )
+            state = _summarize(story)
+            await story.finish()
+        except ImpossibleStory:
+            return None
+        except UnsafeHandler as failure:
+            if self._failure is None or len(failure.steps) < len(self._failure.steps):
+                self._failure = failure
+            return None
+        return state
+
+    def _list_faults(self, state: _State) -> Iterator[Fault]:
+        for point in state.points:
+            errors = {"provider": self._unknown, "books": self._unknown[:1], "handler": []}
+            for error in (*errors[point.role], None):
+                yield Fault(point, "before", error)
+                yield Fault(point, "after", error)
+                if error is not None and point in state.sends:
+                    yield Fault(point, "late", error)
+            if point.role == "provider":
+                yield from (Fault(point, "before", error) for error in self._refusals)
+
+    def _list_continuations(self, fault: Fault | None) -> Iterator[Move]:
+        can_look, is_late = self._worker.can_look, fault is not None and fault.when == "late"
+        for action in _ACTIONS:
+            if not (can_look or action == "call" or (self._worker.is_payment and action != "settle")):
+                continue
+            yield Move(action, SOON)
+            if is_late:  # after a longer wait, it is a request that was not late
+                yield Move(action, SOON, late_arrives="after_lookup")
+                continue
+            yield Move(action, HOURS)
+            yield Move(action, DAYS)
+            # Nothing can replace a lost record without a lookup, and `reconcile` does not know its key.
+            if can_look and action != "reconcile":
+                yield from (Move(action, wait, loses_records=True) for wait in (SOON, DAYS))
+
+    def _list_second_faults(self, move: Move, state: _State) -> Iterator[Fault]:
+        """Yield the faults of a continuation that the first faults do not cover."""
+        is_retry = move == Move("call", SOON)
+        is_advance = move == Move("settle", DAYS) and bool(self._shop.later)
+        is_last_look = move in (Move("call", DAYS), Move("reconcile", DAYS))
+        for fault in self._list_faults(state):
+            point, is_refusal = fault.point, fault.error in self._refusals
+            if BODY in (point.name, point.inside):
+                is_wanted = is_retry and is_refusal
+            elif point.role == "provider":  # a lookup has no effect
+                is_wanted = fault.when == "before" and fault.error is not None
+                is_wanted &= is_retry or is_last_look
+            else:
+                is_wanted = fault.when == "after" and fault.error is None
+                is_wanted &= is_retry or is_advance
+            if is_wanted:
+                yield fault
+
+
+def _summarize(story: Story) -> _State:
+    counts = story.charge_count, len(story.charges), len(story.bookings)
+    is_late, points = story.late_request is not None, tuple(story.delivery.points)
+    return _State(story.key_state, *counts, is_late, frozenset(story.sends), points)
+
+
+def _explain_misuse(story: Story, *, is_repeat: bool) -> str:
+    if is_repeat:
+        return "two runs without faults differ; reset must undo all of a run, and clear the fake's idempotency keys"
+    if not story.sends:
+        problem = "the body made no call of provider; pass the object or module through which it calls the fake"
+    elif story.charge_count:
+        problem = "money has moved, although pays is False"
+    else:
+        problem = "charges stays empty; let it read the fake, pass later= if the fake pays later, or pays=False if it declines"
+    return str(UnsafeHandler(f"{problem}. Without faults, this happens:", story.steps))

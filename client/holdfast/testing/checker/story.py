@@ -1,0 +1,319 @@
+"""One story: a fresh provider, books and cluster, the moves that happen to them, and the rules that must hold after each."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+
+from holdfast.errors import PayloadMismatch, Pending, ResultNotReadable, ResultNotStorable
+from holdfast.once.flow import NOT_DONE
+from holdfast.payments.outcomes import Declined, Paid, Reversed
+from holdfast.testing.checker.delivery import Delivery, Fault, Killed, Point
+from holdfast.testing.checker.worker import BODY, BOOK, resolve
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from holdfast.testing.checker.worker import Action, Arguments, Worker
+
+SOON: Final = 120
+"""Past the minute that `reconcile` leaves to redelivery, and within the hour in which a request may be late."""
+HOURS: Final = 2 * 3600
+DAYS: Final = 3 * 86_400
+"""Past the usual idempotency window of a day, and within the default retention."""
+
+MOVE_SECONDS_MAX: Final = 30.0
+"""The real time after which an asynchronous handler is taken to hang."""
+
+_WAITS: Final = {0: "", SOON: "2 minutes later, ", HOURS: "2 hours later, ", DAYS: "3 days later, "}
+_DEFECTS: Final = (
+    TypeError, AttributeError, NameError, PayloadMismatch, ResultNotStorable, ResultNotReadable,
+)  # fmt: skip
+"""Errors that no handler raises on purpose, and that no retry cures."""
+_DECLINE_WORDS: Final = re.compile("declin|fail|refus|reject|denied|unpaid|false", re.IGNORECASE)
+
+
+class UnsafeHandler(AssertionError):
+    """`check_handler` has found a story in which the handler fails. Correct the handler.
+
+    Attributes:
+        problem: The rule that the handler has broken.
+        steps: The story, one sentence for each step.
+    """
+
+    def __init__(self, problem: str, steps: Sequence[str]) -> None:
+        super().__init__(problem, tuple(steps))
+        self.problem: str = problem
+        self.steps: tuple[str, ...] = tuple(steps)
+
+    def __str__(self) -> str:
+        lines = (f"  {number}. {step}" for number, step in enumerate(self.steps, 1))
+        return "\n".join((self.problem, *lines))
+
+
+class ImpossibleStory(Exception):
+    """A killed handler has changed the books while it was unwound, which a dead process cannot do."""
+
+
+class Move(NamedTuple):
+    """One action of a story, with what happens before it and in it."""
+
+    action: Action = "call"
+    wait: int = 0
+    fault: Fault | None = None
+    loses_records: bool = False
+    late_arrives: Literal["after_lookup", "after_move"] = "after_move"
+
+
+@dataclass
+class Shop:
+    """The user's side of a check, and what all its stories have shown."""
+
+    reset: Callable[[], object]
+    charges: Callable[[], Any]
+    bookings: Callable[[], Any]
+    later: Sequence[Callable[[], object]]
+    roll_back: Callable[[], object]
+    returns_declines: bool | None = None
+    """Whether a `once` handler returns its declines. The first story decides."""
+    has_watched_lookup: bool = False
+    has_unwatched_lookup: bool = False
+
+    def read(self, name: str) -> list[object]:
+        """Return the entries of `charges` or `bookings`."""
+        if not isinstance(entries := getattr(self, name)(), list | tuple):
+            raise TypeError(
+                f"{name} returned {entries!r}; return a list with one entry, such as the amount, for each payment"
+            )
+        return list(entries)
+
+
+class Story:
+    """Plays moves, and raises `UnsafeHandler` at the first broken rule."""
+
+    def __init__(self, worker: Worker, shop: Shop) -> None:
+        self._worker, self._shop = worker, shop
+        self.steps: list[str] = []
+        self._later = list(shop.later)
+        self._move = Move()
+        self._key = ""
+        self._misuse: str | None = None
+        self._is_lost = False
+        self._has_news = False  # the provider has changed the charges, and no `settle` has asked yet
+        self._booked_at_kill: list[object] = []
+        self._error: Exception | None = None
+        self.charges: list[object] = []
+        self.bookings: list[object] = []
+        self.charge_count = 0
+        self.sends: list[Point] = []
+        """The body's calls of the provider that were really made."""
+        self.late_request: Callable[[], Any] | None = None
+        self.key_state: str | None = None
+        self.delivery = Delivery(None, self)
+
+    async def begin(self) -> None:
+        """Empty the cluster, the provider and the books."""
+        self._worker.lose_records()
+        await resolve(self._shop.reset())
+        for name in ("charges", "bookings"):
+            if entries := self._shop.read(name):
+                raise ValueError(f"{name} returned {entries!r} after reset; reset must remove them")
+
+    async def play(self, move: Move) -> None:
+        """Make a move, and check the rules."""
+        worker, shop = self._worker, self._shop
+        await self._prepare(move)
+        arguments, before, late = worker.build_arguments(), self.bookings, self.late_request
+        self._move, self._key = move, worker.find_key(arguments)
+        what = f"{move.action} runs" if move.action != "call" else "the handler is called"
+        again = " again" if move.action == "call" and self.steps else ""
+        self._tell(f"{_WAITS[move.wait]}{what}{again}.")
+        answer = await worker.use_client(lambda client: self._act(client, arguments))
+        if self.delivery.is_dead:
+            if shop.read("bookings") not in (before, self._booked_at_kill):
+                raise ImpossibleStory
+            await resolve(shop.roll_back())
+        self.note_effects(None)
+        if self._misuse is not None:
+            raise ValueError(self._misuse)
+        if not self.delivery.is_dead:
+            self._tell_answer(answer)
+        if move.action != "reconcile" and not self.delivery.has_injected:
+            self._has_news &= move.action == "call"
+            self._is_lost = False
+        self._judge(answer)
+        if late is not None and late is self.late_request:
+            await self._deliver_late_request()
+            self._judge(answer)
+
+    async def finish(self) -> None:
+        """Give the handler every chance to finish, and check that it has."""
+        await self.play(Move("call", SOON))
+        for _ in range(len(self._later) if self._worker.can_look else 0):
+            await self.play(Move("settle", DAYS))
+        if self._has_news and self._worker.can_look:
+            await self.play(Move("settle", SOON))
+        await self.play(Move("call", DAYS))
+        self._has_news = False
+        self._judge(NOT_DONE)
+        is_failing = self._error is not None and not isinstance(self._error, Pending)
+        is_stuck = self.charges and (is_failing or self.charges != self.bookings)
+        if self.delivery.failed_callback == BOOK or (self._worker.can_look and is_stuck):
+            self._fail("never finishes the payment, although nothing fails any more")
+
+    # -- moves
+
+    async def _prepare(self, move: Move) -> None:
+        worker = self._worker
+        if move.wait > SOON:
+            await self._deliver_late_request()
+        await worker.wait(move.wait)
+        if move.wait == DAYS and self.sends and self._later:
+            before = self.charges
+            await resolve(self._later.pop(0)())
+            self._read_charges()
+            self._has_news |= before != self.charges
+            self._tell(f"`later` changes the provider, whose charges are then {self.charges}.")
+        if move.loses_records:
+            worker.lose_records()
+            self._is_lost = True
+            self._tell("the store loses its records, as in a restore.")
+        if move.loses_records and not worker.is_payment:  # `payment` must do without a period
+            await worker.use_client(lambda it: it.start_verification(reason="lost", operator="test"))
+
+    async def _act(self, client: Any, arguments: Arguments) -> object:
+        worker, move = self._worker, self._move
+        answer: object = NOT_DONE
+        worker.delivery = self.delivery = Delivery(move.fault, self)
+        self._error, limit = None, asyncio.timeout(MOVE_SECONDS_MAX) if worker.is_async else None
+        try:
+            async with limit or contextlib.nullcontext():
+                answer = await worker.act(client, move.action, arguments)
+        except (Killed, Exception) as error:  # noqa: BLE001 - the story tells and judges it
+            self._error = error if isinstance(error, Exception) else None
+        finally:
+            worker.delivery = None
+        if limit is not None and limit.expired():
+            raise TimeoutError(f"the handler has not ended within {MOVE_SECONDS_MAX:g} s")
+        lock = await resolve(client.read_lock(self._key))
+        if lock.holders:
+            raise ValueError(f"{self._key!r} is still held; call check_handler outside a transaction")
+        self.key_state = lock.closed and lock.closed.by
+        return answer
+
+    async def _deliver_late_request(self) -> None:
+        request, self.late_request = self.late_request, None
+        if request is not None:
+            try:
+                await resolve(request())
+            except Exception as error:  # noqa: BLE001 - its sender has given up, so only the story tells it
+                self._tell(f"the delayed request reaches the provider, and gets {error!r}.")
+            else:
+                self._tell("the delayed request reaches the provider.")
+            self._read_charges()
+
+    # -- observations
+
+    def note_fault(self, fault: Fault, request: Callable[[], Any] | None) -> None:
+        """Record that a fault happens now."""
+        self.steps.append(str(fault))
+        self._booked_at_kill = self.bookings = self._shop.read("bookings")
+        if fault.when == "late":
+            self.late_request = request
+
+    def note_effects(self, point: Point | None) -> None:
+        """Record what a call of a fake has changed; without a point, what has changed before one."""
+        is_provider = point is not None and point.role == "provider"
+        before, self.bookings = self.bookings, self._shop.read("bookings")
+        has_charged, has_booked = self._read_charges(), before != self.bookings
+        if has_charged and not is_provider:
+            self._misuse = (
+                "charges has changed outside any call of provider; pass the object or module through which the handler "
+                "calls the fake (for an HTTP mock, the SDK's client), and let charges read the fake"
+            )
+        elif has_charged and has_booked:
+            self._misuse = f"{point} has changed bookings too; let bookings read your books, not the provider"
+        elif has_charged:
+            self.steps.append(f"{point} moves money.")
+        elif has_booked:
+            self._tell(f"the bookings become {self.bookings}.")
+        if point is not None and is_provider and not has_booked:
+            self.sends += [point] if point.inside == BODY else []
+            self._shop.has_watched_lookup |= point.inside == self._worker.lookup_name
+
+    async def note_return(self, point: Point, result: object) -> None:
+        """Record that a function of the handler has returned."""
+        if point.name == self._worker.lookup_name:
+            is_found = result is not None and result is not NOT_DONE
+            self._shop.has_unwatched_lookup |= is_found and bool(self.charges and not self.bookings)
+        self.note_effects(None)
+        if point.name == self._worker.lookup_name:
+            self.steps.append(f"{point} returns {_describe(result)}.")
+            if self._move.late_arrives == "after_lookup":
+                await self._deliver_late_request()
+
+    def _read_charges(self) -> bool:
+        before, self.charges = self.charges, self._shop.read("charges")
+        self.charge_count += max(0, len(self.charges) - len(before))
+        return len(self.charges) > len(before)
+
+    def _tell(self, sentence: str) -> None:
+        is_name = sentence.startswith(("settle", "reconcile"))
+        self.steps.append(sentence if is_name else sentence[0].upper() + sentence[1:])
+
+    def _tell_answer(self, answer: Any) -> None:
+        name = "the call" if self._move.action == "call" else self._move.action
+        if self._error is not None:
+            self._tell(f"{name} raises {_describe(self._error)}.")
+        elif self._move.action == "reconcile":
+            self._tell(f"{name} reports {[each.outcome for each in answer.keys] or 'nothing'}.")
+        else:
+            self._tell(f"{name} returns {_describe(answer)}.")
+
+    # -- rules
+
+    def _judge(self, answer: object) -> None:
+        if self.charge_count > 1:
+            self._fail("moves money twice")
+        if len(self.bookings) > 1:
+            self._fail("books twice")
+        is_open = self.key_state in ("in_doubt", "pending")
+        if isinstance(self._error, _DEFECTS) and is_open and not self.delivery.has_injected:
+            self._fail(f"raises {type(self._error).__name__}, which no retry cures")
+        if isinstance(self._error, PayloadMismatch):
+            self._fail("refuses a duplicate; leave what differs between deliveries out of payload")
+        if self._has_news:
+            return
+        if self._move.action != "reconcile" and answer is not NOT_DONE:
+            self._judge_answer(answer)
+        if self.key_state == "declined" and self.charges:
+            self._fail("records a decline, although money has moved")
+        if not (is_open or self._is_lost) and self.charges != self.bookings:
+            self._fail("leaves books that differ from the provider, and no open key reports it")
+
+    def _judge_answer(self, answer: object) -> None:
+        shop = self._shop
+        if self._worker.is_payment:
+            is_success, is_decline = isinstance(answer, Paid), isinstance(answer, Declined | Reversed)
+        else:
+            may_be_decline = answer is None or bool(_DECLINE_WORDS.search(repr(answer)))
+            if shop.returns_declines is None:
+                shop.returns_declines = may_be_decline and not self.charges
+            is_success, is_decline = not (shop.returns_declines and may_be_decline), False
+        if is_success and not self.charges:
+            self._fail("reports a success, although the provider has no money")
+        if is_decline and self.charges:
+            self._fail("reports a decline, although money has moved")
+
+    def _fail(self, problem: str) -> None:
+        state = f"charges() is {self.charges}, and bookings() is {self.bookings}"
+        failure = UnsafeHandler(f"{self._worker.function.name} {problem}: {state}.", self.steps)
+        raise failure from self._error
+
+
+def _describe(value: object) -> str:
+    text = "NOT_DONE" if value is NOT_DONE else repr(value)
+    return text if len(text) <= 200 else f"{text[:200]}..."  # noqa: PLR2004 - two lines of a terminal

@@ -1,0 +1,158 @@
+"""Replaces the methods of a user's fake with ones that report each call, and finds the errors with which the fake can fail.
+
+Methods are replaced in their classes, so a `reset` that makes new instances stays watched. Every change is undone by `patches`.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import re
+import sys
+from types import FunctionType, ModuleType, SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from unittest import mock
+
+from holdfast.once.function import ONCE_ATTRIBUTE
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+    from contextlib import ExitStack
+
+Interceptor: TypeAlias = "Callable[[str, Callable[[], Any], bool], Any]"
+"""Gets the name of a call, a function that makes it, and whether it is an `async def`. It returns the call's result."""
+
+DEPTH_MAX: Final = 5
+"""How many attributes deep a method may be. `client.v1.checkout.sessions.create` needs four."""
+
+UNKNOWN_ERROR_NAME: Final = re.compile(
+    r"(?<!Connect)(?<!Connection)(?<!Pool)Time(d?O|o)ut|Connection(Error|Lost|Reset)|Network|Server(Error|Failure)"
+)
+"""The names of errors that may follow a request that took effect. A timeout while connecting may not."""
+
+REFUSAL_NAME: Final = re.compile("RateLimit|TooManyRequests|Unavailable")
+"""The names of errors that refuse one request, and say nothing about an earlier one."""
+
+_HOLDFAST: Final = "holdfast"
+
+
+class Watcher:
+    """Routes the calls of the public methods of an object or module, and of those of its public attributes, to an interceptor."""
+
+    def __init__(self, patches: ExitStack, intercept: Interceptor) -> None:
+        self._patches = patches
+        self._intercept = intercept
+        self._patched: set[tuple[int, str]] = set()
+        self._wrappers: set[object] = set()
+
+    def watch(self, subject: object, path: str, depth: int = DEPTH_MAX) -> None:
+        """Watch what `subject` has now. An attribute that is computed is watched when the handler reads it."""
+        kind = subject if isinstance(subject, type) else type(subject)
+        if isinstance(subject, mock.NonCallableMock):
+            if callable(subject):  # each mock has a class of its own
+                self._patch_method(kind, "__call__", path, depth)
+            named = {name: getattr(subject, name) for name in set(dir(subject)) - set(dir(kind))}
+            members = {name: it for name, it in named.items() if hasattr(it, "mock_calls")}
+        else:
+            for owner in filter(_is_foreign, kind.__mro__):
+                for name in vars(owner):
+                    if not name.startswith("_") or name == "__getattr__":
+                        self._patch_method(kind, name, f"{path}.{name}", depth)
+            members = dict(getattr(subject, "__dict__", ()))
+            members |= {it: getattr(subject, it, None) for it in vars(kind).get("__slots__", ())}
+        for name, value in members.items():
+            if name.startswith("_") or not _belongs_to(value, subject):
+                continue
+            if not inspect.isroutine(value):
+                self._watch_member(value, f"{path}.{name}", depth)
+            elif subject is not kind and value not in self._wrappers:
+                self._replace(subject, name, self._wrap(value, f"{path}.{name}"))
+
+    def _watch_member(self, value: object, path: str, depth: int) -> None:
+        kind = value if isinstance(value, type) else type(value)
+        is_container = isinstance(value, SimpleNamespace | ModuleType | mock.NonCallableMock)
+        if depth and (is_container or _is_foreign(kind)) and not issubclass(kind, BaseException):
+            self.watch(value, path, depth - 1)
+
+    def _patch_method(self, kind: type, name: str, path: str, depth: int) -> None:
+        if (id(kind), name) in self._patched:
+            return
+        member: Any = inspect.getattr_static(kind, name)
+        member = getattr(member, "__wrapped__", member) if member in [*self._wrappers] else member
+
+        def read(instance: object, *attribute: str) -> object:
+            value = member(instance, *attribute) if attribute else member.__get__(instance)
+            if not (attribute and attribute[0].startswith("_")):
+                self._watch_member(value, path.replace("__getattr__", "".join(attribute)), depth)
+            return value
+
+        if name == "__getattr__":
+            self._replace(kind, name, read)
+        elif isinstance(member, property):
+            self._replace(kind, name, member.getter(read))
+        elif isinstance(member, functools.cached_property):
+            self._replace(kind, name, lazy := functools.cached_property(read))
+            lazy.__set_name__(kind, name)
+        elif isinstance(member, classmethod | staticmethod):
+            self._replace(kind, name, type(member)(self._wrap(member.__func__, path)))
+        elif isinstance(member, FunctionType) and not hasattr(member, ONCE_ATTRIBUTE):
+            self._replace(kind, name, self._wrap(member, path))
+
+    def _replace(self, owner: object, name: str, value: object) -> None:
+        self._patched.add((id(owner), name))
+        self._patches.enter_context(mock.patch.object(owner, name, value))
+
+    def _wrap(self, function: Callable[..., Any], path: str) -> Callable[..., Any]:
+        @functools.wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            is_async = bool(args) and isinstance(args[0], mock.AsyncMock) and is_mock
+            return self._intercept(path, functools.partial(function, *args, **kwargs), is_async)
+
+        @functools.wraps(function)
+        async def call_async(*args: Any, **kwargs: Any) -> Any:
+            return await self._intercept(path, functools.partial(function, *args, **kwargs), True)  # noqa: FBT003
+
+        is_mock = function.__name__ == "__call__"
+        wrapper = call_async if inspect.iscoroutinefunction(function) else call
+        self._wrappers.add(wrapper)
+        return wrapper
+
+
+def _package_of(subject: object) -> str:
+    name = subject.__name__ if isinstance(subject, ModuleType) else subject.__module__
+    return str(name).partition(".")[0]
+
+
+def _is_foreign(kind: type) -> bool:
+    """Return whether a class belongs to neither the standard library nor Holdfast."""
+    return _package_of(kind) not in sys.stdlib_module_names and _package_of(kind) != _HOLDFAST
+
+
+def _belongs_to(value: object, owner: object) -> bool:
+    """Return whether an attribute is a part of its owner, rather than a handler or something that a module has imported."""
+    if isinstance(value, ModuleType):
+        return isinstance(owner, ModuleType) and value.__name__.startswith(f"{owner.__name__}.")
+    if inspect.isroutine(value) or isinstance(value, type):
+        is_imported = isinstance(owner, ModuleType) and _package_of(value) != _package_of(owner)
+        return not (is_imported or hasattr(value, ONCE_ATTRIBUTE))
+    return True
+
+
+def find_errors(subjects: Iterable[object], name: re.Pattern[str]) -> list[Exception]:
+    """Return an instance of each exception class with a matching name in the modules and packages that define `subjects`."""
+    modules = [inspect.getmodule(it) or inspect.getmodule(type(it)) for it in subjects]
+    modules += [sys.modules.get(_package_of(each)) for each in modules if each is not None]
+    classes = {
+        each: None
+        for module in modules
+        for each in (vars(module).values() if module else ())
+        if type(each) is type and issubclass(each, Exception) and name.search(each.__name__)
+    }
+    return [_build_error(each) for each in classes if _is_foreign(each)]
+
+
+def _build_error(kind: type[Exception]) -> Exception:
+    try:
+        return kind("injected by check_handler")
+    except (TypeError, AttributeError):  # its constructor needs more than a message
+        return kind.__new__(kind)

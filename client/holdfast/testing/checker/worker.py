@@ -1,0 +1,205 @@
+"""Runs a user's handler on a simulated cluster, and reports the calls that it makes.
+
+Blocking and asynchronous handlers share this code. For a blocking one no `await` suspends, so it stays on the caller's thread.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import threading
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from unittest import mock
+
+from holdfast import flows
+from holdfast.blocking import flows as blocking_flows
+from holdfast.errors import ClientClosed
+from holdfast.grant import running_grant
+from holdfast.once.function import CLIENT_ATTRIBUTE, ONCE_ATTRIBUTE, OnceFunction, unwrap_once
+from holdfast.payments.function import PaymentFunction
+from holdfast.testing.checker.delivery import Killed
+from holdfast.testing.cluster import Cluster
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+    from contextlib import ExitStack
+
+    from holdfast.testing.checker.delivery import Delivery, Role
+
+Action: TypeAlias = Literal["call", "settle", "reconcile"]
+Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
+
+BODY: Final = "the body"
+BOOK: Final = "book"
+
+_EXECUTOR_THREADS: Final = ("asyncio_", "ThreadPoolExecutor")
+"""The names of threads to which a handler may pass a call without its context. A mock server's threads have other names."""
+
+
+async def resolve(value: Any) -> Any:
+    """Return a value, or its result if it is awaitable."""
+    return await value if inspect.isawaitable(value) else value
+
+
+def run_blocking(work: Any) -> Any:
+    """Return the result of a coroutine that does not suspend."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        return end.value
+    work.close()
+    raise TypeError("the handler is a blocking function, so reset and later must be too")
+
+
+class _SuccessorCluster(Cluster):
+    """An empty cluster whose tokens exceed those of another, as after a restore, so that fenced books accept them."""
+
+    def __init__(self, earlier: _SuccessorCluster | None = None) -> None:
+        super().__init__()
+        if earlier is not None:
+            self._node.raise_token_floor(earlier.read_last_token())
+
+    def read_last_token(self) -> int:
+        return self._node.query_table(lambda machine: machine.state.last_token)
+
+
+class Worker:
+    """A handler whose functions report to a `Delivery`, and whose client leads to a simulated cluster until `patches` ends."""
+
+    def __init__(self, handler: Any, call: Callable[[Any], object], patches: ExitStack) -> None:
+        self._handler, self._call = handler, call
+        inner = unwrap_once(handler)
+        function = getattr(inner, ONCE_ATTRIBUTE, None)
+        if not isinstance(function, OnceFunction):
+            raise TypeError(
+                f"{handler!r} is no `payment` or `once` handler; pass the decorated function itself"
+            )
+        self.function: OnceFunction = function
+        self.is_async: bool = inspect.iscoroutinefunction(function.body)
+        self.is_payment: bool = isinstance(function, PaymentFunction)
+        self.can_look: bool = getattr(function, "can_find", function.has_recover)
+        self.lookup_name: str = "find" if self.is_payment else "recover"
+        self.cluster: _SuccessorCluster = _SuccessorCluster()
+        self.delivery: Delivery | None = None
+        self._leading = (inner.__self__,) if inspect.ismethod(inner) else ()
+        self._client: Any = None
+        self._own_client = getattr(inner, CLIENT_ATTRIBUTE)
+        patches.callback(setattr, self._own_client, "__dict__", vars(self._own_client))
+        replacements = {
+            "body": self._wrap(function.body, BODY),
+            "build_recover_call": self._wrap_builder(function.build_recover_call, self.lookup_name),
+        }
+        if isinstance(function, PaymentFunction):
+            replacements["build_book_call"] = self._wrap_builder(function.build_book_call, BOOK)
+        for name, value in replacements.items():
+            patches.enter_context(mock.patch.object(function, name, value))
+        # Its warnings would be about injected faults.
+        patches.enter_context(mock.patch.object(logging.getLogger("holdfast"), "disabled", new=True))
+
+    # -- the cluster
+
+    def lose_records(self) -> None:
+        """Replace the cluster with an empty one."""
+        self.cluster = _SuccessorCluster(self.cluster)
+
+    async def wait(self, seconds: float) -> None:
+        """Let virtual time pass. No client is open, so no lease is renewed meanwhile."""
+        if self.is_async:
+            await self.cluster.advance(seconds)
+        else:
+            self.cluster.advance_sync(seconds)
+
+    async def use_client(self, work: Callable[[Any], Any]) -> Any:
+        """Run `work` with a new client. The handler's own client shares its state, in case the handler takes further locks."""
+        client: Any = self.cluster.connect() if self.is_async else self.cluster.connect_sync()
+        self._own_client.__dict__ = vars(client)
+        try:
+            return await resolve(work(client))
+        finally:
+            await resolve(client.aclose() if self.is_async else client.close())
+
+    # -- the handler
+
+    def build_arguments(self) -> Arguments:
+        """Return the arguments of one delivery. No client may be open."""
+        calls: list[Arguments] = []
+        remedy = "write call=lambda handler: handler(order)"
+        try:
+            inspect.signature(self._call).bind(None)
+        except TypeError as error:
+            raise TypeError(f"call must be a function with one parameter; {remedy}") from error
+        try:
+            result = self._call(lambda *args, **kwargs: calls.append((args, kwargs)))
+        except ClientClosed as error:
+            raise TypeError(f"call has used the real handler; {remedy}") from error
+        if inspect.iscoroutine(result):
+            result.close()
+        if len(calls) != 1:
+            raise TypeError(f"call must be a plain function that calls its argument once; {remedy}")
+        return calls[0]
+
+    def find_key(self, arguments: Arguments) -> str:
+        """Return the key of a call."""
+        bound = self.function.bind_arguments((*self._leading, *arguments[0]), arguments[1])
+        return next(iter(self.function.templates.render_keys(bound)))
+
+    async def act(self, client: Any, action: Action, arguments: Arguments) -> object:
+        """Run an action, and end the transaction of the handler's SQLAlchemy session as its caller would."""
+        function, (args, kwargs) = self.function, arguments
+        session = function.transaction.find_session(
+            function.bind_arguments((*self._leading, *args), kwargs)
+        )
+        try:
+            if action == "settle":
+                result = await resolve(client.settle(self._handler, *args, **kwargs))
+            elif action == "reconcile":
+                result = await resolve(client.reconcile(self._handler))
+            else:
+                run_flow = flows.run_flow if self.is_async else blocking_flows.run_flow
+                with function.begin_call((*self._leading, *args), kwargs, client) as flow:
+                    result = await resolve(run_flow(flow, client))
+        except BaseException:
+            await resolve(session and session.rollback())
+            raise
+        await resolve(session and session.commit())
+        return result
+
+    def intercept(self, role: Role, name: str, request: Callable[[], Any], is_async: bool) -> Any:  # noqa: FBT001
+        """Make a call of a fake. Only one that the handler itself makes is a point of failure."""
+        delivery, thread = self.delivery, threading.current_thread()
+        is_own = running_grant.get(None) is not None or thread.name.startswith(_EXECUTOR_THREADS)
+        if delivery is None or delivery.callback is None or delivery.is_in_call or not is_own:
+            return request()
+        return (delivery.make_async_call if is_async else delivery.make_call)(role, name, request)
+
+    def _wrap_builder(
+        self, build: Callable[..., flows.Call], name: str
+    ) -> Callable[..., flows.Call]:
+        def build_wrapped(*given: Any) -> flows.Call:
+            call = build(*given)
+            return flows.Call(self._wrap(call.function, name), call.args, call.kwargs)
+
+        return build_wrapped
+
+    def _wrap(self, function: Callable[..., Any], name: str) -> Callable[..., Any]:
+        @functools.wraps(function)
+        async def run_async(*args: Any, **kwargs: Any) -> Any:
+            return await self._run_callback(name, lambda: resolve(function(*args, **kwargs)))
+
+        @functools.wraps(function)
+        def run(*args: Any, **kwargs: Any) -> Any:
+            async def call() -> Any:
+                return function(*args, **kwargs)
+
+            return run_blocking(self._run_callback(name, call))
+
+        return run_async if self.is_async else run
+
+    async def _run_callback(self, name: str, call: Callable[[], Awaitable[Any]]) -> Any:
+        """Run the body, the lookup or `book`. Every commit of the key's record lies between two of these, or after the last."""
+        delivery, grant = self.delivery, running_grant.get(None)
+        if delivery is None or grant is None:
+            raise Killed
+        delivery.end_session = functools.partial(self.cluster.expire, grant)
+        return await delivery.run_callback(name, call)
