@@ -180,6 +180,7 @@ class _Search:
         """Play the story without faults twice, and raise `ValueError` if the check could prove nothing."""
         counts = []
         for _ in range(2):
+            self._shop.endings.clear()
             story = Story(self._worker, self._shop)
             await story.begin()
             try:
@@ -233,7 +234,9 @@ class _Search:
     def _list_continuations(self, fault: Fault | None) -> Iterator[Move]:
         can_look, is_late = self._worker.can_look, fault is not None and fault.when == "late"
         for action in _ACTIONS:
-            if not (can_look or action == "call" or (self._worker.is_payment and action != "settle")):
+            if not (
+                can_look or action == "call" or (self._worker.is_payment and action != "settle")
+            ):
                 continue
             yield Move(action, SOON)
             if is_late:  # after a longer wait, it is a request that was not late

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from holdfast.errors import PayloadMismatch, Pending, ResultNotReadable, ResultNotStorable
@@ -79,6 +79,8 @@ class Shop:
     roll_back: Callable[[], object]
     returns_declines: bool | None = None
     """Whether a `once` handler returns its declines. The first story decides."""
+    endings: set[object] = field(default_factory=set)
+    """The settled states from which a story has been played to its end. Others that reach one stop there."""
     has_watched_lookup: bool = False
     has_unwatched_lookup: bool = False
 
@@ -102,7 +104,9 @@ class Story:
         self._key = ""
         self._misuse: str | None = None
         self._is_lost = False
-        self._has_news = False  # the provider has changed the charges, and no `settle` has asked yet
+        self._has_news = (
+            False  # the provider has changed the charges, and no `settle` has asked yet
+        )
         self._booked_at_kill: list[object] = []
         self._error: Exception | None = None
         self.charges: list[object] = []
@@ -132,6 +136,7 @@ class Story:
         again = " again" if move.action == "call" and self.steps else ""
         self._tell(f"{_WAITS[move.wait]}{what}{again}.")
         answer = await worker.use_client(lambda client: self._act(client, arguments))
+        self.key_state = worker.cluster.read_key_state(self._key)
         if self.delivery.is_dead:
             if shop.read("bookings") not in (before, self._booked_at_kill):
                 raise ImpossibleStory
@@ -151,7 +156,13 @@ class Story:
 
     async def finish(self) -> None:
         """Give the handler every chance to finish, and check that it has."""
-        await self.play(Move("call", SOON))
+        if not self._is_settled() or self.delivery.has_injected:
+            await self.play(Move("call", SOON))
+        if self._is_settled():
+            ending = (self.key_state, len(self.charges), len(self.sends) > 0, len(self._later))
+            if ending in self._shop.endings:
+                return
+            self._shop.endings.add(ending)
         for _ in range(len(self._later) if self._worker.can_look else 0):
             await self.play(Move("settle", DAYS))
         if self._has_news and self._worker.can_look:
@@ -163,6 +174,11 @@ class Story:
         is_stuck = self.charges and (is_failing or self.charges != self.bookings)
         if self.delivery.failed_callback == BOOK or (self._worker.can_look and is_stuck):
             self._fail("never finishes the payment, although nothing fails any more")
+
+    def _is_settled(self) -> bool:
+        """Return whether the key is finished, and nothing is on its way that could change it."""
+        is_unsure = self._has_news or self._is_lost or self.late_request is not None
+        return self.key_state in ("done", "declined") and not is_unsure
 
     # -- moves
 
@@ -182,7 +198,9 @@ class Story:
             self._is_lost = True
             self._tell("the store loses its records, as in a restore.")
         if move.loses_records and not worker.is_payment:  # `payment` must do without a period
-            await worker.use_client(lambda it: it.start_verification(reason="lost", operator="test"))
+            await worker.use_client(
+                lambda it: it.start_verification(reason="lost", operator="test")
+            )
 
     async def _act(self, client: Any, arguments: Arguments) -> object:
         worker, move = self._worker, self._move
@@ -196,12 +214,12 @@ class Story:
             self._error = error if isinstance(error, Exception) else None
         finally:
             worker.delivery = None
+        if worker.cluster.held():
+            raise ValueError(
+                "the handler has left a key held; call check_handler outside a transaction"
+            )
         if limit is not None and limit.expired():
             raise TimeoutError(f"the handler has not ended within {MOVE_SECONDS_MAX:g} s")
-        lock = await resolve(client.read_lock(self._key))
-        if lock.holders:
-            raise ValueError(f"{self._key!r} is still held; call check_handler outside a transaction")
-        self.key_state = lock.closed and lock.closed.by
         return answer
 
     async def _deliver_late_request(self) -> None:
@@ -235,7 +253,9 @@ class Story:
                 "calls the fake (for an HTTP mock, the SDK's client), and let charges read the fake"
             )
         elif has_charged and has_booked:
-            self._misuse = f"{point} has changed bookings too; let bookings read your books, not the provider"
+            self._misuse = (
+                f"{point} has changed bookings too; let bookings read your books, not the provider"
+            )
         elif has_charged:
             self.steps.append(f"{point} moves money.")
         elif has_booked:
@@ -297,7 +317,10 @@ class Story:
     def _judge_answer(self, answer: object) -> None:
         shop = self._shop
         if self._worker.is_payment:
-            is_success, is_decline = isinstance(answer, Paid), isinstance(answer, Declined | Reversed)
+            is_success, is_decline = (
+                isinstance(answer, Paid),
+                isinstance(answer, Declined | Reversed),
+            )
         else:
             may_be_decline = answer is None or bool(_DECLINE_WORDS.search(repr(answer)))
             if shop.returns_declines is None:

@@ -63,6 +63,10 @@ class _SuccessorCluster(Cluster):
     def read_last_token(self) -> int:
         return self._node.query_table(lambda machine: machine.state.last_token)
 
+    def read_key_state(self, key: str) -> str | None:
+        closed = self._node.query_table(lambda machine: machine.lock(key)).closed
+        return None if closed is None else closed.by
+
 
 class Worker:
     """A handler whose functions report to a `Delivery`, and whose client leads to a simulated cluster until `patches` ends."""
@@ -95,7 +99,9 @@ class Worker:
         for name, value in replacements.items():
             patches.enter_context(mock.patch.object(function, name, value))
         # Its warnings would be about injected faults.
-        patches.enter_context(mock.patch.object(logging.getLogger("holdfast"), "disabled", new=True))
+        patches.enter_context(
+            mock.patch.object(logging.getLogger("holdfast"), "disabled", new=True)
+        )
 
     # -- the cluster
 
