@@ -7,6 +7,10 @@ import itertools
 from typing import TYPE_CHECKING, Any
 
 import pytest
+
+import holdfast
+from holdfast import NOT_DONE, Declined, Paid, Processing, Reversed, current_grant
+from holdfast.testing import UnsafeHandler
 from testing.fake_shop import (
     AMOUNT,
     CardDeclined,
@@ -19,10 +23,6 @@ from testing.fake_shop import (
     Shop,
     to_outcome,
 )
-
-import holdfast
-from holdfast import NOT_DONE, Declined, Paid, Processing, Reversed, current_grant
-from holdfast.testing import UnsafeHandler
 
 if TYPE_CHECKING:
     from collections.abc import Callable

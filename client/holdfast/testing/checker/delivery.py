@@ -92,7 +92,7 @@ class Delivery:
             raise
         finally:
             self.callback = None
-            self._inject(point, None, "after")
+            self._leave(point)
         await self.observer.note_return(point, result)
         return result
 

@@ -1,6 +1,6 @@
 """`check_handler`: which stories are played, and which failure is reported.
 
-The first story has no fault, and shows the points of a call. Each fault at each point then gets a story. Many of them leave the same
+The first story has no fault, and shows the points of a call. Each fault at each point then gets a story. Many leave the same
 state, so only one for each state is continued in every way, and gets a second fault in what follows.
 """
 
@@ -24,7 +24,7 @@ from holdfast.testing.checker.story import (
     Story,
     UnsafeHandler,
 )
-from holdfast.testing.checker.watching import REFUSAL_NAME, UNKNOWN_ERROR_NAME, Watcher, find_errors
+from holdfast.testing.checker.watching import Watcher, find_errors
 from holdfast.testing.checker.worker import BODY, Worker, resolve, run_blocking
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 _ACTIONS: Final[tuple[Action, ...]] = ("call", "settle", "reconcile")
 
 
-def check_handler(  # noqa: PLR0913 - keywords that describe the fakes
+def check_handler(
     handler: Callable[..., object],
     call: Callable[[Callable[..., Any]], object],
     *,
@@ -98,10 +98,9 @@ def check_handler(  # noqa: PLR0913 - keywords that describe the fakes
 
         stages = [later] if callable(later) else list(later)
         shop = Shop(reset_and_watch, charges, bookings, stages, getattr(books, "rollback", tuple))
-        sources = (provider, worker.function.body)
-        unknown = [TimeoutError("timed out"), ConnectionResetError("reset"), *errors]
-        unknown += find_errors(sources, UNKNOWN_ERROR_NAME)
-        search = _Search(worker, shop, unknown, find_errors(sources, REFUSAL_NAME))
+        unknown, refusals = find_errors((provider, worker.function.body))
+        unknown = [TimeoutError("timed out"), ConnectionResetError("reset"), *errors, *unknown]
+        search = _Search(worker, shop, unknown, refusals)
         failure = (_run_on_new_loop if worker.is_async else run_blocking)(search.run(pays=pays))
     if failure is not None:
         raise failure.with_traceback(None)
@@ -146,6 +145,9 @@ class _Search:
         self._worker, self._shop = worker, shop
         self._unknown, self._refusals = unknown, refusals
         self._failure: UnsafeHandler | None = None
+        self._is_shortest = (
+            False  # a story has failed by its second move, where the continuations only begin
+        )
 
     async def run(self, *, pays: bool) -> UnsafeHandler | None:
         """Play the stories, and return the shortest failure among those with the fewest faults."""
@@ -159,6 +161,8 @@ class _Search:
             moves = (Move(fault=fault),)
             if (state := await self._play(moves)) is not None:
                 starts.setdefault(state[:-1], moves)
+        if self._is_shortest:
+            return self._failure
         stages = len(self._shop.later) if self._worker.can_look else 0
         advances = [(Move(), *[Move("settle", DAYS)] * count) for count in range(1, stages + 1)]
         second_faults = []
@@ -217,6 +221,7 @@ class _Search:
         except UnsafeHandler as failure:
             if self._failure is None or len(failure.steps) < len(self._failure.steps):
                 self._failure = failure
+            self._is_shortest |= story.move_count <= 2
             return None
         return state
 
@@ -226,8 +231,8 @@ class _Search:
             for error in (*errors[point.role], None):
                 yield Fault(point, "before", error)
                 yield Fault(point, "after", error)
-                if error is not None and point in state.sends:
-                    yield Fault(point, "late", error)
+            if point in state.sends:
+                yield Fault(point, "late", self._unknown[0])
             if point.role == "provider":
                 yield from (Fault(point, "before", error) for error in self._refusals)
 
@@ -252,14 +257,16 @@ class _Search:
         """Yield the faults of a continuation that the first faults do not cover."""
         is_retry = move == Move("call", SOON)
         is_advance = move == Move("settle", DAYS) and bool(self._shop.later)
-        is_last_look = move in (Move("call", DAYS), Move("reconcile", DAYS))
+        # For a payment, `reconcile` decides as a call does. Only that of `once` reopens a key.
+        is_reopening = move == Move("reconcile", DAYS) and not self._worker.is_payment
+        is_last_look = move == Move("call", DAYS) or is_reopening
         for fault in self._list_faults(state):
             point, is_refusal = fault.point, fault.error in self._refusals
             if BODY in (point.name, point.inside):
                 is_wanted = is_retry and is_refusal
             elif point.role == "provider":  # a lookup has no effect
                 is_wanted = fault.when == "before" and fault.error is not None
-                is_wanted &= is_retry or is_last_look
+                is_wanted &= is_last_look
             else:
                 is_wanted = fault.when == "after" and fault.error is None
                 is_wanted &= is_retry or is_advance

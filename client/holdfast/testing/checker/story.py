@@ -104,6 +104,7 @@ class Story:
         self._key = ""
         self._misuse: str | None = None
         self._is_lost = False
+        self._was_unbooked = False
         self._has_news = (
             False  # the provider has changed the charges, and no `settle` has asked yet
         )
@@ -112,6 +113,7 @@ class Story:
         self.charges: list[object] = []
         self.bookings: list[object] = []
         self.charge_count = 0
+        self.move_count = 0
         self.sends: list[Point] = []
         """The body's calls of the provider that were really made."""
         self.late_request: Callable[[], Any] | None = None
@@ -131,6 +133,8 @@ class Story:
         worker, shop = self._worker, self._shop
         await self._prepare(move)
         arguments, before, late = worker.build_arguments(), self.bookings, self.late_request
+        self.move_count += 1
+        self._was_unbooked = bool(self.charges and not self.bookings)
         self._move, self._key = move, worker.find_key(arguments)
         what = f"{move.action} runs" if move.action != "call" else "the handler is called"
         again = " again" if move.action == "call" and self.steps else ""
@@ -238,7 +242,7 @@ class Story:
     def note_fault(self, fault: Fault, request: Callable[[], Any] | None) -> None:
         """Record that a fault happens now."""
         self.steps.append(str(fault))
-        self._booked_at_kill = self.bookings = self._shop.read("bookings")
+        self._booked_at_kill = self.bookings
         if fault.when == "late":
             self.late_request = request
 
@@ -268,9 +272,7 @@ class Story:
         """Record that a function of the handler has returned."""
         if point.name == self._worker.lookup_name:
             is_found = result is not None and result is not NOT_DONE
-            self._shop.has_unwatched_lookup |= is_found and bool(self.charges and not self.bookings)
-        self.note_effects(None)
-        if point.name == self._worker.lookup_name:
+            self._shop.has_unwatched_lookup |= is_found and self._was_unbooked
             self.steps.append(f"{point} returns {_describe(result)}.")
             if self._move.late_arrives == "after_lookup":
                 await self._deliver_late_request()
@@ -339,4 +341,4 @@ class Story:
 
 def _describe(value: object) -> str:
     text = "NOT_DONE" if value is NOT_DONE else repr(value)
-    return text if len(text) <= 200 else f"{text[:200]}..."  # noqa: PLR2004 - two lines of a terminal
+    return text if len(text) <= 200 else f"{text[:200]}..."

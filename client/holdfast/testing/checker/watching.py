@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from unittest import mock
 
 from holdfast.once.function import ONCE_ATTRIBUTE
+from holdfast.once.undecided import is_undecided_class
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -25,13 +26,10 @@ Interceptor: TypeAlias = "Callable[[str, Callable[[], Any], bool], Any]"
 DEPTH_MAX: Final = 5
 """How many attributes deep a method may be. `client.v1.checkout.sessions.create` needs four."""
 
-UNKNOWN_ERROR_NAME: Final = re.compile(
-    r"(?<!Connect)(?<!Connection)(?<!Pool)Time(d?O|o)ut|Connection(Error|Lost|Reset)|Network|Server(Error|Failure)"
+_REFUSAL_NAME: Final = re.compile(
+    "Unavailable|Refused|Pool|Proxy|SSL|TLS|Connect(?!ion(?!Timeout))"
 )
-"""The names of errors that may follow a request that took effect. A timeout while connecting may not."""
-
-REFUSAL_NAME: Final = re.compile("RateLimit|TooManyRequests|Unavailable")
-"""The names of errors that refuse one request, and say nothing about an earlier one."""
+"""The names of errors that may prove that one request had no effect. They say nothing about an earlier one."""
 
 _HOLDFAST: Final = "holdfast"
 
@@ -110,7 +108,7 @@ class Watcher:
 
         @functools.wraps(function)
         async def call_async(*args: Any, **kwargs: Any) -> Any:
-            return await self._intercept(path, functools.partial(function, *args, **kwargs), True)  # noqa: FBT003
+            return await self._intercept(path, functools.partial(function, *args, **kwargs), True)
 
         is_mock = function.__name__ == "__call__"
         wrapper = call_async if inspect.iscoroutinefunction(function) else call
@@ -138,17 +136,24 @@ def _belongs_to(value: object, owner: object) -> bool:
     return True
 
 
-def find_errors(subjects: Iterable[object], name: re.Pattern[str]) -> list[Exception]:
-    """Return an instance of each exception class with a matching name in the modules and packages that define `subjects`."""
+def find_errors(subjects: Iterable[object]) -> tuple[list[Exception], list[Exception]]:
+    """Return the errors for an unknown outcome, and those for a refused request, from the modules and packages of `subjects`."""
     modules = [inspect.getmodule(it) or inspect.getmodule(type(it)) for it in subjects]
     modules += [sys.modules.get(_package_of(each)) for each in modules if each is not None]
     classes = {
-        each: None
+        each: is_undecided_class(each)
         for module in modules
         for each in (vars(module).values() if module else ())
-        if type(each) is type and issubclass(each, Exception) and name.search(each.__name__)
+        if issubclass(type(each), type) and issubclass(each, Exception) and _is_foreign(each)
     }
-    return [_build_error(each) for each in classes if _is_foreign(each)]
+    unknown, refusals = [], []
+    for kind, is_undecided in classes.items():
+        is_limit = re.search("RateLimit|TooManyRequests", kind.__name__)
+        if is_limit or (is_undecided and _REFUSAL_NAME.search(kind.__name__)):
+            refusals.append(_build_error(kind))
+        elif is_undecided:
+            unknown.append(_build_error(kind))
+    return unknown, refusals
 
 
 def _build_error(kind: type[Exception]) -> Exception:

@@ -171,7 +171,7 @@ class Worker:
         await resolve(session and session.commit())
         return result
 
-    def intercept(self, role: Role, name: str, request: Callable[[], Any], is_async: bool) -> Any:  # noqa: FBT001
+    def intercept(self, role: Role, name: str, request: Callable[[], Any], is_async: bool) -> Any:
         """Make a call of a fake. Only one that the handler itself makes is a point of failure."""
         delivery, thread = self.delivery, threading.current_thread()
         is_own = running_grant.get(None) is not None or thread.name.startswith(_EXECUTOR_THREADS)
