@@ -152,6 +152,13 @@ class RecoverReturnsDeclinedCharge(OnceShop):
         return NOT_DONE if charge is None else charge.id
 
 
+@wrong(NO_MONEY)
+class RecoverReturnsDeclinedStatus(RecoverReturnsDeclinedCharge):
+    def recover(self, order: str, amount: int) -> Any:
+        charge = self.look(order)
+        return NOT_DONE if charge is None else {"status": charge.status}
+
+
 @wrong(DIFFER)
 class RecoverDoesNotBook(RecoverReturnsDeclinedCharge):
     statuses = ("paid",)
@@ -242,7 +249,7 @@ class FindTakesDeclineForPaid(PaymentShop):
         return charge and Paid(charge.id)
 
 
-@wrong("pays is False|charges stays empty|no call of provider")
+@wrong("does not send")
 class FindTakesAbsenceForDecline(PaymentShop):
     def find(self, order: str, amount: int) -> Any:
         charge = self.look(order)
@@ -253,6 +260,12 @@ class FindTakesAbsenceForDecline(PaymentShop):
 class FindIsAlwaysProcessing(PaymentShop):
     def find(self, order: str, amount: int) -> Any:
         return self.look(order) and Processing()
+
+
+@wrong(STUCK)
+class FindGivesAnotherReference(PaymentShop):
+    def find(self, order: str, amount: int) -> Any:
+        return self.look(order) and Paid(order)
 
 
 @wrong("TypeError")
@@ -419,8 +432,7 @@ for kind, statuses in [
 @pytest.mark.parametrize("name", WRONG)
 def test_wrong_handler_is_found(hf: holdfast.Client, name: str) -> None:
     shop, problem = WRONG[name]
-    expected = ValueError if shop is FindTakesAbsenceForDecline else UnsafeHandler
-    with pytest.raises(expected) as raised:
+    with pytest.raises(UnsafeHandler) as raised:
         shop().check(hf)
     assert raised.match(rf"\A.*({problem})")
 

@@ -77,7 +77,7 @@ class Delivery:
     callback: str | None = None
     """The name of the handler's function that is running."""
     failed_callback: str | None = None
-    is_in_call: bool = False
+    open_calls: int = 0
     is_dead: bool = False
     has_injected: bool = False
 
@@ -97,7 +97,7 @@ class Delivery:
         return result
 
     def make_call(self, role: Role, name: str, request: Callable[[], Any]) -> Any:
-        """Make a call of a fake that is no `async def`. It may still return a coroutine."""
+        """Make a call of a fake. If it returns a coroutine, the call ends with that."""
         point, result = self._enter(role, name, request), None
         try:
             with self.unwatched():
@@ -107,18 +107,14 @@ class Delivery:
                 self._leave(point)
         return self._await_call(point, result) if inspect.iscoroutine(result) else result
 
-    async def make_async_call(self, role: Role, name: str, request: Callable[[], Any]) -> Any:
-        """Make a call of a fake's `async def`."""
-        return await self._await_call(self._enter(role, name, request), request())
-
     @contextlib.contextmanager
     def unwatched(self) -> Iterator[None]:
         """Let calls pass that a fake makes itself, or a reader."""
-        outer, self.is_in_call = self.is_in_call, True
+        self.open_calls += 1
         try:
             yield
         finally:
-            self.is_in_call = outer
+            self.open_calls -= 1
 
     async def _await_call(self, point: Point, result: Awaitable[Any]) -> Any:
         try:

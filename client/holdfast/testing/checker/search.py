@@ -156,9 +156,9 @@ class _Search:
             plain = await self._play_without_faults(pays=pays)
         except UnsafeHandler as failure:
             return failure
-        starts = {plain[:-1]: (Move(),)}
+        starts: dict[object, tuple[Move, ...]] = {plain[:-1]: (Move(),)}
         for fault in self._list_faults(plain):
-            moves = (Move(fault=fault),)
+            moves: tuple[Move, ...] = (Move(fault=fault),)
             if (state := await self._play(moves)) is not None:
                 starts.setdefault(state[:-1], moves)
         if self._is_shortest:
@@ -182,24 +182,25 @@ class _Search:
 
     async def _play_without_faults(self, *, pays: bool) -> _State:
         """Play the story without faults twice, and raise `ValueError` if the check could prove nothing."""
-        counts = []
-        for _ in range(2):
+        for is_repeat in (False, True):
             self._shop.endings.clear()
             story = Story(self._worker, self._shop)
             await story.begin()
             try:
                 await story.play(Move())
                 state = _summarize(story)
+                if state.points and all(each.name != BODY for each in state.points):
+                    story.fail("does not send a new payment")
                 await story.finish()
             except UnsafeHandler as failure:
-                if counts:
+                if is_repeat:
                     raise ValueError(
                         f"a run without faults passes once, and then fails; reset must undo all of a run:\n{failure}"
                     ) from None
                 raise
-            counts.append(story.charge_count)
+            self._shop.returns_declines = bool(self._shop.returns_declines)
             if not story.sends or bool(story.charge_count) is not pays:
-                raise ValueError(_explain_misuse(story, is_repeat=len(counts) > 1))
+                raise ValueError(_explain_misuse(story, is_repeat=is_repeat))
         return state
 
     async def _play(self, moves: Sequence[Move]) -> _State | None:

@@ -6,11 +6,11 @@ import asyncio
 import contextlib
 import re
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, NoReturn
 
 from holdfast.errors import PayloadMismatch, Pending, ResultNotReadable, ResultNotStorable
 from holdfast.once.flow import NOT_DONE
-from holdfast.payments.outcomes import Declined, Paid, Reversed
+from holdfast.payments.outcomes import Declined, Paid, Processing, Reversed
 from holdfast.testing.checker.delivery import Delivery, Fault, Killed, Point
 from holdfast.testing.checker.worker import BODY, BOOK, resolve
 
@@ -109,6 +109,7 @@ class Story:
             False  # the provider has changed the charges, and no `settle` has asked yet
         )
         self._booked_at_kill: list[object] = []
+        self._answer: object = NOT_DONE
         self._error: Exception | None = None
         self.charges: list[object] = []
         self.bookings: list[object] = []
@@ -139,7 +140,7 @@ class Story:
         what = f"{move.action} runs" if move.action != "call" else "the handler is called"
         again = " again" if move.action == "call" and self.steps else ""
         self._tell(f"{_WAITS[move.wait]}{what}{again}.")
-        answer = await worker.use_client(lambda client: self._act(client, arguments))
+        self._answer = answer = await worker.use_client(lambda client: self._act(client, arguments))
         self.key_state = worker.cluster.read_key_state(self._key)
         if self.delivery.is_dead:
             if shop.read("bookings") not in (before, self._booked_at_kill):
@@ -174,10 +175,11 @@ class Story:
         await self.play(Move("call", DAYS))
         self._has_news = False
         self._judge(NOT_DONE)
-        is_failing = self._error is not None and not isinstance(self._error, Pending)
-        is_stuck = self.charges and (is_failing or self.charges != self.bookings)
+        is_waiting = isinstance(self._error or self._answer, Pending | Processing)
+        is_finished = self._error is None and self.key_state == "done"
+        is_stuck = self.charges and not (is_finished or (is_waiting and self.bookings))
         if self.delivery.failed_callback == BOOK or (self._worker.can_look and is_stuck):
-            self._fail("never finishes the payment, although nothing fails any more")
+            self.fail("never finishes the payment, although nothing fails any more")
 
     def _is_settled(self) -> bool:
         """Return whether the key is finished, and nothing is on its way that could change it."""
@@ -299,22 +301,22 @@ class Story:
 
     def _judge(self, answer: object) -> None:
         if self.charge_count > 1:
-            self._fail("moves money twice")
+            self.fail("moves money twice")
         if len(self.bookings) > 1:
-            self._fail("books twice")
+            self.fail("books twice")
         is_open = self.key_state in ("in_doubt", "pending")
         if isinstance(self._error, _DEFECTS) and is_open and not self.delivery.has_injected:
-            self._fail(f"raises {type(self._error).__name__}, which no retry cures")
+            self.fail(f"raises {type(self._error).__name__}, which no retry cures")
         if isinstance(self._error, PayloadMismatch):
-            self._fail("refuses a duplicate; leave what differs between deliveries out of payload")
+            self.fail("refuses a duplicate; leave what differs between deliveries out of payload")
         if self._has_news:
             return
         if self._move.action != "reconcile" and answer is not NOT_DONE:
             self._judge_answer(answer)
         if self.key_state == "declined" and self.charges:
-            self._fail("records a decline, although money has moved")
+            self.fail("records a decline, although money has moved")
         if not (is_open or self._is_lost) and self.charges != self.bookings:
-            self._fail("leaves books that differ from the provider, and no open key reports it")
+            self.fail("leaves books that differ from the provider, and no open key reports it")
 
     def _judge_answer(self, answer: object) -> None:
         shop = self._shop
@@ -329,11 +331,12 @@ class Story:
                 shop.returns_declines = may_be_decline and not self.charges
             is_success, is_decline = not (shop.returns_declines and may_be_decline), False
         if is_success and not self.charges:
-            self._fail("reports a success, although the provider has no money")
+            self.fail("reports a success, although the provider has no money")
         if is_decline and self.charges:
-            self._fail("reports a decline, although money has moved")
+            self.fail("reports a decline, although money has moved")
 
-    def _fail(self, problem: str) -> None:
+    def fail(self, problem: str) -> NoReturn:
+        """Raise `UnsafeHandler` with the steps so far."""
         state = f"charges() is {self.charges}, and bookings() is {self.bookings}"
         failure = UnsafeHandler(f"{self._worker.function.name} {problem}: {state}.", self.steps)
         raise failure from self._error

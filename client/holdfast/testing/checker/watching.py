@@ -5,6 +5,7 @@ Methods are replaced in their classes, so a `reset` that makes new instances sta
 
 from __future__ import annotations
 
+import enum
 import functools
 import inspect
 import re
@@ -20,8 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from contextlib import ExitStack
 
-Interceptor: TypeAlias = "Callable[[str, Callable[[], Any], bool], Any]"
-"""Gets the name of a call, a function that makes it, and whether it is an `async def`. It returns the call's result."""
+Interceptor: TypeAlias = "Callable[[str, Callable[[], Any]], Any]"
+"""Gets the name of a call and a function that makes it, and returns the call's result."""
 
 DEPTH_MAX: Final = 5
 """How many attributes deep a method may be. `client.v1.checkout.sessions.create` needs four."""
@@ -31,7 +32,7 @@ _REFUSAL_NAME: Final = re.compile(
 )
 """The names of errors that may prove that one request had no effect. They say nothing about an earlier one."""
 
-_HOLDFAST: Final = "holdfast"
+_DATA_CLASSES: Final = (BaseException, enum.Enum)
 
 
 class Watcher:
@@ -41,6 +42,7 @@ class Watcher:
         self._patches = patches
         self._intercept = intercept
         self._patched: set[tuple[int, str]] = set()
+        self._classes: set[int] = set()
         self._wrappers: set[object] = set()
 
     def watch(self, subject: object, path: str, depth: int = DEPTH_MAX) -> None:
@@ -53,30 +55,34 @@ class Watcher:
             members = {name: it for name, it in named.items() if hasattr(it, "mock_calls")}
         else:
             for owner in filter(_is_foreign, kind.__mro__):
-                for name in vars(owner):
+                for name, value in list(vars(owner).items()):
                     if not name.startswith("_") or name == "__getattr__":
                         self._patch_method(kind, name, f"{path}.{name}", depth)
-            members = dict(getattr(subject, "__dict__", ()))
+                    if not name.startswith("_") and not hasattr(type(value), "__get__"):
+                        self._watch_member(value, f"{path}.{name}", depth)
+            members = {} if subject is kind else dict(getattr(subject, "__dict__", ()))
             members |= {it: getattr(subject, it, None) for it in vars(kind).get("__slots__", ())}
         for name, value in members.items():
             if name.startswith("_") or not _belongs_to(value, subject):
                 continue
             if not inspect.isroutine(value):
                 self._watch_member(value, f"{path}.{name}", depth)
-            elif subject is not kind and value not in self._wrappers:
+            elif value not in self._wrappers:
                 self._replace(subject, name, self._wrap(value, f"{path}.{name}"))
 
     def _watch_member(self, value: object, path: str, depth: int) -> None:
         kind = value if isinstance(value, type) else type(value)
         is_container = isinstance(value, SimpleNamespace | ModuleType | mock.NonCallableMock)
-        if depth and (is_container or _is_foreign(kind)) and not issubclass(kind, BaseException):
+        if value is kind and id(kind) in self._classes:
+            return
+        if depth and (is_container or _is_foreign(kind)) and not issubclass(kind, _DATA_CLASSES):
+            self._classes.add(id(kind))
             self.watch(value, path, depth - 1)
 
     def _patch_method(self, kind: type, name: str, path: str, depth: int) -> None:
         if (id(kind), name) in self._patched:
             return
         member: Any = inspect.getattr_static(kind, name)
-        member = getattr(member, "__wrapped__", member) if member in [*self._wrappers] else member
 
         def read(instance: object, *attribute: str) -> object:
             value = member(instance, *attribute) if attribute else member.__get__(instance)
@@ -103,14 +109,12 @@ class Watcher:
     def _wrap(self, function: Callable[..., Any], path: str) -> Callable[..., Any]:
         @functools.wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
-            is_async = bool(args) and isinstance(args[0], mock.AsyncMock) and is_mock
-            return self._intercept(path, functools.partial(function, *args, **kwargs), is_async)
+            return self._intercept(path, functools.partial(function, *args, **kwargs))
 
         @functools.wraps(function)
         async def call_async(*args: Any, **kwargs: Any) -> Any:
-            return await self._intercept(path, functools.partial(function, *args, **kwargs), True)
+            return await call(*args, **kwargs)
 
-        is_mock = function.__name__ == "__call__"
         wrapper = call_async if inspect.iscoroutinefunction(function) else call
         self._wrappers.add(wrapper)
         return wrapper
@@ -123,7 +127,8 @@ def _package_of(subject: object) -> str:
 
 def _is_foreign(kind: type) -> bool:
     """Return whether a class belongs to neither the standard library nor Holdfast."""
-    return _package_of(kind) not in sys.stdlib_module_names and _package_of(kind) != _HOLDFAST
+    package = _package_of(kind)
+    return package not in sys.stdlib_module_names and package != "holdfast"
 
 
 def _belongs_to(value: object, owner: object) -> bool:

@@ -171,13 +171,13 @@ class Worker:
         await resolve(session and session.commit())
         return result
 
-    def intercept(self, role: Role, name: str, request: Callable[[], Any], is_async: bool) -> Any:
+    def intercept(self, role: Role, name: str, request: Callable[[], Any]) -> Any:
         """Make a call of a fake. Only one that the handler itself makes is a point of failure."""
         delivery, thread = self.delivery, threading.current_thread()
         is_own = running_grant.get(None) is not None or thread.name.startswith(_EXECUTOR_THREADS)
-        if delivery is None or delivery.callback is None or delivery.is_in_call or not is_own:
+        if delivery is None or delivery.callback is None or delivery.open_calls or not is_own:
             return request()
-        return (delivery.make_async_call if is_async else delivery.make_call)(role, name, request)
+        return delivery.make_call(role, name, request)
 
     def _wrap_builder(
         self, build: Callable[..., flows.Call], name: str

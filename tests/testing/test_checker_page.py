@@ -1,0 +1,34 @@
+"""docs/guide/checking-a-handler.md: its test fails with the story on the page, and passes with the page's correction."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from holdfast.testing import UnsafeHandler
+
+PAGE = (Path(__file__).parents[2] / "docs" / "guide" / "checking-a-handler.md").read_text()
+PROGRAM, STORY = re.findall(r"```\w+\n(.*?)\n```", PAGE, re.DOTALL)
+
+pytestmark = pytest.mark.slow
+
+
+def run_test(program: str, address: str) -> None:
+    names: dict[str, Any] = {"__name__": "test_collect"}
+    exec(program.replace("http://127.0.0.1:7601", address), names)  # noqa: S102 - the page's own code
+    with names["hf"]:
+        names["test_collect"]()
+
+
+def test_handler_on_the_page_fails_with_the_story_on_the_page(production: str) -> None:
+    with pytest.raises(UnsafeHandler) as raised:
+        run_test(PROGRAM, production)
+    assert str(raised.value) == STORY
+
+
+def test_handler_on_the_page_passes_with_the_correction(production: str) -> None:
+    (correction,) = re.findall(r"Add `(.*?)` to the condition", PAGE)
+    run_test(PROGRAM.replace("holdfast.Paid):", f"holdfast.Paid) {correction}:"), production)
