@@ -221,6 +221,33 @@ def test_calls_of_each_kind_of_fake_are_made_late(hf: holdfast.Client, build: An
 
 
 @pytest.mark.slow
+def test_lazily_exported_class_and_error_of_stripe_are_used(hf: holdfast.Client) -> None:
+    import stripe
+
+    class Transport(stripe.HTTPClient):
+        name = "fake"
+
+        def request(self, method: str, url: str, headers: Any, *_: Any, **__: Any) -> Any:
+            charge = shop.provider.charge("o-1", AMOUNT, headers["Idempotency-Key"])
+            return f'{{"object": "payment_intent", "id": "{charge.id}"}}', 200, {}
+
+    class Declining(PaymentShop):
+        def collect(self, order: str, amount: int) -> Any:
+            key = current_grant().idempotency_key
+            try:
+                return Paid(stripe.PaymentIntent.create(api_key="test", idempotency_key=key).id)
+            except stripe.StripeError:
+                return Declined("error")
+
+    shop, story = Declining(), r"PaymentIntent\.create in the body raises APIConnectionError after"
+    with (
+        mock.patch.multiple(stripe, default_http_client=Transport(), enable_telemetry=False),
+        pytest.raises(UnsafeHandler, match=story),
+    ):
+        shop.check(hf, provider=stripe)
+
+
+@pytest.mark.slow
 def test_given_error_is_injected(hf: holdfast.Client) -> None:
     class Hiccup(Exception):
         pass
@@ -277,6 +304,36 @@ def test_sqlite_books_of_the_calling_thread_pass(hf: holdfast.Client) -> None:
         InSqlite().check(
             hf, books=db, bookings=lambda: [row[0] for row in db.execute("SELECT amount FROM paid")]
         )
+
+
+@pytest.mark.slow
+def test_session_commits_after_each_call_and_rolls_back_after_a_kill(hf: holdfast.Client) -> None:
+    from sqlalchemy import create_engine, text
+    from sqlalchemy.orm import scoped_session, sessionmaker
+
+    engine = create_engine("sqlite://")
+    session = scoped_session(sessionmaker(engine))
+
+    class InSession(OnceShop):
+        options = {"transaction": session}  # noqa: RUF012
+
+        def reset(self) -> None:
+            super().reset()
+            session.execute(text("DROP TABLE IF EXISTS paid"))
+            session.execute(text("CREATE TABLE paid (id UNIQUE, amount)"))
+            session.commit()
+
+        def add_row(self, order: str, amount: int) -> None:
+            row = {"id": order, "amount": amount}
+            session.execute(text("INSERT OR IGNORE INTO paid VALUES (:id, :amount)"), row)
+
+    try:
+        InSession().check(
+            hf, bookings=lambda: session.scalars(text("SELECT amount FROM paid")).all()
+        )
+    finally:
+        session.remove()
+        engine.dispose()
 
 
 # -- checks that would prove nothing

@@ -98,9 +98,7 @@ def check_handler(
 
         stages = [later] if callable(later) else list(later)
         shop = Shop(reset_and_watch, charges, bookings, stages, getattr(books, "rollback", tuple))
-        unknown, refusals = find_errors((provider, worker.function.body))
-        unknown = [TimeoutError("timed out"), ConnectionResetError("reset"), *errors, *unknown]
-        search = _Search(worker, shop, unknown, refusals)
+        search = _Search(worker, shop, provider, errors)
         failure = (_run_on_new_loop if worker.is_async else run_blocking)(search.run(pays=pays))
     if failure is not None:
         raise failure.with_traceback(None)
@@ -140,10 +138,11 @@ class _Search:
     """The stories of one check, and the shortest failure so far."""
 
     def __init__(
-        self, worker: Worker, shop: Shop, unknown: list[Exception], refusals: list[Exception]
+        self, worker: Worker, shop: Shop, provider: object, errors: Sequence[Exception]
     ) -> None:
-        self._worker, self._shop = worker, shop
-        self._unknown, self._refusals = unknown, refusals
+        self._worker, self._shop, self._provider = worker, shop, provider
+        self._unknown = [TimeoutError("timed out"), ConnectionResetError("reset"), *errors]
+        self._refusals: list[Exception] = []
         self._failure: UnsafeHandler | None = None
         self._is_shortest = (
             False  # a story has failed by its second move, where the continuations only begin
@@ -156,6 +155,9 @@ class _Search:
             plain = await self._play_without_faults(pays=pays)
         except UnsafeHandler as failure:
             return failure
+        # Only now, because an SDK may import its errors at its first call.
+        unknown, self._refusals = find_errors((self._provider, self._worker.function.body))
+        self._unknown += unknown
         starts: dict[object, tuple[Move, ...]] = {plain[:-1]: (Move(),)}
         for fault in self._list_faults(plain):
             moves: tuple[Move, ...] = (Move(fault=fault),)

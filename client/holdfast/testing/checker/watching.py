@@ -62,6 +62,8 @@ class Watcher:
                         self._watch_member(value, f"{path}.{name}", depth)
             members = {} if subject is kind else dict(getattr(subject, "__dict__", ()))
             members |= {it: getattr(subject, it, None) for it in vars(kind).get("__slots__", ())}
+        if isinstance(subject, ModuleType) and "__getattr__" in members:
+            self._patch_method(subject, "__getattr__", f"{path}.__getattr__", depth)
         for name, value in members.items():
             if name.startswith("_") or not _belongs_to(value, subject):
                 continue
@@ -79,15 +81,16 @@ class Watcher:
             self._classes.add(id(kind))
             self.watch(value, path, depth - 1)
 
-    def _patch_method(self, kind: type, name: str, path: str, depth: int) -> None:
+    def _patch_method(self, kind: Any, name: str, path: str, depth: int) -> None:
         if (id(kind), name) in self._patched:
             return
         member: Any = inspect.getattr_static(kind, name)
 
-        def read(instance: object, *attribute: str) -> object:
-            value = member(instance, *attribute) if attribute else member.__get__(instance)
-            if not (attribute and attribute[0].startswith("_")):
-                self._watch_member(value, path.replace("__getattr__", "".join(attribute)), depth)
+        def read(*given: Any) -> object:
+            is_dynamic = name == "__getattr__"
+            value = member(*given) if is_dynamic else member.__get__(*given)
+            if not (attribute := given[-1] if is_dynamic else name).startswith("_"):
+                self._watch_member(value, path.removesuffix(name) + attribute, depth)
             return value
 
         if name == "__getattr__":
@@ -145,20 +148,27 @@ def find_errors(subjects: Iterable[object]) -> tuple[list[Exception], list[Excep
     """Return the errors for an unknown outcome, and those for a refused request, from the modules and packages of `subjects`."""
     modules = [inspect.getmodule(it) or inspect.getmodule(type(it)) for it in subjects]
     modules += [sys.modules.get(_package_of(each)) for each in modules if each is not None]
-    classes = {
-        each: is_undecided_class(each)
-        for module in modules
-        for each in (vars(module).values() if module else ())
-        if issubclass(type(each), type) and issubclass(each, Exception) and _is_foreign(each)
-    }
+    classes: dict[type[Exception], None] = {}
+    waiting = [Exception]
+    while waiting:  # `vars` of a module would miss what it exports lazily, as stripe does
+        waiting += (kind := waiting.pop()).__subclasses__()
+        if _is_foreign(kind) and any(_exports(each, kind) for each in modules if each is not None):
+            classes[kind] = None
     unknown, refusals = [], []
-    for kind, is_undecided in classes.items():
+    for kind in sorted(classes, key=lambda each: each.__name__):
+        is_undecided = is_undecided_class(kind)
         is_limit = re.search("RateLimit|TooManyRequests", kind.__name__)
         if is_limit or (is_undecided and _REFUSAL_NAME.search(kind.__name__)):
             refusals.append(_build_error(kind))
         elif is_undecided:
             unknown.append(_build_error(kind))
     return unknown, refusals
+
+
+def _exports(module: ModuleType, kind: type) -> bool:
+    if _package_of(kind) == _package_of(module):
+        return getattr(module, kind.__name__, None) is kind
+    return vars(module).get(kind.__name__) is kind
 
 
 def _build_error(kind: type[Exception]) -> Exception:
