@@ -42,7 +42,7 @@ install: $(VENV)/.ready-to-run ## make .venv with the command, the server and th
 
 setup: $(VENV)/.ready-with-servers ## the same, with everything that tests and checks need
 
-demo: $(VENV)/.ready-to-run ## run payments through `once` under faults; compare provider and ledger (MESSAGES=file)
+demo: $(VENV)/.ready-to-run ## run payments through `payment` under faults; compare provider and ledger (MESSAGES=file)
 	$(BIN)/holdfast demo $(if $(MESSAGES),--messages "$(MESSAGES)") $(ARGS)
 
 test: $(VENV)/.ready-to-develop ## the fast tier: three minutes at most, and only Python (ARGS="-k name" for some of it)

@@ -22,6 +22,7 @@ import holdfast
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_jepsen.live import namespaces
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
+from holdfast_ledger import Ledger
 from kit.command import holdfast_command, run_for_json
 from kit.waiting import until
 
@@ -69,17 +70,13 @@ class Provider:
         self.charges = []
 
     def charge(self, payment, amount, idempotency_key):
-        self.charges.append({"payment": payment, "amount": amount})
+        self.charges.append({"id": f"ch-{payment}", "payment": payment, "status": "succeeded"})
         if payment.startswith("lost"):
             raise TimeoutError(idempotency_key)
         return self.charges[-1]
 
     def find(self, payment):
         return next((each for each in self.charges if each["payment"] == payment), None)
-
-
-class CardDeclined(Exception):
-    pass
 
 
 def source(bundle, monkeypatch):
@@ -91,17 +88,18 @@ def source(bundle, monkeypatch):
 
 def work_as_the_guide_does():
     provider = Provider()
-    (handler,) = re.findall(r"```python\n([^`]*@hf\.once[^`]*)```", README)
-    with holdfast.connect_sync(timeout=60) as hf:
-        names = {"hf": hf, "holdfast": holdfast, "provider": provider, "CardDeclined": CardDeclined}
+    (handler,) = re.findall(r"```python\n([^`]*@hf\.payment[^`]*)```", README)
+    with holdfast.connect_sync(timeout=60) as hf, Ledger("sqlite://") as ledger:
+        names = {"hf": hf, "holdfast": holdfast, "provider": provider, "ledger": ledger}
         exec(compile(handler, "README.md", "exec", dont_inherit=True), names)  # noqa: S102 - our own page
         collect = names["collect"]
-        assert collect("p", "ann", 5) == collect("p", "ann", 5) == provider.find("p")
+        assert collect("p", "ann", 5) == collect("p", "ann", 5) == holdfast.Paid("ch-p")
         for payment in ("lost-1", "lost-2"):
             with pytest.raises(TimeoutError):
                 collect(payment, "ann", 7)
-        assert hf.settle(collect, "lost-1", "ann", 7) == provider.find("lost-1")
+        assert hf.settle(collect, "lost-1", "ann", 7) == holdfast.Paid("ch-lost-1")
         assert list(hf.reconcile(collect, older_than=0).settled) == ["payments/lost-2/collect"]
+        assert ledger.balances()["revenue", "EUR"] == 5 + 7 + 7
     assert [each["payment"] for each in provider.charges] == ["p", "lost-1", "lost-2"]
 
 

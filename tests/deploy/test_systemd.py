@@ -111,6 +111,6 @@ def test_example_cluster_config_loads_with_the_secret_file_of_the_systemd_unit(
     assert config.warnings == ()
     assert str(config.data_dir) == "/var/lib/" + Unit()["Service"]["StateDirectory"]
     workers, _operators = config.access.identities
-    for key in ("payments/7/collect", "customers/7"):  # the keys of the README's handler
+    for key in ("payments/7/collect", "customers/7"):  # a payment's key, and its customer's lock
         assert workers.can_access(Right.ACQUIRE, key)
         assert workers.can_access(Right.READ, key)

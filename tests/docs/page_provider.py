@@ -15,12 +15,14 @@ class CardDeclined(Exception):
 class Provider:
     """Records every charge and refund. `failure_point` is called before and after money moves.
 
-    It refuses the next request for each payment in `refusing`. A debit has `debit_status` until `decide_debits`.
+    It refuses the next request for each payment in `refusing`: it raises `CardDeclined`, or with `lists_refusals` it records and
+    returns a failed transfer. A debit has `debit_status` until `decide_debits`.
     """
 
     def __init__(self, failure_point: Callable[[str], None] = lambda _: None) -> None:
         self.transfers: list[dict[str, Any]] = []
         self.refusing: set[str] = set()
+        self.lists_refusals = False
         self.debit_status = "processing"
         self._failure_point = failure_point
 
@@ -41,7 +43,7 @@ class Provider:
     def decide_debits(self, status: str) -> None:
         for each in self.transfers:
             if each["status"] == "processing":
-                each["status"] = status
+                each |= {"status": status, "code": "no_funds" if status == "failed" else None}
 
     def refund(
         self, payment: str, refund_id: str, amount: int, **_options: object
@@ -61,7 +63,9 @@ class Provider:
         self._failure_point("before the provider moved money")
         if payment in self.refusing and status != "processing":
             self.refusing.remove(payment)
-            raise CardDeclined(payment)
+            if not self.lists_refusals:
+                raise CardDeclined(payment)
+            status, fields["code"] = "failed", "card_declined"
         name = f"psp-{len(self.transfers) + 1}"
         self.transfers.append({"id": name, "payment": payment, "status": status, **fields})
         self._failure_point("after the provider moved money")

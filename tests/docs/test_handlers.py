@@ -1,8 +1,8 @@
 """Every payment handler in the Markdown files survives a failure after each of its statements.
 
 The first delivery fails at one point, the second at any point of the recovery or not at all, and two more run undisturbed. The
-provider ignores idempotency keys, and its books decide. A handler that catches a refusal also meets one, and a debit
-also succeeds or fails later. New handlers are found and run automatically (`page_handlers.py`).
+provider ignores idempotency keys, and its books decide. A handler that expects a refusal also meets one, a debit
+also succeeds or fails later, and a transfer is also returned. New handlers are found and run automatically (`page_handlers.py`).
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import inspect
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +44,7 @@ WITH_HANDLERS = {"README.md"} | {
 FAILURES = ("exception", "shutdown", "kill")
 AMOUNT = 1999
 INTERRUPTED, IN_DOUBT, PENDING, DECLINED = object(), object(), object(), object()
+OUTCOMES = {holdfast.Processing: PENDING, holdfast.Declined: DECLINED, holdfast.Reversed: DECLINED}
 
 
 class Killed(BaseException):
@@ -60,6 +62,9 @@ class Trial:
         self.payments = 0
         self.is_refusing = False
         self.provider = Provider(self.failure_point)
+        self.provider.lists_refusals = handler.mentions("Declined(") and not handler.mentions(
+            "CardDeclined"
+        )
         self.ledger = stack.enter_context(Ledger("sqlite://"))
         self.runner = stack.enter_context(asyncio.Runner())
         address = f"memory://{uuid.uuid4().hex}"
@@ -69,6 +74,7 @@ class Trial:
             stack.callback(lambda: self.runner.run(hf.aclose()))
         else:
             hf = stack.enter_context(holdfast.connect_sync(address))
+        self.hf = hf
         self.session = None
         if handler.mentions("Session"):
             engine = create_engine("sqlite://", poolclass=StaticPool)
@@ -136,7 +142,8 @@ class Trial:
         try:
             with nullcontext() if self.session is None else self.session.begin():
                 result = call(self.function, message | self.arguments)
-            return self.runner.run(result) if self.handler.is_async else result
+            result = self.runner.run(result) if self.handler.is_async else result
+            return OUTCOMES.get(type(result), result)
         except holdfast.InDoubt:
             return IN_DOUBT
         except holdfast.Pending:
@@ -185,23 +192,42 @@ class Trial:
                 booked = self.session.scalars(sql_text("SELECT id FROM paid")).all()
             assert payment in booked, f"not booked: {story}"
         if self.handler.mentions("ledger."):
-            bookings = (self.ledger.refunds if is_refund else self.ledger.captures)(payment)
-            booked = [each.amount for each in bookings if not each.reversed]
-            assert booked == paid, f"not booked as paid: {story}"
+            assert self.list_booked(payment) == paid, f"not booked as paid: {story}"
+            if paid and self.handler.mentions("'returned'"):
+                sent[0]["status"] = "returned"
+                call(self.function, message, partial(self.hf.settle, self.function))
+                assert self.list_booked(payment) == [], f"not reversed: {story}"
         return points
 
+    def list_booked(self, payment: str) -> list[int]:
+        is_refund = self.handler.mentions("provider.refund")
+        bookings = (self.ledger.refunds if is_refund else self.ledger.captures)(payment)
+        return [each.amount for each in bookings if not each.reversed]
 
-def call(function: Any, values: dict[str, Any]) -> Any:
-    """Call a function or a Celery task with those of `values` that it takes."""
+    def run_refunds_that_the_ledger_refuses(self) -> None:
+        """Deliver a refund that exceeds its payment, and one whose booking is reversed while its key has no record."""
+        order = {"payment": "refused", "customer": "1234", "amount": AMOUNT, "currency": "EUR"}
+        self.ledger.capture("setup", **order, fence=1)
+        self.ledger.refund("setup", **order, refund_id="reversed", fence=1)
+        self.ledger.reverse_refund("setup", payment="refused", refund_id="reversed", fence=1)
+        for fields in ({"refund_id": "reversed"}, {"refund_id": "large", "amount": AMOUNT + 1}):
+            self.deliver_until_decided(order | fields, None)
+            assert not self.provider.transfers, f"paid although refused: {self.handler}, {fields}"
+
+
+def call(function: Any, values: dict[str, Any], caller: Any = None) -> Any:
+    """Call a function or a Celery task, or else `caller`, with those of `values` that the function takes."""
     parameters = inspect.signature(getattr(function, "run", function)).parameters
-    return function(**{name: values[name] for name in parameters if name in values})
+    return (caller or function)(**{name: values[name] for name in parameters if name in values})
 
 
 def check(handler: Handler, failure: str) -> None:
     with ExitStack() as stack:
         trial = Trial(handler, failure, stack)
         scenarios = [(False, "succeeded")]
-        if handler.mentions("except CardDeclined"):
+        if handler.mentions("except RefundRefused"):
+            trial.run_refunds_that_the_ledger_refuses()
+        if handler.mentions("except CardDeclined") or trial.provider.lists_refusals:
             scenarios += [(True, "succeeded")]
         if handler.mentions("provider.debit"):
             scenarios += [(False, "processing"), (True, "processing")]
@@ -261,15 +287,19 @@ def test_payment_example_without_the_once_decorator_charges_twice_after_a_failur
 @pytest.mark.parametrize(
     ("right", "wrong", "finding"),
     [
-        ("final=(CardDeclined,)", "no_effect=(TimeoutError,)", "paid twice"),
-        ("NOT_DONE\n    book(payment, customer, amount, charge)", "NOT_DONE", "not booked"),
-        ("return holdfast.NOT_DONE", "return {}", "never paid"),
+        (
+            "provider.find(payment)",
+            "ledger.payment(payment) and provider.find(payment)",
+            "paid twice",
+        ),
+        ("return None if charge is None", "return Paid('x') if charge is None", "never paid"),
+        ("if isinstance(outcome, Paid):", "if isinstance(outcome, Processing):", "not booked"),
+        ("ledger.reverse_capture(grant, payment=payment, exist_ok=True)", "pass", "not reversed"),
     ],
 )
 def test_checker_detects_a_bug_planted_in_a_payment_example_from_the_docs(
     right: str, wrong: str, finding: str
 ) -> None:
-    """Each of these edits passes when nothing fails."""
     handler = find_handlers("edited", PAGES["docs/guide/ledger.md"].replace(right, wrong))[0]
     with pytest.raises(AssertionError, match=finding):
         check(handler, "exception")
@@ -277,16 +307,22 @@ def test_checker_detects_a_bug_planted_in_a_payment_example_from_the_docs(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("right", "wrong"),
+    ("right", "wrong", "finding"),
     [
-        ("amount).reversed:", "amount) is None:"),
-        ("ledger.reverse_refund(grant, payment=payment, refund_id=refund_id)", "pass"),
+        ("amount).reversed:", "amount) is None:", "paid although refused"),
+        (
+            "elif ledger.payment(payment, REFUND",
+            "elif ledger.payment('x', REFUND",
+            "not booked as paid: .*refused once",
+        ),
     ],
 )
-def test_checker_detects_a_refund_example_that_mishandles_a_refusal(right: str, wrong: str) -> None:
-    """One pays a reversed refund after a crash, and the other leaves a refused refund booked."""
+def test_checker_detects_a_refund_example_that_mishandles_a_refusal(
+    right: str, wrong: str, finding: str
+) -> None:
+    """One pays a reversed refund, and the other leaves a refused refund booked."""
     handler = find_handlers("edited", PAGES["docs/guide/ledger.md"].replace(right, wrong))[1]
-    with pytest.raises(AssertionError, match=r"not booked as paid: .*refused once"):
+    with pytest.raises(AssertionError, match=finding):
         check(handler, "exception")
 
 

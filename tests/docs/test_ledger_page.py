@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from page_provider import CardDeclined, Provider
+from page_provider import Provider
 
 PAGE = Path(__file__).parents[2] / "docs" / "guide" / "ledger.md"
 
@@ -28,7 +28,7 @@ def test_ledger_guide_code_prints_documented_output(
     """Neither the duplicate nor the excessive refund reaches the provider."""
     monkeypatch.chdir(tmp_path)
     provider = Provider()
-    names: dict[str, Any] = {"__name__": "page", "provider": provider, "CardDeclined": CardDeclined}
+    names: dict[str, Any] = {"__name__": "page", "provider": provider}
     code = compile(joined("python"), PAGE.name, "exec", dont_inherit=True)
     try:
         exec(code, names)  # noqa: S102 - our own page

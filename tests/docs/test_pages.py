@@ -88,10 +88,11 @@ def test_home_page_example_prints_the_output_shown(
     assert capsys.readouterr().out == output
 
 
-def test_readme_payment_example_fits_in_15_lines() -> None:
-    """With its recovery it fits 15 lines."""
-    (handler,) = [each for each in blocks(README, "python") if "@hf.once" in each]
-    assert len(handler.splitlines()) <= 15
+def test_readme_payment_handler_with_find_and_book_fits_in_20_lines() -> None:
+    (handler,) = [each for each in blocks(README, "python") if "@hf.payment" in each]
+    assert "def find(" in handler
+    assert "def book(" in handler
+    assert len(handler.splitlines()) <= 20
 
 
 def test_readme_figures_match_performance_page() -> None:
