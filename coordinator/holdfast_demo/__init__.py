@@ -1,8 +1,8 @@
-"""A payment demo that injects faults into `once` handlers and reconciles the ledger with the provider's records.
+"""A payment demo that injects faults into `payment` handlers and reconciles the ledger with the provider's records.
 
 `run_demo` is the only entry point. It leaves no process running, and its exit code is the verdict.
 
-    handler, unsafe_handler             the payment handlers with `once`, and without
+    handler, unsafe_handler             the handlers with `payment`, and without
     provider, provider_*                the simulated payment provider, its process and its client
     books                               the ledger, and the plain table of `without_fence`
     messages, sample, message_queue     the message file and the at-least-once queue

@@ -8,8 +8,8 @@ from dataclasses import astuple
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from holdfast_demo.message_store import Entry, Message
-from holdfast_ledger import CAPTURE, Ledger, Payment, Unbalanced
+from holdfast_demo.message_store import Entry, Message, Order
+from holdfast_ledger import CAPTURE, REFUND, Ledger, Payment, Unbalanced
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 class Books(Protocol):
     """The merchant's payment records, which workers write and the reconciliation reads."""
 
-    def find_charge(self, payment: str) -> Entry | None:
-        """Return the payment's charge, or None if it is not booked."""
+    def find_entry(self, order: Order) -> Entry | None:
+        """Return the charge or refund of an order, or None if it is not booked."""
 
     def book(
         self, grant: Grant, entry: Entry, before_write: Callable[[], object], *, exist_ok: bool
@@ -49,9 +49,10 @@ class FencedBooks:
     def __init__(self, path: Path, on_refused: Callable[[Stale], object] | None = None) -> None:
         self._ledger = Ledger(path, on_refused=on_refused)
 
-    def find_charge(self, payment: str) -> Entry | None:
-        """Return the ledger's capture of the payment, or None."""
-        row = self._ledger.payment(payment)
+    def find_entry(self, order: Order) -> Entry | None:
+        """Return the ledger's booking of an order, or None."""
+        action = CAPTURE if order.action == "collect" else REFUND
+        row = self._ledger.payment(order.payment, action, refund_id=order.refund_id or None)
         return None if row is None else _convert_booking(row)
 
     def book(
@@ -125,10 +126,10 @@ class NaiveBooks:
         )
         self._execute("CREATE INDEX IF NOT EXISTS by_payment ON bookings (payment)")
 
-    def find_charge(self, payment: str) -> Entry | None:
-        """Return the table's first charge for the payment, or None."""
-        rows = self._select_payment_rows(payment)
-        return next((each for each in rows if each.message.action == "collect"), None)
+    def find_entry(self, order: Order) -> Entry | None:
+        """Return the table's first row for an order, or None."""
+        rows = self._select_payment_rows(order.payment)
+        return next((each for each in rows if each.message.order == order), None)
 
     def book(
         self, grant: Grant, entry: Entry, before_write: Callable[[], object], *, exist_ok: bool

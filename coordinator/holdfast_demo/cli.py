@@ -32,7 +32,7 @@ DEMO_WORKERS_MAX: Final = 64
 @click.option(
     "--without-once",
     is_flag=True,
-    help="Use lock and complete instead of once, and see customers charged twice.",
+    help="Use lock and complete instead of payment, and see customers charged twice.",
 )
 @click.option(
     "--without-fence",

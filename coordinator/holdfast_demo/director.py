@@ -346,7 +346,8 @@ class DemoDirector:
                 or collect in self._done["collect"]
                 or self._queue.count_unsettled(collect)
             )
-            return order.payment not in self._collectable or not may_be_booked
+            has_bounced = order.payment in self._follow_ups.bounced
+            return has_bounced or order.payment not in self._collectable or not may_be_booked
         if outcome is DeliveryOutcome.LOOKUP_FAILED:
             return self._lookup_failures[order] >= LOOKUP_FAILURES_MAX
         return outcome in (DeliveryOutcome.DECLINED, DeliveryOutcome.MISMATCH)

@@ -24,8 +24,7 @@ if TYPE_CHECKING:
 
 RECONCILE_PAUSE_SECONDS: Final = 0.5
 OLDER_THAN_SECONDS: Final = 1.0
-REOPEN_AFTER_SECONDS: Final = 2.0
-"""The pause between passes of `reconcile`, and its options. The last exceeds the provider's timeout. Production needs far more."""
+"""The pause between passes of `reconcile`, and its `older_than`, above the provider's timeout. Production needs far more."""
 
 
 async def list_open_keys(client: AsyncClient) -> set[str]:
@@ -52,6 +51,8 @@ class FollowUpScheduler:
         self._is_provider_busy = False
         self._last_delivery_before_quiet = 0
         self._last_complete_pass = 0
+        self.bounced: set[str] = set()
+        """The payments whose charge has bounced, even if that webhook was lost."""
 
     @property
     def may_book_more(self) -> bool:
@@ -61,9 +62,7 @@ class FollowUpScheduler:
     def start_reconciler(self, timeout_factor: int) -> None:
         """Queue the reconcile job."""
         self._has_reconciler = True
-        self._queue.add(
-            ReconcileJob(OLDER_THAN_SECONDS * timeout_factor, REOPEN_AFTER_SECONDS * timeout_factor)
-        )
+        self._queue.add(ReconcileJob(OLDER_THAN_SECONDS * timeout_factor))
 
     async def relay_webhooks(self, provider: ProviderClient, client: AsyncClient) -> bool:
         """Wait briefly for webhooks and queue them. Return True once nothing is left that could change either set of books."""
@@ -95,6 +94,8 @@ class FollowUpScheduler:
 
     def _queue_or_lose(self, webhook: Webhook) -> None:
         counts, copies = self._counts, self._losses.draw_webhook_copies(webhook)
+        if webhook.type == "bounced":
+            self.bounced.add(webhook.charge.payment)
         counts.sent += 1
         counts.lost += copies == 0
         counts.repeated += copies > 1

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 from holdfast_demo.faults import Fault, Step
 from holdfast_demo.message_store import Entry, Message, Order
 from holdfast_demo.provider_client import ProviderClient, Transfer
+from holdfast_ledger import CAPTURE
 
 if TYPE_CHECKING:
     from holdfast import Grant
@@ -89,9 +90,12 @@ class FaultInjectingLedger:
         self._books = books
         self._injector = injector
 
-    async def payment(self, payment: str) -> Entry | None:
-        """Return the payment's charge, or None if it is not booked."""
-        return await asyncio.to_thread(self._books.find_charge, payment)
+    async def payment(
+        self, payment: str, action: str = CAPTURE, *, refund_id: str = ""
+    ) -> Entry | None:
+        """Return the payment's charge or one of its refunds, or None if it is not booked."""
+        order = Order(payment, "collect" if action == CAPTURE else "refund", refund_id)
+        return await asyncio.to_thread(self._books.find_entry, order)
 
     async def capture(self, grant: Grant, **row: Any) -> None:
         """Book a charge."""

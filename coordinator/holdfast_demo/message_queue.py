@@ -24,10 +24,9 @@ RETRY_DELAY_SECONDS: Final = 0.3
 
 @dataclass(frozen=True)
 class ReconcileJob:
-    """The periodic job that asks a worker for one pass of `reconcile`, with these options in seconds."""
+    """The periodic job that asks a worker for one pass of `reconcile`, with its option in seconds."""
 
     older_than: float
-    reopen_after: float
 
 
 Task: TypeAlias = Message | Webhook | ReconcileJob

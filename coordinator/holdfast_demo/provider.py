@@ -57,10 +57,10 @@ class LookupFailed(Exception):
 
 @dataclass(slots=True)
 class Transfer:
-    """The state of a charge or refund. Only charges can be pending, and one that bounces remains `succeeded`."""
+    """The state of a charge or refund. Only charges can be pending or bounce."""
 
     reference: str
-    status: Literal["pending", "succeeded", "failed"]
+    status: Literal["pending", "succeeded", "failed", "bounced"]
     reason: str = ""
     decided_within_seconds: float = 0.0
 
@@ -108,7 +108,7 @@ class Provider:
         self._executed: Counter[str] = Counter()
         self._lookups_to_fail: dict[Order, int] = {}
         self._pending: deque[tuple[float, Message, Transfer]] = deque()
-        self._bouncing: deque[tuple[float, Entry]] = deque()
+        self._bouncing: deque[tuple[float, Entry, Transfer]] = deque()
 
     @property
     def undecided(self) -> int:
@@ -157,8 +157,8 @@ class Provider:
                 Webhook("failed" if has_failed else "succeeded", charge, transfer.reference)
             )
         while self._bouncing and self._bouncing[0][0] <= now:
-            _, entry = self._bouncing.popleft()
-            entry.reversed = True
+            _, entry, transfer = self._bouncing.popleft()
+            entry.reversed, transfer.status = True, "bounced"
             self._refundable[entry.message.payment] -= entry.message.amount
             self.webhooks.append(Webhook("bounced", entry.message, str(entry.reference)))
 
@@ -173,7 +173,7 @@ class Provider:
         sign = 1 if request.action == "collect" else -1
         self._refundable[request.payment] += sign * request.amount
         if self._may_send_webhook(request) and request.customer == BOUNCED_CUSTOMER:
-            self._bouncing.append((now + DECISION_SECONDS, entry))
+            self._bouncing.append((now + DECISION_SECONDS, entry, transfer))
 
     def _reason_to_decline(self, request: Message) -> str | None:
         if request.customer in FAILING_CUSTOMERS:

@@ -20,6 +20,7 @@ class Status(StrEnum):
 
     ONCE = "happened once"
     BOUNCED = "happened once, bounced, was reversed"
+    BOUNCED_UNBOOKED = "bounced before it was booked"
     DECLINED = "declined by the provider"
     NOTHING_TO_REFUND = "refused: nothing to refund"
     IN_DOUBT = "STILL IN DOUBT OR PENDING"
@@ -76,6 +77,8 @@ def reconcile(
             status = Status.MISMATCH
         elif order.key in keys_in_doubt:
             status = Status.IN_DOUBT
+        elif provider and provider[0].reversed and not ledger:
+            status, provider = Status.BOUNCED_UNBOOKED, []  # neither side has any money to compare
         elif provider != ledger:
             status = Status.MISMATCH
         elif provider:

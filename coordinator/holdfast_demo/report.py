@@ -107,7 +107,7 @@ def _render_order_status_counts(summary: Summary) -> Iterator[RenderableType]:
     yield _render_table(("", "collects", "refunds"), [row for row in rows if any(row[1:])])
     state = summary.state
     details = {
-        "orders that recover found at the provider": len(state.recovered),
+        "orders that a lookup found at the provider": len(state.recovered),
         "orders booked by a webhook": state.booked_by_webhook,
         "orders booked by reconcile": state.booked_by_reconcile,
         "refunds that overtook their charge and were paid later": summary.early_refunds_paid,

@@ -204,7 +204,7 @@ async def _run_scenario(
 ) -> Summary:
     path = directory / "books.db"
     books: Books = NaiveBooks(path) if plan.without_fence else FencedBooks(path)
-    handlers = "`lock` and `complete`" if plan.without_once else "`once`"
+    handlers = "`lock` and `complete`" if plan.without_once else "`payment`"
     with closing(books):
         view.print_line(
             f"Running {len(plan.messages)} payment messages through {handlers} (seed {plan.seed})."
@@ -212,7 +212,7 @@ async def _run_scenario(
         view.print_line(
             f"Starting 3 nodes, a payment provider and {plan.workers} workers in {directory}"
         )
-        limits = f"limits: {{done_max: {MESSAGES_MAX}}}"  # `once` needs a record for every order
+        limits = f"limits: {{done_max: {MESSAGES_MAX}}}"  # `payment` needs a record for every order
         async with (
             run_provider_subprocess(
                 plan.provider_seconds,

@@ -107,7 +107,7 @@ class DemoState:
     rejected: int = 0
     faults: Counter[tuple[Step, Fault]] = field(default_factory=Counter)
     recovered: set[Order] = field(default_factory=set)
-    """Orders that `recover` found at the provider."""
+    """Orders that a lookup found at the provider."""
     webhooks: WebhookCounts = field(default_factory=WebhookCounts)
     lost: dict[Order, Step] = field(default_factory=dict)
     """Orders whose message never returned, and the step at which their handler crashed."""

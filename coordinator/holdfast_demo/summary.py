@@ -93,7 +93,9 @@ class Summary:
             "captured_once": counts[Status.ONCE] + counts[Status.BOUNCED],
             "captured_more_than_once": counts[Status.REPEATED],
             "not_captured": sum(not each.ledger for each in due),
-            "declined": counts[Status.DECLINED] + counts[Status.NOTHING_TO_REFUND],
+            "declined": counts[Status.DECLINED]
+            + counts[Status.NOTHING_TO_REFUND]
+            + counts[Status.BOUNCED_UNBOOKED],
             "recovered": len(state.recovered),
             "duplicates_ignored": state.duplicates,
             "answered_already_done": state.already_done,

@@ -14,34 +14,29 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from holdfast import DAY, AlreadyDone, AsyncClient
+from holdfast import DAY, AlreadyDone, AsyncClient, Outcome, Paid
 from holdfast.fencing.idempotency import idempotency_uuid
-from holdfast_demo.handler import Declined, Handlers, PaymentNotYetCollected
+from holdfast_demo.handler import Handlers, PaymentNotYetCollected, read_outcome
 from holdfast_ledger import AsyncLedger, Duplicate
 
 if TYPE_CHECKING:
-    from holdfast_demo.provider_client import ProviderClient, Transfer
-
-
-def _read_reference(transfer: Transfer) -> str:
-    if transfer.status == "failed":
-        raise Declined(transfer.reason)
-    return transfer.reference
+    from holdfast_demo.provider_client import ProviderClient
 
 
 async def _refuse_follow_up(*_: object) -> None:
-    raise TypeError("webhooks and reconcile need `once`; run the demo without --without-once")
+    raise TypeError("webhooks and reconcile need `payment`; run the demo without --without-once")
 
 
 def create_handlers(hf: AsyncClient, provider: ProviderClient, ledger: AsyncLedger) -> Handlers:
-    """Create collect and refund handlers that do not use `once`."""
+    """Create collect and refund handlers that do not use `payment`."""
 
-    async def collect(payment: str, customer: str, amount: int, currency: str) -> str:
+    async def collect(payment: str, customer: str, amount: int, currency: str) -> Outcome:
         try:
             async with hf.lock(f"payments/{payment}/collect", wait=5) as grant:
                 key = idempotency_uuid(payment, "collect")
                 charge = await provider.charge(payment, customer, amount, currency, key)
-                reference = _read_reference(charge)
+                if not isinstance(outcome := read_outcome(charge), Paid):
+                    return outcome
                 with suppress(Duplicate):  # hides the second charge
                     await ledger.capture(
                         grant,
@@ -49,23 +44,24 @@ def create_handlers(hf: AsyncClient, provider: ProviderClient, ledger: AsyncLedg
                         customer=customer,
                         amount=amount,
                         currency=currency,
-                        reference=reference,
+                        reference=outcome.reference,
                     )
-                await grant.complete(reference, retain=DAY)
-                return reference
+                await grant.complete(outcome.reference, retain=DAY)
+                return outcome
         except AlreadyDone as done:
-            return done.result
+            return Paid(done.result)
 
     async def refund(
         payment: str, refund_id: str, customer: str, amount: int, currency: str
-    ) -> str:
+    ) -> Outcome:
         try:
             async with hf.lock(f"payments/{payment}/refunds/{refund_id}", wait=5) as grant:
                 if await ledger.payment(payment) is None:
                     raise PaymentNotYetCollected(f"payment {payment} has not been collected")
                 key = idempotency_uuid(payment, f"refund {refund_id}")
                 paid = await provider.refund(payment, refund_id, customer, amount, currency, key)
-                reference = _read_reference(paid)
+                if not isinstance(outcome := read_outcome(paid), Paid):
+                    return outcome
                 with suppress(Duplicate):
                     await ledger.refund(
                         grant,
@@ -74,11 +70,11 @@ def create_handlers(hf: AsyncClient, provider: ProviderClient, ledger: AsyncLedg
                         customer=customer,
                         amount=amount,
                         currency=currency,
-                        reference=reference,
+                        reference=outcome.reference,
                     )
-                await grant.complete(reference, retain=DAY)
-                return reference
+                await grant.complete(outcome.reference, retain=DAY)
+                return outcome
         except AlreadyDone as done:
-            return done.result
+            return Paid(done.result)
 
     return Handlers(collect, refund, _refuse_follow_up, _refuse_follow_up)

@@ -19,9 +19,8 @@ from holdfast_demo.faults import Step
 from holdfast_demo.link import DeliveryOutcome, DeliveryReport
 from holdfast_demo.message_queue import ReconcileJob, Task
 from holdfast_demo.message_store import Message
-from holdfast_demo.provider import LookupFailed, Webhook
+from holdfast_demo.provider import LookupFailed
 from holdfast_demo.provider_client import NoResponse
-from holdfast_ledger import RefundRefused
 
 if TYPE_CHECKING:
     from holdfast_demo.books import Books
@@ -69,34 +68,32 @@ class Worker:
                 report.booked = True
         return report
 
-    async def _call_handler(self, task: Task) -> None:
+    async def _call_handler(self, task: Task) -> holdfast.Outcome | None:
+        if isinstance(task, Message):
+            return await self._call_message_handler(task)
         if isinstance(task, ReconcileJob):
-            await self._handlers.reconcile(task.older_than, task.reopen_after)
-        elif isinstance(task, Webhook):
-            await self._handlers.webhook(task)
+            await self._handlers.reconcile(task.older_than)
         else:
-            await self._call_message_handler(task)
+            await self._handlers.webhook(task)
+        return None
 
-    async def _call_message_handler(self, message: Message) -> None:
+    async def _call_message_handler(self, message: Message) -> holdfast.Outcome:
         terms = (message.customer, message.amount, message.currency)
         if message.action == "collect":
-            await self._handlers.collect(message.payment, *terms)
+            outcome = await self._handlers.collect(message.payment, *terms)
         else:
-            await self._handlers.refund(message.payment, message.order.refund_id, *terms)
+            outcome = await self._handlers.refund(message.payment, message.order.refund_id, *terms)
         if self._injector.trace.steps:
             await self._injector.reach_step(message.order, Step.BEFORE_ACK)
+        return outcome
 
 
 def _classify_outcome(
-    task: asyncio.Task[None], trace: injection.DeliveryTrace
+    task: asyncio.Task[holdfast.Outcome | None], trace: injection.DeliveryTrace
 ) -> tuple[DeliveryOutcome, str]:
     """Classify the end of a handler. An unexpected exception passes, and ends the worker."""
     try:
-        task.result()
-    except holdfast.Pending as error:
-        return DeliveryOutcome.PENDING, str(error)
-    except (handler.Declined, RefundRefused) as error:
-        return DeliveryOutcome.DECLINED, str(error)
+        outcome = task.result()
     except handler.PaymentNotYetCollected as error:
         return DeliveryOutcome.NOT_COLLECTED, str(error)
     except LookupFailed as error:
@@ -105,6 +102,10 @@ def _classify_outcome(
         return DeliveryOutcome.MISMATCH, str(error)
     except _RETRYABLE as error:
         return DeliveryOutcome.RETRY, repr(error)
+    if isinstance(outcome, holdfast.Processing):
+        return DeliveryOutcome.PENDING, ""
+    if isinstance(outcome, holdfast.Declined | holdfast.Reversed):
+        return DeliveryOutcome.DECLINED, outcome.reason
     return DeliveryOutcome.DONE if trace.steps else DeliveryOutcome.ALREADY_DONE, ""
 
 

@@ -115,12 +115,10 @@ async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> No
         r"provider: [1-9]\d timeouts",
         r"charges EUR .* 0 *\n",
         r"refunds EUR +(\d+ \(\d+\)) +\1 +- +0",
-        r"bounces EUR +14899 \(2\) +14899 \(2\) +- +0",
         r"\d+ charges were pending, of which 2 failed",
         r"webhooks: \d+ sent; \d+ raced the call, [1-9]\d* came twice, [1-9]\d* were lost",
         r"lost in a crash: 4 orders before the provider call, 4 after it",
         r"happened once +111 +50",
-        r"bounced, was reversed +2 +0",
         r"declined by the provider +7 +0",
         r"orders booked by reconcile: [1-9]",
         r"overtook their charge and were paid later: [1-9]",
@@ -128,6 +126,9 @@ async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> No
         r"kept +no key stays in doubt",
     ):
         assert re.search(what, story), f"{what!r} is not in:\n{story}"
+    # Whether a charge is booked before it bounces depends on the faults that it meets.
+    bounces = re.findall(r"(?:bounced, was reversed|bounced before it was booked) +(\d+) +0", story)
+    assert sum(map(int, bounces)) == 2, story
     if HAS_PROC:
         assert re.search(r"w\d: died; .* started again", story), story
     assert processes_of(tmp_path) == []
@@ -138,7 +139,7 @@ async def test_provider_and_ledger_agree_under_every_fault(tmp_path: Path) -> No
 async def test_demo_reports_duplicate_payments_when_deduplication_or_fencing_is_disabled(
     tmp_path: Path,
 ) -> None:
-    """Without `once` the provider charges twice, and the ledger looks right. Without the fence the ledger books twice."""
+    """Without `payment` the provider charges twice, and the ledger looks right. Without the fence the ledger books twice."""
     write_messages(tmp_path / "m.jsonl", 4)
     demos = [
         await start(tmp_path, *SMALL, "--json", flag)

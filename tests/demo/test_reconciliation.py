@@ -44,6 +44,8 @@ def judge(messages, provider, ledger, in_doubt=(), declined=(), **changes):
         ([], [], [ONE], [], Status.IN_DOUBT, False),
         ([ONE], [ONE], [ONE], [], Status.IN_DOUBT, False),
         ([BOUNCED], [BOUNCED], [], [], Status.BOUNCED, True),
+        ([BOUNCED], [], [], [], Status.BOUNCED_UNBOOKED, True),
+        ([BOUNCED], [], [ONE], [], Status.IN_DOUBT, False),
         ([BOUNCED], [ONE], [], [], Status.MISMATCH, False),
         ([ONE], [BOUNCED], [], [], Status.MISMATCH, False),
         ([ONE], [Entry(ONE, "psp-2")], [], [], Status.MISMATCH, False),

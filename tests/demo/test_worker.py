@@ -23,7 +23,7 @@ COLLECT = Message("p-1", "1234", "collect", 500, "EUR")
 REFUND = Message("p-1", "1234", "refund", 200, "EUR", "r1")
 EQUAL_REFUND = replace(REFUND, refund_id="r2")
 ORDERS = [COLLECT, REFUND, EQUAL_REFUND]
-RECONCILE = ReconcileJob(older_than=0, reopen_after=0)
+RECONCILE = ReconcileJob(older_than=0)
 
 
 class Shop:
@@ -185,12 +185,9 @@ async def test_webhook_about_an_unknown_charge_moves_no_money(shop):
     assert (shop.agreed(), await shop.in_doubt()) == ([], [])
 
 
-@pytest.mark.parametrize(
-    ("crash", "has_webhook"), [(None, True), (None, False), (Step.AFTER_PROVIDER, True)]
-)
-async def test_bounce_is_reversed_once_even_if_its_webhook_is_lost_or_precedes_the_booking(
-    shop, crash, has_webhook
-):
+@pytest.mark.parametrize("has_webhook", [True, False])
+@pytest.mark.parametrize("crash", [None, Step.AFTER_WRITE])
+async def test_bounce_is_reversed_once_even_if_its_webhook_is_lost(shop, crash, has_webhook):
     charge, refund = (replace(each, customer=provider.BOUNCED_CUSTOMER) for each in ORDERS[:2])
     await shop.deliver(charge, crash)
     webhook = shop.decide()
@@ -198,7 +195,18 @@ async def test_bounce_is_reversed_once_even_if_its_webhook_is_lost_or_precedes_t
         await shop.deliver(webhook if has_webhook else RECONCILE)
     assert await shop.deliver(refund) is DeliveryOutcome.DECLINED
     assert (shop.agreed(), await shop.in_doubt()) == ([charge], [])
-    assert shop.books.find_charge(charge.payment).reversed
+    assert shop.books.find_entry(charge.order).reversed
+
+
+@pytest.mark.parametrize("has_webhook", [True, False])
+async def test_charge_that_bounces_before_its_booking_is_never_booked(shop, has_webhook):
+    charge = replace(COLLECT, customer=provider.BOUNCED_CUSTOMER)
+    await shop.deliver(charge, Step.AFTER_PROVIDER)
+    webhook = shop.decide()
+    await shop.deliver(webhook if has_webhook else RECONCILE)
+    assert (shop.books.charges_and_refunds(), await shop.in_doubt()) == ([], [])
+    assert await shop.deliver(charge) is DeliveryOutcome.DECLINED
+    assert [each.reversed for each in shop.provider.statement.movements] == [True]
 
 
 @pytest.mark.parametrize("shop", [FencedBooks, NaiveBooks], indirect=True)

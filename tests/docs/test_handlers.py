@@ -312,7 +312,7 @@ def test_checker_detects_a_bug_planted_in_a_payment_example_from_the_docs(
         ("amount).reversed:", "amount) is None:", "paid although refused"),
         (
             "elif ledger.payment(payment, REFUND",
-            "elif ledger.payment('x', REFUND",
+            "elif isinstance(outcome, Reversed) and ledger.payment(payment, REFUND",
             "not booked as paid: .*refused once",
         ),
     ],
