@@ -3,7 +3,7 @@
 import sys
 from collections import Counter
 
-from handlers import REFUND_FAILURES, api, hf, ledger
+from handlers import api, hf, ledger, read_orders
 
 
 def compare() -> bool:
@@ -12,12 +12,16 @@ def compare() -> bool:
     paid, booked = Counter[str](), Counter[str]()
     for intent in api.payment_intents.list({"limit": 100}).auto_paging_iter():
         paid[intent.id] = intent.amount_received
+    refund_ids = {}  # the ledger gets Stripe's id of a refund only when it has succeeded
     for refund in api.refunds.list({"limit": 100}).auto_paging_iter():
-        paid[refund.id] = 0 if refund.status in REFUND_FAILURES else -refund.amount
+        paid[refund.id] = 0 if refund.status in ("failed", "canceled") else -refund.amount
+        for order in read_orders(refund):
+            refund_ids[f"{order.payment}/{order.refund_id}"] = refund.id
     page = ledger.bookings()
     while page:
         for each in page:
-            booked[each.reference or f"{each.payment}/{each.booking_id}"] += each.net_amount
+            name = f"{each.payment}/{each.booking_id}"
+            booked[each.reference or refund_ids.get(name, name)] += each.net_amount
         page = ledger.bookings(after=page[-1])
     row = "{:10} {:>8} {:>8}{}\n".format
     sys.stdout.write(row("transfer", "stripe", "ledger", ""))

@@ -1,228 +1,125 @@
-"""The payment handlers. Each order moves money once, however often it is delivered and wherever an attempt fails.
+"""Charge, capture and refund on Stripe. Every request carries its order as metadata, for lookups and webhooks."""
 
-Each handler has three parts: the body sends the request, `find_*` looks up what an earlier request did, and `finish_*` turns
-Stripe's object from either into a booking and a result. Every request carries its order as metadata, for lookups and webhooks.
-"""
-
-import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
+from os import getenv
 
 import stripe
 from orders import Capture, Charge, Order, Refund, decode_order
 
-import holdfast
-from holdfast import NOT_DONE, NotDone, Pending, current_grant
-from holdfast_ledger import Ledger, NotCaptured, Payment, RefundRefused
+from holdfast import Declined, Outcome, Paid, Processing, Reversed, connect_sync, current_grant
+from holdfast_ledger import Ledger, Payment, RefundRefused
 
-hf = holdfast.connect_sync(
-    os.environ.get("SHOP_LOCKS", "sqlite:///locks.db"), ttl=float(os.environ.get("SHOP_TTL", "10"))
-)
-ledger = Ledger(os.environ.get("SHOP_LEDGER", "ledger.db"))
-
+hf = connect_sync(getenv("SHOP_LOCKS", "sqlite:///locks.db"), ttl=float(getenv("SHOP_TTL", "10")))
+ledger = Ledger(getenv("SHOP_LEDGER", "ledger.db"))
 stripe.enable_telemetry = False
 api = stripe.StripeClient(
-    os.environ.get("STRIPE_API_KEY", "sk_test_mock"),
-    base_addresses={"api": os.environ.get("STRIPE_API_BASE", "http://127.0.0.1:12111")},
+    getenv("STRIPE_API_KEY", "sk_test_mock"),
+    base_addresses={"api": getenv("STRIPE_API_BASE", "http://127.0.0.1:12111")},
     http_client=stripe.RequestsClient(timeout=5),
-    # If the SDK retried, a 429 could hide an earlier request that timed out, and would not be `no_effect`.
-    max_network_retries=0,
+    max_network_retries=0,  # the queue and the reconciler retry, after a lookup
 ).v1
-
-
-class Declined(Exception):
-    """Stripe or the bank has refused the order for good."""
-
-
-class NotAuthorized(Exception):
-    """A capture has overtaken its authorization."""
-
-
-FINAL = (stripe.CardError, Declined, RefundRefused)
-
-
-@contextmanager
-def declining_invalid_requests() -> Iterator[None]:
-    """Make a 400 final for one request. Listed in `final`, it would also decline a paid order whose lookup gets a 400."""
-    try:
-        yield
-    except stripe.InvalidRequestError as error:
-        raise Declined(error.user_message) from error
+METADATA = {Charge: "charge_order", Capture: "capture_order", Refund: "refund_order"}
+REFUSALS = ("amount_too_large", "charge_disputed", "payment_intent_unexpected_state")
 
 
 def read_orders(found: stripe.StripeObject) -> list[Order]:
-    """Return the orders in the metadata of a Stripe object. One that this service did not create has none."""
-    metadata = getattr(found, "metadata", None)
-    names = ("charge_order", "capture_order", "refund_order")
-    return [decode_order(text) for name in names if (text := getattr(metadata, name, None))]
+    metadata = found.to_dict().get("metadata") or {}
+    return [decode_order(metadata[name]) for name in METADATA.values() if name in metadata]
+
+
+def read_outcome(found: stripe.PaymentIntent | stripe.Refund) -> Outcome:
+    if found.status in ("succeeded", "requires_capture"):
+        return Paid(found.id)
+    if found.status in ("failed", "canceled"):  # as a refund can, days after it has succeeded
+        return Reversed(found.status)
+    # An intent that was never confirmed has this status too, so only the error shows a decline.
+    error = found.last_payment_error if found.status == "requires_payment_method" else None
+    return Declined(error.code or error.type) if error else Processing()
+
+
+def send(request: Callable, order: Order, **params: object) -> Outcome:
+    params["metadata"] = {METADATA[type(order)]: order.to_json()}
+    try:
+        return read_outcome(request(params, {"idempotency_key": current_grant().idempotency_key}))
+    except stripe.StripeError as error:
+        if isinstance(error, stripe.CardError) or error.code in REFUSALS:
+            return Declined(error.code or "card_error")
+        raise  # unknown; even a 400 may only mean that the API key is wrong
 
 
 def find_intent(order: Order) -> stripe.PaymentIntent | None:
-    """Return the PaymentIntent of a payment. Stripe's lists show a write at once; its search does not."""
+    # Stripe's lists show a write at once; its search does not.
     for intent in api.payment_intents.list({"customer": order.customer}).auto_paging_iter():
         if any(each.payment == order.payment for each in read_orders(intent)):
             return intent
     return None
 
 
-# -- charge and capture
+def find(order: Order) -> Outcome | None:
+    found = [intent] if (intent := find_intent(order)) else []
+    if intent and isinstance(order, Refund):
+        found = api.refunds.list({"payment_intent": intent.id}).auto_paging_iter()
+    own = (each for each in found if isinstance(order, Charge) or order in read_orders(each))
+    return next(map(read_outcome, own), None)
 
 
-def finish_intent(order: Charge | Capture, intent: stripe.PaymentIntent) -> str:
-    if intent.status == "processing":
-        raise Pending(f"{intent.id} is processing", check_after=timedelta(days=1))
-    if intent.status in ("requires_payment_method", "canceled"):
-        error = intent.last_payment_error
-        raise Declined(error.message if error else f"{intent.id} was canceled")
-    if intent.status == "succeeded":
-        ledger.capture(
-            current_grant(),
-            payment=order.payment,
-            customer=order.customer,
-            amount=intent.amount_received,
-            currency="EUR",
-            reference=intent.id,
-            exist_ok=True,
-        )
-    elif intent.status != "requires_capture":
-        raise RuntimeError(f"{intent.id} has the unexpected status {intent.status}")
-    return intent.id
+def post(entry: Callable, order: Order, **ids: str) -> Payment:
+    row = {"payment": order.payment, "customer": order.customer, "amount": order.amount}
+    return entry(current_grant(), **row, **ids, currency="EUR", exist_ok=True)
 
 
-def find_charge(order: Charge) -> str | NotDone:
-    ledger.raise_floor(current_grant())
-    intent = find_intent(order)
-    return NOT_DONE if intent is None else finish_intent(order, intent)
+def book_capture(order: Charge | Capture, outcome: Outcome) -> None:
+    if isinstance(outcome, Paid) and not (isinstance(order, Charge) and order.manual):
+        post(ledger.capture, order, reference=outcome.reference)
 
 
-@hf.once(
-    "payments/{order.payment}/charge",
-    recover=find_charge,
-    verify=True,  # also looks before a first charge, if the store may have lost records
-    keep=True,
-    final=FINAL,
-    no_effect=(stripe.RateLimitError,),
-)
-def charge(order: Charge) -> str:
+def book_refund(order: Refund, outcome: Outcome) -> None:
     grant = current_grant()
-    ledger.raise_floor(grant)  # stops a worker that another one has replaced
-    with declining_invalid_requests():
-        intent = api.payment_intents.create(
-            {
-                "amount": order.amount,
-                "currency": "eur",
-                "customer": order.customer,
-                "payment_method": order.method,
-                "capture_method": "manual" if order.manual else "automatic",
-                "confirm": True,
-                "off_session": True,
-                "metadata": {"charge_order": order.to_json()},
-            },
-            {"idempotency_key": grant.idempotency_key},
-        )
-    return finish_intent(order, intent)
+    ledger.raise_floor(grant)  # stops a replaced worker, even if this call books nothing
+    late_id = f"{order.refund_id}.late"  # for a refund that is paid after a decline has reversed it
+    own = [it for it in ledger.refunds(order.payment) if it.refund_id in (order.refund_id, late_id)]
+    if isinstance(outcome, Paid):
+        is_late = any(each.reversed and each.reference is None for each in own)
+        refund_id = late_id if is_late else order.refund_id
+        post(ledger.refund, order, refund_id=refund_id, reference=outcome.reference)
+        return
+    for it in own:
+        if isinstance(outcome, Reversed) or it.reference is None:  # a decline leaves what was paid
+            ledger.reverse_refund(grant, payment=it.payment, refund_id=it.refund_id, exist_ok=True)
 
 
-def find_capture(order: Capture) -> str | NotDone:
-    ledger.raise_floor(current_grant())
+# Stripe keeps an idempotency key for 24 hours.
+payment = partial(hf.payment, find=find, resend_for=timedelta(hours=23))
+
+
+@payment("payments/{order.payment}/charge", book=book_capture)
+def charge(order: Charge) -> Outcome:
+    params = {"amount": order.amount, "currency": "eur", "confirm": True, "off_session": True}
+    params |= {"customer": order.customer, "payment_method": order.method}
+    params["capture_method"] = "manual" if order.manual else "automatic"
+    return send(api.payment_intents.create, order, **params)
+
+
+@payment("payments/{order.payment}/captures/{order.capture_id}", book=book_capture)
+def capture(order: Capture) -> Outcome:
     intent = find_intent(order)
-    if intent is None or order not in read_orders(intent):
-        return NOT_DONE
-    return finish_intent(order, intent)
+    if intent is None or isinstance(read_outcome(intent), Declined | Processing):
+        raise LookupError(f"{order.payment} has not been authorized yet")
+    request = partial(api.payment_intents.capture, intent.id)
+    return send(request, order, amount_to_capture=order.amount)
 
 
-@hf.once(
-    "payments/{order.payment}/captures/{order.capture_id}",
-    recover=find_capture,
-    verify=True,
-    keep=True,
-    final=FINAL,
-    no_effect=(stripe.RateLimitError, NotAuthorized),
-)
-def capture(order: Capture) -> str:
-    grant = current_grant()
-    intent = find_intent(order)
-    if intent is None:
-        raise NotAuthorized(f"{order.payment} has not been authorized")
-    ledger.raise_floor(grant)
-    with declining_invalid_requests():
-        intent = api.payment_intents.capture(
-            intent.id,
-            {"amount_to_capture": order.amount, "metadata": {"capture_order": order.to_json()}},
-            {"idempotency_key": grant.idempotency_key},
-        )
-    return finish_intent(order, intent)
-
-
-# -- refund
-
-REFUND_FAILURES = ("failed", "canceled")
-
-
-def book_refund(order: Refund, reference: str | None = None) -> Payment:
-    return ledger.refund(
-        current_grant(),
-        payment=order.payment,
-        refund_id=order.refund_id,
-        customer=order.customer,
-        amount=order.amount,
-        currency="EUR",
-        reference=reference,
-        exist_ok=True,
-    )
-
-
-def reverse_refund(grant: holdfast.Grant, order: Refund) -> None:
-    ledger.reverse_refund(grant, payment=order.payment, refund_id=order.refund_id, exist_ok=True)
-
-
-def finish_refund(order: Refund, paid: stripe.Refund) -> str:
-    book_refund(order, paid.id)
-    if paid.status in REFUND_FAILURES:
-        reverse_refund(current_grant(), order)
-        raise Declined(f"{paid.id} has failed")
-    if paid.status != "succeeded":
-        raise Pending(f"{paid.id} is {paid.status}", check_after=timedelta(days=1))
-    return paid.id
-
-
-def find_refund(order: Refund) -> str | NotDone:
-    ledger.raise_floor(current_grant())
-    if captured := ledger.payment(order.payment):
-        for paid in api.refunds.list({"payment_intent": captured.reference}).auto_paging_iter():
-            if order in read_orders(paid):
-                return finish_refund(order, paid)
-    return NOT_DONE
-
-
-@hf.once(
-    "payments/{order.payment}/refunds/{order.refund_id}",
-    recover=find_refund,
-    verify=True,
-    keep=True,
-    final=FINAL,
-    no_effect=(NotCaptured,),  # not a 429: by then the refund is booked
-)
-def refund(order: Refund) -> str:
-    grant = current_grant()
-    # Booking first keeps an excessive refund from Stripe, even while another one is in doubt.
-    if book_refund(order).reversed:
-        raise Declined(f"{order.refund_id} was refused in an earlier attempt")
-    try:
-        with declining_invalid_requests():
-            paid = api.refunds.create(
-                {
-                    "payment_intent": ledger.captures(order.payment)[0].reference,
-                    "amount": order.amount,
-                    "metadata": {"refund_order": order.to_json()},
-                },
-                {"idempotency_key": grant.idempotency_key},
-            )
-    except FINAL:
-        reverse_refund(grant, order)
-        raise
-    return finish_refund(order, paid)
+@payment("payments/{order.payment}/refunds/{order.refund_id}", book=book_refund)
+def refund(order: Refund) -> Outcome:
+    try:  # booking first keeps an excessive refund from Stripe, even while another one is in doubt
+        if post(ledger.refund, order, refund_id=order.refund_id).reversed:
+            return Declined("refused in an earlier attempt")
+    except RefundRefused as refusal:
+        return Declined(str(refusal))
+    intent_id = ledger.payment(order.payment).reference
+    return send(api.refunds.create, order, payment_intent=intent_id, amount=order.amount)
 
 
 HANDLERS = {Charge: charge, Capture: capture, Refund: refund}

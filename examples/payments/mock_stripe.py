@@ -22,6 +22,7 @@ SECRET = b"whsec_mock"
 METHODS = {
     "pm_card_visa": "succeeded",
     "pm_card_chargeDeclined": "requires_payment_method",
+    "pm_card_authenticationRequired": "requires_payment_method",  # the customer authenticates later
     "pm_card_refundFail": "succeeded",  # a refund succeeds, and fails later
     "pm_card_createDispute": "succeeded",  # a refund is refused
     "pm_debit_succeeds": "processing",  # a refund is pending at first
@@ -95,6 +96,7 @@ class Account:
             "id": f"pi_{len(self.intents) + 1}",
             "object": "payment_intent",
             **{name: form[name] for name in ("customer", "currency", "payment_method")},
+            "capture_method": form.get("capture_method", "automatic"),
             "amount": int(form["amount"]),
             "amount_received": 0,
             "last_payment_error": None,
@@ -102,17 +104,24 @@ class Account:
         }
         self.intents[intent["id"]] = intent
         if METHODS[method] == "requires_payment_method":
-            status, body = error(402, "card_declined", "Your card was declined.", "card_error")
-            body["error"]["decline_code"] = "generic_decline"
+            code = (
+                "card_declined" if method == "pm_card_chargeDeclined" else "authentication_required"
+            )
+            status, body = error(402, code, "Your card was declined.", "card_error")
             self._fail(intent, body["error"])
             return status, {"error": body["error"] | {"payment_intent": intent}}
         if METHODS[method] == "processing":
             self._update(intent, "processing", status="processing")
-        elif form.get("capture_method") == "manual":
+        else:
+            self._accept(intent)
+        return 200, intent
+
+    def _accept(self, intent: Json) -> None:
+        intent["last_payment_error"] = None
+        if intent["capture_method"] == "manual":
             self._update(intent, "amount_capturable_updated", status="requires_capture")
         else:
             self._update(intent, "succeeded", status="succeeded", amount_received=intent["amount"])
-        return 200, intent
 
     def _capture(self, intent: Json, form: Json) -> Response:
         amount = int(form["amount_to_capture"])
@@ -142,16 +151,16 @@ class Account:
         return 200, refund
 
     def advance(self) -> None:
-        """Let days pass: idempotency keys and authorizations expire, and the banks decide."""
+        """Let days pass: idempotency keys and authorizations expire, customers authenticate, and the banks decide."""
         self.replies.clear()
         for intent in self.intents.values():
+            code = (intent["last_payment_error"] or {}).get("code")
             if intent["status"] == "requires_capture":
                 self._update(intent, "canceled", status="canceled")
             elif intent["payment_method"] == "pm_debit_fails":
                 self._fail(intent, {"code": "insufficient_funds", "message": "The debit failed."})
-            elif intent["status"] == "processing":
-                amount = intent["amount"]
-                self._update(intent, "succeeded", status="succeeded", amount_received=amount)
+            elif intent["status"] == "processing" or code == "authentication_required":
+                self._accept(intent)
         for refund in self.refunds.values():
             method = self.intents[refund["payment_intent"]]["payment_method"]
             if refund["status"] == "pending":

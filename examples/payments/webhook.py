@@ -3,15 +3,11 @@
 import logging
 import os
 import sys
-from contextlib import suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import stripe
-from handlers import FINAL, HANDLERS, REFUND_FAILURES, hf, ledger, read_orders, reverse_refund
-from orders import Refund
-
-import holdfast
+from handlers import HANDLERS, hf, ledger, read_orders
 
 SECRET = os.environ.get("STRIPE_WEBHOOK_SECRET", "whsec_mock")
 BODY_BYTES_MAX = 1 << 20
@@ -27,12 +23,7 @@ def handle(body: bytes, signature: str) -> HTTPStatus:
         return HTTPStatus.BAD_REQUEST
     try:
         for order in read_orders(subject):
-            with suppress(holdfast.Pending, *FINAL):  # the key has recorded these
-                hf.settle(HANDLERS[type(order)], order)
-            # A refund can fail after its key is done, when `settle` no longer looks it up.
-            if isinstance(order, Refund) and subject.status in REFUND_FAILURES:
-                with hf.lock(f"payments/{order.payment}/reversals") as grant:
-                    reverse_refund(grant, order)
+            hf.settle(HANDLERS[type(order)], order)
     except Exception:
         log.exception("an event was not processed, and Stripe will repeat it")
         return HTTPStatus.SERVICE_UNAVAILABLE

@@ -4,21 +4,19 @@ import os
 import sys
 
 import msgspec
-from handlers import FINAL, HANDLERS, hf, ledger
+from handlers import HANDLERS, hf, ledger
 from orders import decode_order
 
 import holdfast
-from holdfast_ledger import CaptureRefused, Duplicate, NotCaptured
+from holdfast_ledger import CaptureRefused, Duplicate, RefundRefused
 
 NEEDS_A_PERSON = (
     msgspec.DecodeError,
     UnicodeDecodeError,
     holdfast.PayloadMismatch,
-    holdfast.InDoubt,
-    holdfast.ResultNotStorable,
-    holdfast.ResultNotReadable,
     CaptureRefused,
     Duplicate,
+    RefundRefused,
 )
 
 
@@ -29,18 +27,17 @@ def handle(message: bytes) -> tuple[str, str]:
     """
     try:
         order = decode_order(message)
-        return "done", HANDLERS[type(order)](order)
-    except Exception as error:  # noqa: BLE001 - every error has an outcome
-        reason = " ".join(str(error).split())
-        return classify(error), f"{type(error).__name__}: {reason}"
-
-
-def classify(error: Exception) -> str:
-    if isinstance(error, holdfast.Pending):
-        return "pending"
-    if isinstance(error, FINAL) and not isinstance(error, NotCaptured):
-        return "declined"
-    return "review" if isinstance(error, NEEDS_A_PERSON) else "retry"
+        outcome = HANDLERS[type(order)](order)
+    except Exception as error:  # noqa: BLE001 - the queue must be told what to do after any error
+        action = "review" if isinstance(error, NEEDS_A_PERSON) else "retry"
+        return action, f"{type(error).__name__}: {' '.join(str(error).split())}"
+    match outcome:
+        case holdfast.Paid(reference):
+            return "done", reference
+        case holdfast.Declined(reason) | holdfast.Reversed(reason):
+            return "declined", reason
+        case _:
+            return "pending", "Stripe will decide later"
 
 
 def main() -> int:

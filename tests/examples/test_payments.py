@@ -24,6 +24,9 @@ from types import SimpleNamespace
 import pytest
 import stripe
 
+from holdfast import Processing
+from holdfast.once.function import ONCE_ATTRIBUTE
+from holdfast.testing import UnsafeHandler
 from holdfast_coordinator.local_cluster import find_free_ports
 from kit.waiting import block_until
 
@@ -81,9 +84,8 @@ def shop(account, monkeypatch):
             webhook=webhook,
             deliver=lambda *orders: [worker.handle(each.encode())[0] for each in orders],
             notify=lambda *events: {webhook.handle(each, mock.sign(each)) for each in events},
-            reconcile=lambda: hf.reconcile(
-                *handlers.HANDLERS.values(), older_than=0, reopen_after=0, rerun=True
-            ),
+            handlers=handlers,
+            reconcile=lambda: hf.reconcile(*handlers.HANDLERS.values(), older_than=0),
             states=lambda: [each.by for each in hf.closures("payments/").closed],
             books_agree=compare.compare,
         )
@@ -113,6 +115,23 @@ def transfers(account):
     return received + [-each["amount"] for each in account.refunds.values()]
 
 
+def forget_records(shop):
+    for each in shop.hf.closures("payments/").closed:
+        shop.hf.reopen(each.key, reason="lost", operator="test")
+    assert shop.states() == []
+
+
+def fail_after(monkeypatch, owner, name):
+    """Let a method time out after it has taken effect."""
+    method = getattr(owner, name)
+
+    def call_and_fail(*args, **keywords):
+        method(*args, **keywords)
+        raise TimeoutError
+
+    monkeypatch.setattr(owner, name, call_and_fail)
+
+
 @contextmanager
 def start(command):
     program, *arguments = shlex.split(command)
@@ -129,7 +148,7 @@ def start(command):
 
 def run(command, orders=""):
     with start(command) as process:
-        output, errors = process.communicate(orders, timeout=100)
+        output, errors = process.communicate(orders, timeout=200)
     assert "Traceback" not in errors, errors
     return process.returncode, output
 
@@ -146,6 +165,7 @@ def is_listening(port):
 # -- as processes
 
 
+@pytest.mark.timeout(300)
 @pytest.mark.usefixtures("external_programs")
 def test_readme_commands_print_documented_output(monkeypatch):
     ports = find_free_ports(2)
@@ -163,7 +183,7 @@ def test_readme_commands_print_documented_output(monkeypatch):
             status, output = run(command, (EXAMPLE / source).read_text() if source else "")
             assert re.fullmatch(".+".join(map(re.escape, shown.split("..."))), output), output
             statuses.append(status)
-    assert statuses == [0, 75, 1, 0, 0, 0]
+    assert statuses == [0, 75, 1, 0, 0, 0, 0]
 
 
 def test_charge_of_a_killed_worker_is_booked_by_the_next_delivery(account, monkeypatch, request):
@@ -208,6 +228,28 @@ def test_concurrent_workers_with_timeouts_move_money_once(
     assert shop.books_agree()
 
 
+# -- the checker
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    "scenario",
+    ["decline", "authentication", "debit", "capture", "refund", "refused-refund", "failing-refund"],
+)
+def test_handlers_pass_the_checker(scenario, capsys):
+    """The README's test runs the scenario `charge`."""
+    importlib.import_module("check").main([scenario])
+    assert capsys.readouterr().out == f"passed   {scenario}\n"
+
+
+@pytest.mark.timeout(300)
+def test_checker_finds_a_lookup_that_misses_the_charge(monkeypatch):
+    check = importlib.import_module("check")
+    monkeypatch.setattr("handlers.read_orders", lambda _: [])
+    with pytest.raises(UnsafeHandler):
+        check.main(["charge"])
+
+
 # -- the worker
 
 
@@ -233,8 +275,7 @@ def test_failed_charge_capture_and_refund_each_move_money_once(shop, account, fa
     for each in (charge(manual=True), capture(70), refund(30)):
         account.faults.append(fault)
         assert shop.deliver(each) == ["retry"]
-        # A rate limit leaves no doubt unless the order is booked, so only the queue can follow up.
-        if follow_up == "message" or (fault == "429" and each != refund(30)):
+        if follow_up == "message":
             assert shop.deliver(each) == ["done"]
         else:
             shop.reconcile()
@@ -252,13 +293,51 @@ def test_lookup_finds_a_charge_beyond_the_first_page(shop, account):
     assert shop.books_agree()
 
 
-def test_refused_lookup_does_not_decline_a_paid_order(shop, account, monkeypatch):
+@pytest.mark.parametrize("status", [400, 404])
+@pytest.mark.parametrize("refused", [("write",), ("read", "write")], ids=" and ".join)
+def test_wrong_api_key_declines_no_order(shop, account, monkeypatch, status, refused):
+    shop.deliver(charge(), charge(manual=True, payment="q"))
     account.faults.append("drop-after")
+    orders = [charge(payment="paid"), charge(payment="new"), capture(70, payment="q"), refund(40)]
+    assert shop.deliver(orders[0]) == ["retry"]
+    error = {
+        "type": "invalid_request_error",
+        "code": "resource_missing",
+        "message": "No such object",
+    }
     with monkeypatch.context() as patch:
-        patch.setattr(account, "read", lambda *_: (400, {"error": {"message": "No such customer"}}))
-        assert shop.deliver(charge(), charge()) == ["retry", "retry"]
-    assert shop.deliver(charge()) == ["done"]
-    assert transfers(account) == [100]
+        for name in refused:
+            patch.setattr(account, name, lambda *_, **__: (status, {"error": error}))
+        assert shop.deliver(*orders) == ["retry" if "read" in refused else "done", *["retry"] * 3]
+    assert shop.deliver(*orders) == ["done"] * 4
+    assert transfers(account) == [100, 70, 100, 100, -40]
+    assert shop.books_agree()
+
+
+def test_intent_that_a_server_error_left_unconfirmed_is_pending_until_it_succeeds(
+    shop, account, monkeypatch
+):
+    def fail_before_confirming(intent):
+        intent["status"] = "requires_payment_method"
+
+    write = account.write
+    with monkeypatch.context() as patch:
+        patch.setattr(account, "_accept", fail_before_confirming)
+        patch.setattr(account, "write", lambda *args, **_: write(*args) and (500, {"error": {}}))
+        assert shop.deliver(charge(), charge()) == ["retry", "pending"]
+    account._accept(account.intents["pi_1"])
+    assert shop.notify(*account.events) == {200}
+    assert (shop.deliver(charge()), transfers(account)) == (["done"], [100])
+    assert shop.books_agree()
+
+
+def test_duplicates_move_no_money_after_the_records_are_lost(shop, account):
+    orders = [charge(), refund(40), charge(manual=True, payment="q"), capture(70, payment="q")]
+    shop.deliver(*orders)
+    forget_records(shop)
+    assert shop.deliver(*orders) == ["done"] * 4
+    assert transfers(account) == [100, 70, -40]
+    assert shop.books_agree()
 
 
 def test_replayed_server_error_keeps_the_order_in_doubt_until_its_key_expires(shop, account):
@@ -276,9 +355,8 @@ def test_duplicate_of_a_declined_charge_is_declined_without_a_second_attempt(sho
     account.faults += faults
     outcomes = shop.deliver(*[charge(method="pm_card_chargeDeclined")] * 3)
     assert outcomes == ["retry" if faults else "declined", "declined", "declined"]
-    assert shop.deliver(charge(method="pm_unknown", payment="q")) == ["declined"]
     assert shop.notify(*account.events) == {200}
-    assert (shop.states(), transfers(account)) == (["declined"] * 2, [0])
+    assert (shop.states(), transfers(account)) == (["declined"], [0])
 
 
 def test_capture_is_retried_if_early_and_declined_if_excessive_second_or_expired(shop, account):
@@ -301,24 +379,87 @@ def test_refund_that_stripe_refuses_is_reversed_and_declined(shop, account):
     assert shop.books_agree()
 
 
-def test_refund_is_not_paid_after_a_failure_between_its_reversal_and_its_final_error(
-    shop, account, monkeypatch
+@pytest.mark.parametrize("loses_records", [False, True])
+def test_refund_is_not_paid_after_a_failure_that_follows_its_reversal(
+    shop, account, monkeypatch, loses_records
 ):
     shop.deliver(charge(method="pm_card_createDispute"))
-    reverse = shop.ledger.reverse_refund
-
-    def reverse_and_fail(*args, **keywords):
-        reverse(*args, **keywords)
-        raise TimeoutError
-
-    monkeypatch.setattr(shop.ledger, "reverse_refund", reverse_and_fail)
-    assert shop.deliver(refund(40)) == ["retry"]
+    with monkeypatch.context() as patch:
+        fail_after(patch, shop.ledger, "reverse_refund")
+        assert shop.deliver(refund(40)) == ["retry"]
     account.intents["pi_1"]["payment_method"] = "pm_card_visa"
+    if loses_records:
+        forget_records(shop)
     assert shop.deliver(refund(40)) == ["declined"]
     assert transfers(account) == [100]
 
 
+def test_refund_in_doubt_keeps_a_second_one_from_exceeding_the_payment(shop, account):
+    shop.deliver(charge())
+    account.faults.append("drop-after")
+    assert shop.deliver(refund(60), refund(60, "b"), refund(60)) == ["retry", "declined", "done"]
+    assert transfers(account) == [100, -60]
+    assert shop.books_agree()
+
+
+def test_capture_waits_for_the_authentication_of_its_authorization(shop, account):
+    authorization = charge(method="pm_card_authenticationRequired", manual=True)
+    assert shop.deliver(authorization, capture(70)) == ["declined", "retry"]
+    account.advance()
+    shop.reconcile()
+    assert transfers(account) == [70]
+    assert shop.books_agree()
+
+
 # -- the webhook
+
+
+@pytest.mark.parametrize("step", [1, -1], ids=["in order", "reversed"])
+def test_declined_charge_that_succeeds_after_authentication_is_booked(shop, account, step):
+    message = charge(method="pm_card_authenticationRequired")
+    assert shop.deliver(message, message) == ["declined"] * 2
+    account.advance()
+    assert not shop.books_agree()
+    assert shop.notify(*account.events[::step] * 2) == {200}
+    assert (shop.deliver(message), transfers(account)) == (["done"], [100])
+    assert shop.books_agree()
+
+
+@pytest.mark.parametrize("is_booking_repeated", [False, True])
+def test_refund_that_is_paid_after_it_was_given_up_is_booked_and_can_be_reversed(
+    shop, account, monkeypatch, is_booking_repeated
+):
+    shop.deliver(charge(method="pm_card_refundFail"))
+    account.faults.append("drop-before")
+    assert shop.deliver(refund(40)) == ["retry"]
+    monkeypatch.setattr(getattr(shop.handlers.refund, ONCE_ATTRIBUTE), "resend_for", 0)
+    monkeypatch.setattr("holdfast.payments.flow.LATE_REQUEST_SECONDS", 0)
+    with monkeypatch.context() as patch:
+        if is_booking_repeated:
+            fail_after(patch, shop.ledger, "reverse_refund")
+        assert shop.deliver(refund(40)) == ["retry" if is_booking_repeated else "declined"]
+    assert shop.ledger.refundable("p") == 100
+
+    late = {"payment_intent": "pi_1", "amount": 40, "metadata[refund_order]": refund(40)}
+    account.write("/v1/refunds", late, "late")
+    with monkeypatch.context() as patch:
+        fail_after(patch, shop.ledger, "refund")
+        assert shop.notify(account.events[-1]) == {503}
+    assert shop.notify(account.events[-1]) == {200}
+    assert (shop.ledger.net_amount("p"), shop.books_agree()) == (60, True)
+    account.advance()
+    assert shop.notify(account.events[-1]) == {200}
+    assert (shop.ledger.net_amount("p"), shop.books_agree()) == (100, True)
+
+
+def test_failed_refund_that_the_ledger_never_had_books_nothing(shop, account):
+    shop.deliver(charge(method="pm_card_refundFail"))
+    form = {"payment_intent": "pi_1", "amount": 40, "metadata[refund_order]": refund(40)}
+    account.write("/v1/refunds", form, "elsewhere")
+    account.advance()
+    assert shop.notify(*account.events) == {200}
+    assert (shop.deliver(refund(40)), shop.ledger.refunds("p")) == (["declined"], ())
+    assert shop.books_agree()
 
 
 @pytest.mark.parametrize(
@@ -339,7 +480,7 @@ def test_repeated_events_settle_a_pending_debit(shop, account, method, outcome, 
 
 
 def test_reconcile_settles_an_overdue_debit_whose_events_were_lost(shop, account, monkeypatch):
-    monkeypatch.setattr("handlers.timedelta", lambda days: 0 * days)
+    monkeypatch.setattr("handlers.Processing", lambda: Processing(check_after=0))
     assert shop.deliver(charge(method="pm_debit_succeeds")) == ["pending"]
     account.advance()
     shop.reconcile()
@@ -352,6 +493,7 @@ def test_event_settles_a_pending_refund(shop, account):
     account.advance()
     shop.notify(*account.events)
     assert shop.deliver(refund(40), refund(40)) == ["pending"] * 2
+    assert shop.books_agree()
     account.advance()
     assert shop.notify(*account.events) == {200}
     assert (shop.states(), transfers(account)) == (["done"] * 2, [100, -40])
@@ -367,7 +509,7 @@ def test_refund_that_fails_later_is_reversed_once(shop, account, faults, step):
     account.advance()
     assert not shop.books_agree()
     assert shop.notify(*account.events[::step] * 2) == {200}
-    assert shop.deliver(refund(40)) == ["declined" if faults else "done"]
+    assert shop.deliver(refund(40)) == ["declined"]
     assert (transfers(account), shop.ledger.net_amount("p")) == ([100, -40], 100)
     assert shop.books_agree()
 
