@@ -117,7 +117,7 @@ def transfers(account):
 
 def forget_records(shop):
     for each in shop.hf.closures("payments/").closed:
-        shop.hf.reopen(each.key, reason="lost", operator="test")
+        shop.hf.resolve(each.key, token=each.token, reason="lost", operator="test")
     assert shop.states() == []
 
 
