@@ -193,10 +193,11 @@ class Trial:
             assert payment in booked, f"not booked: {story}"
         if self.handler.mentions("ledger."):
             assert self.list_booked(payment) == paid, f"not booked as paid: {story}"
-            if paid and self.handler.mentions("'returned'"):
-                sent[0]["status"] = "returned"
-                call(self.function, message, partial(self.hf.settle, self.function))
-                assert self.list_booked(payment) == [], f"not reversed: {story}"
+        if paid and self.handler.mentions("'returned'"):
+            sent[0]["status"] = "returned"
+            outcome = call(self.function, message, partial(self.hf.settle, self.function))
+            assert isinstance(outcome, holdfast.Reversed), f"not reversed: {story}"
+            assert self.list_booked(payment) == [], f"not reversed: {story}"
         return points
 
     def list_booked(self, payment: str) -> list[int]:
