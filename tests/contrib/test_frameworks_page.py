@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session
 
 import holdfast
 from holdfast.contrib.celery import client_of
+from kit.payments import PAID, Shop
 from kit.waiting import block_until
 
 if TYPE_CHECKING:
@@ -75,6 +76,19 @@ def test_documented_payment_task_recovers_after_timeout(
         assert page["collect"].apply(("p-1", "1234", 500)).get() == {"id": "ch-1"}
     assert (provider.charge.call_count, provider.find.call_count) == (2, 1)
     client_of(page["app"]).close()
+
+
+def test_documented_task_retries_a_payment_whose_response_was_lost(
+    programs: dict[str, dict[str, Any]], locks: Locks
+) -> None:
+    page, shop = programs["Celery payments"], Shop()
+    shop.fail("response")
+    with locks.client() as hf:
+        page["collect"] = hf.payment("payments/{payment}", **shop.options)(shop.send)
+        assert page["collect_later"].apply(("p-1", 500)).get() == PAID
+        with pytest.raises(holdfast.PayloadMismatch):
+            page["collect_later"].apply(("p-1", 600)).get()
+    assert (len(shop.sent), shop.booked) == (1, [PAID])
 
 
 def test_documented_celery_task_derives_its_lock_key_from_its_argument(

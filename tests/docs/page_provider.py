@@ -32,11 +32,6 @@ class Provider:
     def charge(self, payment: str, amount: int, **_options: object) -> dict[str, Any]:
         return self._transfer(payment=payment, part=None, amount=amount)
 
-    authorize = charge
-
-    def capture(self, payment: str, part: str, amount: int, **_options: object) -> dict[str, Any]:
-        return self._transfer(payment=payment, part=part, amount=amount)
-
     def debit(self, payment: str, amount: int, **_options: object) -> dict[str, Any]:
         return self._transfer(payment=payment, part=None, amount=amount, status=self.debit_status)
 

@@ -35,9 +35,10 @@ PAGES = {
     for path in sorted(ROOT.glob(pattern))
     if "node_modules" not in path.parts and "```py" in (text := path.read_text(encoding="utf-8"))
 }
-WITH_HANDLERS = {"README.md"} | {
+del PAGES["docs/guide/checking-a-handler.md"]  # wrong on purpose; tests/testing runs it
+WITH_HANDLERS = {"README.md", "docs/reference/once.md"} | {
     f"docs/guide/{name}.md"
-    for name in ("frameworks", "ledger", "once", "payments", "testing_workers", "tutorial")
+    for name in ("frameworks", "ledger", "payments", "testing_workers", "tutorial")
 }
 """Finding no handler in one of these pages means that the extraction is broken."""
 

@@ -78,13 +78,16 @@ def test_readme_starts_with_summary_and_valid_make_targets() -> None:
     assert set(re.findall(r"`?make ([a-z-]+)", README.read_text())) <= targets
 
 
-def test_home_page_example_prints_the_output_shown(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("name", ["index.md", "guide/payments.md", "guide/once.md"])
+def test_program_of_a_page_prints_the_output_shown(
+    name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(memory, "_tables", {})  # no results of earlier tests
-    page = ROOT / "docs" / "index.md"
+    page = ROOT / "docs" / name
     (program,), (output,) = blocks(page, "python"), blocks(page, "text")
-    exec(compile(program, page.name, "exec", dont_inherit=True), {})  # noqa: S102 - our own page
+    names = {}
+    exec(compile(program, page.name, "exec", dont_inherit=True), names)  # noqa: S102 - our own page
+    names["hf"].close()
     assert capsys.readouterr().out == output
 
 
