@@ -92,6 +92,15 @@ class RetryLoopWithNewKeys(Shop):
         raise GatewayTimeout
 
 
+@wrong(f"{DECLINE}|{DIFFER}|{TWICE}", PaymentShop, OnceShop)
+class LookupGivesUpAfterRetries(Shop):
+    def look(self, order: str) -> Charge | None:
+        for _ in range(3):
+            with contextlib.suppress(TimeoutError):
+                return super().look(order)
+        return None
+
+
 @wrong(BOOKS_TWICE, PaymentShop, OnceShop)
 class BookingAppends(Shop):
     def add_row(self, order: str, amount: int) -> None:
@@ -183,6 +192,16 @@ class TimeoutHasNoEffect(OnceShop):
     options = {"no_effect": TimeoutError}  # noqa: RUF012
 
 
+@wrong(DIFFER)
+class RateLimitOfRetryHasNoEffect(OnceShop):
+    options = {"no_effect": RateLimited}  # noqa: RUF012
+
+    def send(self, order: str, amount: int) -> Charge:
+        with contextlib.suppress(TimeoutError):
+            return super().send(order, amount)
+        return super().send(order, amount)
+
+
 @wrong(TWICE)
 class DoesNotVerify(OnceShop):
     options = {"verify": False}  # noqa: RUF012
@@ -220,6 +239,15 @@ class TimeoutIsDeclined(PaymentShop):
             return super().collect(order, amount)
         except ProviderError as error:
             return Declined(type(error).__name__)
+
+
+@wrong(DECLINE)
+class DeclinesAfterRetries(PaymentShop):
+    def collect(self, order: str, amount: int) -> Any:
+        for _ in range(3):
+            with contextlib.suppress(TimeoutError):
+                return super().collect(order, amount)
+        return Declined("gave_up")
 
 
 @wrong(DECLINE)

@@ -9,12 +9,15 @@ from __future__ import annotations
 import contextlib
 import inspect
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TypeAlias
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
 Role: TypeAlias = Literal["provider", "books", "handler"]
+
+OUTAGE_CALLS_MAX: Final = 10
+"""The calls that an outage fails: more than a usual retry loop makes, and few enough to end one that has no limit."""
 
 
 class Killed(BaseException):
@@ -41,6 +44,8 @@ class Fault(NamedTuple):
     point: Point
     when: Literal["before", "after", "late"]
     error: Exception | None = None
+    outage: Exception | None = None
+    """The error of the provider's further calls in the same run, which then have no effect."""
 
     def __str__(self) -> str:
         if self.error is None:
@@ -50,7 +55,8 @@ class Fault(NamedTuple):
             "after": "after it has taken effect",
             "late": "while its request is still on the way",
         }
-        return f"{self.point} raises {type(self.error).__name__} {text[self.when]}."
+        further = f" Further calls raise {type(self.outage).__name__}." if self.outage else ""
+        return f"{self.point} raises {type(self.error).__name__} {text[self.when]}.{further}"
 
 
 class Observer(Protocol):
@@ -80,6 +86,8 @@ class Delivery:
     open_calls: int = 0
     is_dead: bool = False
     has_injected: bool = False
+    calls_after_fault: int = 0
+    """The calls of the provider that have followed the fault, such as retries."""
 
     async def run_callback(self, name: str, call: Callable[[], Awaitable[Any]]) -> Any:
         """Run a function of the handler. After a kill, neither its result nor its exception counts."""
@@ -128,6 +136,10 @@ class Delivery:
         self.points.append(point := Point(role, name, self.callback, earlier + 1))
         with self.unwatched():
             self.observer.note_effects(None)
+        if self.fault is not None and self.has_injected and role == "provider":
+            self.calls_after_fault += 1
+            if self.fault.outage is not None and self.calls_after_fault <= OUTAGE_CALLS_MAX:
+                raise _copy_error(self.fault.outage)
         self._inject(point, request, "before", "late")
         return point
 

@@ -143,6 +143,7 @@ class _Search:
         self._worker, self._shop, self._provider = worker, shop, provider
         self._unknown = [TimeoutError("timed out"), ConnectionResetError("reset"), *errors]
         self._refusals: list[Exception] = []
+        self._outages: list[tuple[Move, ...]] = []  # for a handler that goes on after an error
         self._failure: UnsafeHandler | None = None
         self._is_shortest = (
             False  # a story has failed by its second move, where the continuations only begin
@@ -163,6 +164,7 @@ class _Search:
             moves: tuple[Move, ...] = (Move(fault=fault),)
             if (state := await self._play(moves)) is not None:
                 starts.setdefault(state[:-1], moves)
+        await self._play_outages()
         if self._is_shortest:
             return self._failure
         stages = len(self._shop.later) if self._worker.can_look else 0
@@ -175,6 +177,7 @@ class _Search:
                     second_faults += [(*moves, move._replace(fault=each)) for each in faults]
         for moves in second_faults if self._failure is None else ():
             await self._play(moves)
+        await self._play_outages()
         if self._shop.has_unwatched_lookup and not (self._shop.has_watched_lookup or self._failure):
             raise ValueError(
                 f"{self._worker.lookup_name} finds the payment without a call of provider, so it cannot be made to fail; "
@@ -217,7 +220,12 @@ class _Search:
                         f"the handler reaches {move.fault.point} in one run, but not in an equal one; "
                         "reset must undo all of a run, and the fake must not act at random"
                     )
-            state = _summarize(story)
+            state, fault = _summarize(story), moves[-1].fault
+            if fault and fault.error and not fault.outage and story.delivery.calls_after_fault:
+                self._outages += [
+                    (*moves[:-1], moves[-1]._replace(fault=fault._replace(outage=error)))
+                    for error in (fault.error, *self._refusals)
+                ]
             await story.finish()
         except ImpossibleStory:
             return None
@@ -227,6 +235,10 @@ class _Search:
             self._is_shortest |= story.move_count <= 2
             return None
         return state
+
+    async def _play_outages(self) -> None:
+        while self._outages and self._failure is None:
+            await self._play(self._outages.pop(0))
 
     def _list_faults(self, state: _State) -> Iterator[Fault]:
         for point in state.points:

@@ -28,6 +28,9 @@ DAYS: Final = 3 * 86_400
 MOVE_SECONDS_MAX: Final = 30.0
 """The real time after which an asynchronous handler is taken to hang."""
 
+VALUE_CHARACTERS_MAX: Final = 200
+"""The length of a result or error in a step: two lines of a terminal."""
+
 _WAITS: Final = {0: "", SOON: "2 minutes later, ", HOURS: "2 hours later, ", DAYS: "3 days later, "}
 _DEFECTS: Final = (
     TypeError, AttributeError, NameError, PayloadMismatch, ResultNotStorable, ResultNotReadable,
@@ -105,9 +108,8 @@ class Story:
         self._misuse: str | None = None
         self._is_lost = False
         self._was_unbooked = False
-        self._has_news = (
-            False  # the provider has changed the charges, and no `settle` has asked yet
-        )
+        # Whether the provider has changed the charges, and no `settle` has asked since.
+        self._has_news = False
         self._booked_at_kill: list[object] = []
         self._answer: object = NOT_DONE
         self._error: Exception | None = None
@@ -321,10 +323,8 @@ class Story:
     def _judge_answer(self, answer: object) -> None:
         shop = self._shop
         if self._worker.is_payment:
-            is_success, is_decline = (
-                isinstance(answer, Paid),
-                isinstance(answer, Declined | Reversed),
-            )
+            is_success = isinstance(answer, Paid)
+            is_decline = isinstance(answer, Declined | Reversed)
         else:
             may_be_decline = answer is None or bool(_DECLINE_WORDS.search(repr(answer)))
             if shop.returns_declines is None:
@@ -344,4 +344,4 @@ class Story:
 
 def _describe(value: object) -> str:
     text = "NOT_DONE" if value is NOT_DONE else repr(value)
-    return text if len(text) <= 200 else f"{text[:200]}..."
+    return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}..."

@@ -58,7 +58,8 @@ class Watcher:
                 for name, value in list(vars(owner).items()):
                     if not name.startswith("_") or name == "__getattr__":
                         self._patch_method(kind, name, f"{path}.{name}", depth)
-                    if not name.startswith("_") and not hasattr(type(value), "__get__"):
+                    is_part = not hasattr(type(value), "__get__") and _belongs_to(value, kind)
+                    if is_part and not name.startswith("_"):
                         self._watch_member(value, f"{path}.{name}", depth)
             members = {} if subject is kind else dict(getattr(subject, "__dict__", ()))
             members |= {it: getattr(subject, it, None) for it in vars(kind).get("__slots__", ())}
@@ -89,7 +90,8 @@ class Watcher:
         def read(*given: Any) -> object:
             is_dynamic = name == "__getattr__"
             value = member(*given) if is_dynamic else member.__get__(*given)
-            if not (attribute := given[-1] if is_dynamic else name).startswith("_"):
+            attribute = given[-1] if is_dynamic else name
+            if not attribute.startswith("_") and _belongs_to(value, kind):
                 self._watch_member(value, path.removesuffix(name) + attribute, depth)
             return value
 
