@@ -54,15 +54,14 @@ class Watcher:
             named = {name: getattr(subject, name) for name in set(dir(subject)) - set(dir(kind))}
             members = {name: it for name, it in named.items() if hasattr(it, "mock_calls")}
         else:
+            members = {} if subject is kind else dict(getattr(subject, "__dict__", ()))
+            members |= {it: getattr(subject, it, None) for it in vars(kind).get("__slots__", ())}
             for owner in filter(_is_foreign, kind.__mro__):
                 for name, value in list(vars(owner).items()):
                     if not name.startswith("_") or name == "__getattr__":
                         self._patch_method(kind, name, f"{path}.{name}", depth)
-                    is_part = not hasattr(type(value), "__get__") and _belongs_to(value, kind)
-                    if is_part and not name.startswith("_"):
-                        self._watch_member(value, f"{path}.{name}", depth)
-            members = {} if subject is kind else dict(getattr(subject, "__dict__", ()))
-            members |= {it: getattr(subject, it, None) for it in vars(kind).get("__slots__", ())}
+                    if not (hasattr(type(value), "__get__") or inspect.isroutine(value)):
+                        members.setdefault(name, value)
         if isinstance(subject, ModuleType) and "__getattr__" in members:
             self._patch_method(subject, "__getattr__", f"{path}.__getattr__", depth)
         for name, value in members.items():
