@@ -131,6 +131,7 @@ def test_every_documented_snippet_is_tested_and_links_resolve(
     assert set(programs) == {
         "Celery",
         "Celery locks",
+        "Celery payments",
         "FastAPI and Starlette",
         "Transactions",
         "Django",

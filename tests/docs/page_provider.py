@@ -16,26 +16,23 @@ class Provider:
     """Records every charge and refund. `failure_point` is called before and after money moves.
 
     It refuses the next request for each payment in `refusing`: it raises `CardDeclined`, or with `lists_refusals` it records and
-    returns a failed transfer. A debit has `debit_status` until `decide_debits`.
+    returns a failed transfer. A charge has `first_status` until `decide_charges`.
     """
 
     def __init__(self, failure_point: Callable[[str], None] = lambda _: None) -> None:
         self.transfers: list[dict[str, Any]] = []
         self.refusing: set[str] = set()
         self.lists_refusals = False
-        self.debit_status = "processing"
+        self.first_status = "succeeded"
         self._failure_point = failure_point
 
     def verify_card(self, payment: str) -> None:
         self._failure_point(f"while verifying the card of {payment}")
 
     def charge(self, payment: str, amount: int, **_options: object) -> dict[str, Any]:
-        return self._transfer(payment=payment, part=None, amount=amount)
+        return self._transfer(payment=payment, part=None, amount=amount, status=self.first_status)
 
-    def debit(self, payment: str, amount: int, **_options: object) -> dict[str, Any]:
-        return self._transfer(payment=payment, part=None, amount=amount, status=self.debit_status)
-
-    def decide_debits(self, status: str) -> None:
+    def decide_charges(self, status: str) -> None:
         for each in self.transfers:
             if each["status"] == "processing":
                 each |= {"status": status, "code": "no_funds" if status == "failed" else None}

@@ -1,7 +1,7 @@
 """Every payment handler in the Markdown files survives a failure after each of its statements.
 
 The first delivery fails at one point, the second at any point of the recovery or not at all, and two more run undisturbed. The
-provider ignores idempotency keys, and its books decide. A handler that expects a refusal also meets one, a debit
+provider ignores idempotency keys, and its books decide. A handler that expects a refusal also meets one, a charge
 also succeeds or fails later, and a transfer is also returned. New handlers are found and run automatically (`page_handlers.py`).
 """
 
@@ -135,7 +135,7 @@ class Trial:
         self.passed, self.fail_at, self.injected = [], fail_at, None
         result = self.deliver(message)
         if result is PENDING:
-            self.provider.decide_debits("failed" if self.is_refusing else "succeeded")
+            self.provider.decide_charges("failed" if self.is_refusing else "succeeded")
             return self.deliver(message)
         return result
 
@@ -231,10 +231,10 @@ def check(handler: Handler, failure: str) -> None:
             trial.run_refunds_that_the_ledger_refuses()
         if handler.mentions("except CardDeclined") or trial.provider.lists_refusals:
             scenarios += [(True, "succeeded")]
-        if handler.mentions("provider.debit"):
+        if handler.mentions("Processing(") and handler.mentions("provider.charge"):
             scenarios += [(False, "processing"), (True, "processing")]
-        for is_refusing, debit_status in scenarios:
-            trial.is_refusing, trial.provider.debit_status = is_refusing, debit_status
+        for is_refusing, first_status in scenarios:
+            trial.is_refusing, trial.provider.first_status = is_refusing, first_status
             # Many first failures lead to the same path through the recovery. Each distinct path is interrupted at every point.
             recoveries = {trial.run(first): first for first in range(len(trial.run()))}
             for path, first in recoveries.items():
