@@ -14,7 +14,14 @@ from prometheus_client.parser import text_string_to_metric_families
 import holdfast
 from holdfast.cli.app import command
 from holdfast.table import Acquire, Limits, OpenSession, doubt_summary
-from holdfast.table.operations import Attempt, MarkAttempt, ReleaseWithError, ResolveDone, Terms
+from holdfast.table.operations import (
+    Attempt,
+    MarkAttempt,
+    MarkWithNote,
+    ReleaseWithError,
+    ResolveDone,
+    Terms,
+)
 from holdfast_coordinator.http.server import doubt_monitor
 from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
 from kit.waiting import until
@@ -77,7 +84,9 @@ async def run(caller: Any, name: str, *words: str, who: str | None = None) -> An
 
 
 @pytest.mark.parametrize("who", ["reader", "neighbour", "worker"])
-async def test_kept_arguments_and_changed_results_reach_only_readers_of_their_key(serve, node, who):
+async def test_kept_arguments_notes_and_changed_results_reach_only_readers_of_their_key(
+    serve, node, who
+):
     """The neighbour may read a further key of the same attempts."""
     caller = await serve(node, access=ACCESS)
     await fail(node, "pay/1", "customer/1", arguments="secret arguments")
@@ -86,10 +95,13 @@ async def test_kept_arguments_and_changed_results_reach_only_readers_of_their_ke
     await store_result(node, "pay/2", "secret after")
     await fail(node, "pay/3", "customer/1", arguments="secret in recovery")
     await take(node, "pay/3", "customer/1")
+    token = await take(node, "pay/4", payment=True)
+    await node.submit(MarkWithNote(SESSION, token, "pending", 0, "secret note"))
+    await node.submit(ReleaseWithError(SESSION, token, "failed", "Timeout"))
     reads = [
         (f"/v1/{path}", {"key": key})
         for path in ("locks/read", "locks/explain", "locks/wait-chain", "history/read")
-        for key in ("pay/1", "pay/2", "pay/3", "customer/1")
+        for key in ("pay/1", "pay/2", "pay/3", "pay/4", "customer/1")
     ]
     reads += [
         (f"/v1/{path}", {}) for path in ("closed/read", "locks/read", "locks/top", "sessions/read")
@@ -100,6 +112,7 @@ async def test_kept_arguments_and_changed_results_reach_only_readers_of_their_ke
     for path in ("/v1/history/export", "/v1/cluster/node", "/v1/cluster/findings", "/metrics"):
         assert b"secret " not in (await caller.send("GET", path, headers=bearer(who))).raw
     expected = [b"secret arguments", b"secret before", b"secret after", b"secret in recovery"]
+    expected.append(b"secret note")
     assert [each for each in expected if each in seen] == (expected if who == "reader" else [])
 
 

@@ -67,6 +67,7 @@ from holdfast.table import (
 from holdfast.table.operations import (
     ImportRecords,
     MarkAttempt,
+    MarkWithNote,
     ReleaseWithError,
     ResolveWithNewGeneration,
     SetVerification,
@@ -119,6 +120,8 @@ def read_operation(words: list[str]) -> Operation:
             return Complete(plain[0], int(named["token"]), result, retain_ms)
         case "mark":
             mark, after_ms = cast("Any", plain[1]), int(named.get("after", "0"))
+            if "note" in named:
+                return MarkWithNote(plain[0], int(named["token"]), mark, after_ms, named["note"])
             return MarkAttempt(plain[0], int(named["token"]), mark, after_ms)
         case "checkpoint":
             number = int(named["number"]) if "number" in named else None
@@ -168,14 +171,14 @@ def read_terms(named: dict[str, str], plain: list[str]) -> Terms:
     key = plain[1].split(",")[0]
     policy, _, delay_ms = named.get("unclean", "grant").partition(":")
     options = ("recover" in plain, named.get("keep"), "lookup" in plain, "any-digest" in plain)
-    verify = "verify" in plain
+    later = ("verify" in plain, "payment" in plain, "reopen" in plain)
     return Terms(
         mode=cast("Any", named.get("mode", "exclusive")),
         limit=int(named["limit"]) if "limit" in named else None,
         on_unclean=cast("Any", policy),
         delay_ms=int(delay_ms or "0"),
         require_clean="clean" in plain,
-        attempt=Attempt(key, named["attempt"], *options, verify) if "attempt" in named else None,
+        attempt=Attempt(key, named["attempt"], *options, *later) if "attempt" in named else None,
     )
 
 
@@ -221,6 +224,11 @@ def write_outcome(outcome: Outcome) -> str:
     hidden |= {
         name
         for name in ("generation", "doubt_age_ms", "doubt_check_after_ms", "verification")
+        if getattr(outcome, name, None) is None
+    }
+    hidden |= {
+        name
+        for name in ("doubt_first_age_ms", "doubt_note")
         if getattr(outcome, name, None) is None
     }
     fields = [name for name in outcome.__struct_fields__ if name not in hidden]

@@ -239,12 +239,12 @@ def test_largest_batch_is_applied_in_steps_with_the_same_result_as_at_once():
     assert store.machine.snapshot() == other.machine.snapshot()
 
 
-def test_snapshot_keeps_the_origin_of_a_doubt_and_stores_an_own_one_without_that_field():
+def test_snapshot_keeps_the_origin_of_a_doubt_and_stores_an_own_one_without_the_later_fields():
     store = Store()
     store.do(Release("s", store.attempt("own").token))
     store.load(in_doubt("imported"))
     snapshot = store.machine.snapshot()
-    assert pack(astuple(store.machine.state.closures["own"].details)[:-1]) in snapshot
+    assert pack(astuple(store.machine.state.closures["own"].details)[:-3]) in snapshot
     store.machine = Machine.restore(snapshot)
     assert store.machine.snapshot() == snapshot
     assert store.load(done("imported"), done("own")).outcomes == ("updated", "other_attempt")

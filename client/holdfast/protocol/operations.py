@@ -228,6 +228,8 @@ def parse_mark_request(body: bodies.MarkBody) -> operations.MarkAttempt:
         return operations.MarkAttempt(session, token, body.mark, delay_ms)
     if body.mark != "pending":
         raise bad_request("note", "requires mark=pending")
+    if not body.note:
+        raise bad_request("note", "must not be empty")
     fields.validate_payload_size("note", body.note, wire.NOTE_BYTES_MAX)
     return operations.MarkWithNote(session, token, body.mark, delay_ms, body.note)
 

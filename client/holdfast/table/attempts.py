@@ -27,7 +27,10 @@ KEPT_BYTES_MIN: Final = 1 << 20
 
 
 def may_take_over_in_doubt_key(closure: Closure, terms: Terms) -> bool:
-    """Return whether a request may take over the key that an earlier attempt left in doubt, or may reopen a done key."""
+    """Return whether a request may take over the key that an earlier attempt left in doubt, or may reopen a done key.
+
+    Only a payment takes a key with a recorded outcome. Another attempt would finish the key, and the outcome would never be booked.
+    """
     attempt = terms.attempt
     if attempt is None or closure.key != attempt.key or not attempt.matches(closure.digest):
         return False
@@ -37,7 +40,7 @@ def may_take_over_in_doubt_key(closure: Closure, terms: Terms) -> bool:
         attempt.recover
         and closure.by == "in_doubt"
         and closure.digest is not None
-        and (attempt.lookup or attempt.payment or not closure.is_pending)
+        and (attempt.payment or (not closure.note and (attempt.lookup or not closure.is_pending)))
     )
 
 
@@ -61,12 +64,20 @@ def check_holder_digest_matches(state: State, attempt: Attempt) -> Refused | Non
     return payload_mismatch()
 
 
+def find_closure_to_take(state: State, attempt: Attempt) -> Closure | None:
+    """Return the doubt or the done record that a grantable attempt takes over, or None if its key is free."""
+    return state.find_closure(attempt.key) if attempt.reopen else state.closures.get(attempt.key)
+
+
 def check_room_for_attempt_result(state: State, attempt: Attempt) -> Refused | None:
-    """Refuse a grantable attempt whose arguments or result might not fit. A key in doubt already has its record."""
-    is_new = attempt.key not in state.closures
-    is_keeping = is_new and attempt.arguments is not None
+    """Refuse a grantable attempt whose arguments, note or result might not fit. A closed key already has its record."""
+    closure = find_closure_to_take(state, attempt)
+    result = None if closure is None else closure.result
+    is_new_doubt = closure is None or result is not None
+    is_keeping = is_new_doubt and (attempt.arguments is not None or attempt.payment)
     refusal = check_room_for_kept_arguments(state) if is_keeping else None
-    return refusal or check_result_capacity(state, int(is_new), wire.RESULT_BYTES_MAX)
+    size = wire.RESULT_BYTES_MAX - len((result or "").encode())
+    return refusal or check_result_capacity(state, int(closure is None), size)
 
 
 def check_room_for_kept_arguments(state: State) -> Refused | None:

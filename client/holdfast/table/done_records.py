@@ -1,6 +1,6 @@
-"""Expiry of done records, and their move out of the table's memory when a cluster reaches format level 7.
+"""Expiry of done records.
 
-From that level on, a done record stops counting as done at its deadline, but is deleted later if many expire at once. Until
+From format level 7 on, a done record stops counting as done at its deadline, but is deleted later if many expire at once. Until
 then it counts towards `done_max`.
 """
 
@@ -11,7 +11,6 @@ from typing import Final
 from holdfast.table.record_store import DONE
 from holdfast.table.state import State
 from holdfast.table.steps import Steps
-from holdfast.table.table import register_closed_key, reopen_key
 
 EXPIRIES_PER_ENTRY: Final = 16
 EXPIRIES_PER_MS: Final = 2
@@ -41,22 +40,3 @@ def forget_if_expired(state: State, key: str) -> None:
 def append_forgotten_event(state: State, key: str, token: int) -> None:
     """Record in the event log that the result of a key has expired."""
     state.event_log.append(("forgotten", state.cluster_time_ms, state.wall_ms, token, (key,)), 1)
-
-
-def migrate_to_stored_records(state: State) -> Steps:
-    """Move the unclean ends and done records into `State.records`."""
-    history, closures = state.history, []
-    for closure in list(state.closures.values()):
-        if closure.by == "done":
-            reopen_key(state, closure)
-            closures.append(closure)
-        yield
-    state.records.is_enabled = True
-    for key in list(history.previous):
-        history.store_if_unclean(key)
-        yield
-    for closure in closures:
-        register_closed_key(state, closure)
-        history.record_completed_key(closure.token, closure.key)
-        yield
-    state.deadlines.sweep()

@@ -9,7 +9,9 @@ Invariants from that level on:
 
 * A doubt keeps the owner, time and error of the attempt that began it. Its token changes only if the body may have run again.
 * Kept arguments and notes exist only in a waiter, a running hold or a doubt.
-* From format level 9 on, a doubt that a payment has begun has a note, which is empty until a mark replaces it.
+* From format level 9 on, a doubt that a payment has begun has a note, which is empty until a mark replaces it. Any other attempt
+  removes an empty note, because it may have booked without a record. A key with a note that is not empty is pending.
+* A reopened key is done again, as it was, if its attempt reports no effect and has left no mark.
 """
 
 from __future__ import annotations
@@ -29,6 +31,11 @@ from holdfast.table.steps import Steps
 
 REOPENED_CHECK_AFTER_MS: Final = 60_000
 """A reopened key is pending for this long, so that it counts as in doubt only if its lookup never ends."""
+
+EMPTY_RESULT_NOTE: Final = "null"
+"""The note of a reopened key whose result is empty. An empty note would say that the key has no outcome."""
+
+_HARMLESS_OUTCOMES: Final = ("no_effect", "unused")
 
 
 def read_attempt_digest(hold: Hold) -> str | None:
@@ -57,14 +64,21 @@ def apply_mark(state: Moment, hold: Hold, operation: MarkAttempt) -> Closure | N
     return None
 
 
-def convert_to_pending(state: Moment, hold: Hold, attempt: Attempt, done: Closure) -> Closure:
-    """Return the doubt that `hold` inherits from a done key which it reopens. It is pending, so the body never runs again."""
-    doubt = Closure(done.key, "in_doubt", done.token, "released", None)
-    doubt.digest = done.digest or attempt.digest
-    now_ms = state.cluster_time_ms
+def inherit_closed_key(
+    state: Moment, hold: Hold, attempt: Attempt, closure: Closure | None
+) -> None:
+    """Give a newly granted attempt the doubt of its key. A done key becomes a pending one, so the body never runs again."""
+    if attempt.payment:
+        hold.granted_wall_ms = state.wall_ms
+    if closure is None or closure.by != "done":
+        hold.doubt = closure
+        return
+    hold.reopened = closure
+    doubt = hold.doubt = Closure(closure.key, "in_doubt", closure.token, "released", None)
+    doubt.digest = closure.digest or attempt.digest
+    now_ms, note = state.cluster_time_ms, closure.result or EMPTY_RESULT_NOTE
     head = (now_ms, hold.owner, hold.context, state.wall_ms, None, attempt.arguments)
-    doubt.details = DoubtDetails(*head, now_ms + REOPENED_CHECK_AFTER_MS, note=done.result)
-    return doubt
+    doubt.details = DoubtDetails(*head, now_ms + REOPENED_CHECK_AFTER_MS, note=note)
 
 
 def measure_first_age(state: Moment, details: DoubtDetails) -> int | None:
@@ -75,15 +89,19 @@ def measure_first_age(state: Moment, details: DoubtDetails) -> int | None:
     if details.ended_wall_ms is None:
         return None
     wall_age_ms = (state.wall_ms or 0) - details.ended_wall_ms
-    began_ms = details.body_ended_ms if details.began_ms is None else details.began_ms
-    return max(0, state.cluster_time_ms - began_ms, wall_age_ms)
+    return max(0, state.cluster_time_ms - read_first_time(details), wall_age_ms)
+
+
+def read_first_time(details: DoubtDetails) -> int:
+    """Return the earliest cluster time at which the body of a doubt is known to have run."""
+    return details.body_ended_ms if details.began_ms is None else details.began_ms
 
 
 def begins_doubt(hold: Hold, outcome: ReleaseOutcome | None) -> bool:
     """Return whether an attempt that ends without a result leaves its key in doubt under its own token."""
     if hold.doubt is None and hold.check_at_ms is not None:
         return True
-    return hold.stage != "lookup" and outcome not in ("no_effect", "unused")
+    return hold.stage != "lookup" and outcome not in _HARMLESS_OUTCOMES
 
 
 def leaves_key_as_found(state: Moment, hold: Hold, outcome: ReleaseOutcome | None) -> bool:
@@ -95,7 +113,9 @@ def leaves_key_as_found(state: Moment, hold: Hold, outcome: ReleaseOutcome | Non
 def find_doubt_after_attempt(
     state: Moment, hold: Hold, ended: Ended, outcome: ReleaseOutcome | None
 ) -> Closure | None:
-    """Return the doubt in which an attempt without a result leaves its key, or None if the key is free."""
+    """Return the doubt or restored done record that an attempt without a result leaves, or None if the key is free."""
+    if (done := hold.reopened) and hold.check_at_ms is None and outcome in _HARMLESS_OUTCOMES:
+        return done if (done.deadline_ms or 0) > state.cluster_time_ms else None
     inherited, is_new = hold.doubt, begins_doubt(hold, outcome)
     if is_new:
         doubt = Closure(hold.keys[0], "in_doubt", hold.token, ended, None)
@@ -130,7 +150,10 @@ def describe_hold_end(state: Moment, hold: Hold) -> DoubtDetails | None:
     )
     if attempt is None or not attempt.payment:
         return details
-    return replace(details, began_ms=hold.granted_ms, note=hold.note or "")
+    # Cluster time stands still during an outage, and an attempt that is running then ends only afterwards.
+    wall_held_ms = (state.wall_ms or 0) - (hold.granted_wall_ms or 0)
+    began_ms = min(hold.granted_ms, state.cluster_time_ms - wall_held_ms)
+    return replace(details, began_ms=began_ms, note=hold.note or "")
 
 
 def _add_later_attempt(
@@ -140,6 +163,7 @@ def _add_later_attempt(
     offered = None if attempt is None or attempt.any_digest else attempt.arguments
     if not is_new:  # a webhook may know less than the call that ran the body
         offered = None if details.arguments else offered
+    is_payment = attempt is not None and attempt.payment
     return replace(
         details,
         body_ended_ms=now_ms if is_new else details.body_ended_ms,
@@ -149,8 +173,8 @@ def _add_later_attempt(
         later_ms=now_ms,
         later_wall_ms=state.wall_ms,
         later_error=hold.error if ended == "released" else ended,
-        is_imported=details.is_imported and not is_new,
-        note=details.note if hold.note is None else hold.note,
+        is_imported=details.is_imported and not is_new and hold.note is None,
+        note=hold.note or details.note or (details.note if is_payment else None),
     )
 
 
@@ -186,7 +210,8 @@ def without_kept_arguments(terms: Terms) -> Terms:
 def erase_kept_arguments(state: State, hold: Hold) -> None:
     """Erase the arguments and the note from an ended attempt, which its session stores until the request is acknowledged."""
     if state.level >= DOUBT_DETAILS_LEVEL:
-        hold.terms, hold.doubt, hold.note = without_kept_arguments(hold.terms), None, None
+        hold.terms = without_kept_arguments(hold.terms)
+        hold.doubt = hold.note = hold.reopened = None
 
 
 def add_details_to_closed_keys(state: State) -> Steps:

@@ -171,7 +171,7 @@ def _answer_retried_complete(state: State, operation: Complete) -> Completed | R
         return _refuse_ended_hold(state, operation)
     stored = map(state.find_closure, state.history.completed.get(operation.token, ()))
     closures = state.done.get(operation.token) or [
-        each for each in stored if each and each.token == operation.token
+        each for each in stored if each and each.by == "done" and each.token == operation.token
     ]
     if not closures:
         return Completed(operation.token, 0)

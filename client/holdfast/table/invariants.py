@@ -194,6 +194,9 @@ def _check_doubts(state: State) -> None:
             state.level >= PAYMENTS_LEVEL or (details.began_ms, details.note) == (None, None),
             "the doubt of a payment predates its format level",
         )
+        _assert_invariant(
+            closure.is_pending or not details.note, "a key with a recorded outcome is not pending"
+        )
         has_attempts = details.later_attempts or closure.is_pending or closure.kept_bytes
         _assert_invariant(
             closure.digest is not None or not has_attempts,
@@ -206,6 +209,9 @@ def _check_doubts(state: State) -> None:
             f"hold {token} is marked but cannot be",
         )
         _assert_invariant(hold.error is None, f"hold {token} has an error but has not ended")
+        if hold.note or (hold.doubt is not None and hold.doubt.note):
+            is_payment = hold.terms.attempt is not None and hold.terms.attempt.payment
+            _assert_invariant(is_payment, f"hold {token} has a recorded outcome but is no payment")
         if hold.doubt is not None and hold.doubt.is_pending:
             _assert_invariant(hold.stage == "lookup", "a body may run although its work is pending")
     before_ms = 0
@@ -245,7 +251,11 @@ def _check_stored_records(state: State) -> None:
         kind = record_store.read_record_kind(data)
         summaries[kind].append(record_store.summarize_record(key, data))
         if kind == record_store.DONE:
-            is_free = key not in state.occupants and key not in state.queues
+            done = stored.find_done(key)
+            waiters = list(state.queues[key].values()) if key in state.queues else []
+            is_free = key not in state.occupants and all(
+                done and attempts.may_take_over_in_doubt_key(done, each.terms) for each in waiters
+            )
             _assert_invariant(is_free, "a done key is held, closed or waited for")
         else:
             _assert_invariant(key not in state.history.previous, "a key has two last holds")

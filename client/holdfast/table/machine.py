@@ -60,7 +60,7 @@ from holdfast.table.record_store import DONE, UNCLEAN_END, RecordStore
 from holdfast.table.scanning import IN_USE, KeyFilter, KeyPageScan, closed_key_filter
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import Steps, empty_steps_for_work_done, run_all_steps
-from holdfast.table.table import visible_holds_on
+from holdfast.table.table import migrate_to_stored_records, visible_holds_on
 
 HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | None]]] = {
     operations.OpenSession: rules.open_session,
@@ -155,7 +155,7 @@ class Machine:
             if state.level < levels.REDIS_KEYS_LEVEL <= entry.level:
                 yield from redis_migration.migrate_legacy_holds(state)
             if state.level < levels.STORED_RECORDS_LEVEL <= entry.level:
-                yield from done_records.migrate_to_stored_records(state)
+                yield from migrate_to_stored_records(state)
             if state.level < levels.DOUBT_DETAILS_LEVEL <= entry.level:
                 yield from doubts.add_details_to_closed_keys(state)
                 transfer_rules.start_period_after_restore(state)

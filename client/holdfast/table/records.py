@@ -37,7 +37,8 @@ class Hold(Struct, eq=False, gc=False):
 
     `ended` is None while the hold is active; afterwards only its stored request refers to it. `doubt` is the in-doubt closure
     that a recovering attempt has taken over. `stage`, `check_at_ms` and `note` follow the marks of an attempt; without a stage, the
-    body may have begun. `error` is set only while the hold ends. `verification` is as in `Granted`.
+    body may have begun. `error` is set only while the hold ends. `verification` is as in `Granted`. Only the attempt of a payment
+    has `granted_wall_ms`, and `reopened`: the done record that it has turned into its `doubt`.
     """
 
     token: int
@@ -54,6 +55,8 @@ class Hold(Struct, eq=False, gc=False):
     error: str | None = None
     verification: int | None = None
     note: str | None = None
+    granted_wall_ms: int | None = None
+    reopened: Closure | None = None
 
 
 @final
@@ -71,8 +74,8 @@ class SharedHoldGroup(Struct, eq=False):
 class DoubtDetails(ImmutableRecord, frozen=True, gc=False):
     """The stored form of `DoubtView`, in cluster time. A key that was closed below format level 8 has no `ended_wall_ms`.
 
-    `is_imported`: the doubt came from another store, and no body has run for its key in this one. `began_ms`: the grant of the
-    payment's attempt that began the doubt.
+    `is_imported`: the doubt came from another store, and in this one no body has run for its key and no note was left.
+    `began_ms`: the grant of the payment's attempt that began the doubt, moved back by any outage during that attempt.
     """
 
     body_ended_ms: int
@@ -124,6 +127,11 @@ class Closure(Struct, eq=False, gc=False):
     def is_pending(self) -> bool:
         """Whether the provider has accepted the work, so that the body must not run again."""
         return self.details is not None and self.details.check_at_ms is not None
+
+    @property
+    def note(self) -> str | None:
+        """What a payment has recorded in the open key. It is empty if only payments have attempted the key, without an outcome."""
+        return None if self.details is None else self.details.note
 
     @property
     def kept_bytes(self) -> int:

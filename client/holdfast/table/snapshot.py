@@ -453,7 +453,8 @@ def _encode_session(session: records.Session) -> list[Any]:
 
 def _encode_hold(hold: records.Hold) -> list[Any]:
     later: list[Any] = [hold.doubt and _encode_closed_key(hold.doubt), hold.stage, hold.check_at_ms]
-    later += (hold.verification, hold.note)
+    later += (hold.verification, hold.note, hold.granted_wall_ms)
+    later.append(hold.reopened and _encode_closed_key(hold.reopened))
     while later and later[-1] is None:
         later.pop()
     return [
@@ -486,13 +487,16 @@ def _decode_hold(
     check_at_ms: int | None = None,
     verification: int | None = None,
     note: str | None = None,
+    granted_wall_ms: int | None = None,
+    reopened: list[Any] | None = None,
 ) -> records.Hold:
     hold = records.Hold(
         token, session, tuple(keys), owner, decode_lock_options(terms), context, granted_ms
     )
     hold.doubt = None if doubt is None else _decode_closed_key(*doubt)
     hold.stage, hold.check_at_ms, hold.verification = stage, check_at_ms, verification
-    hold.note = note
+    hold.note, hold.granted_wall_ms = note, granted_wall_ms
+    hold.reopened = None if reopened is None else _decode_closed_key(*reopened)
     return hold
 
 

@@ -17,10 +17,10 @@ from heapq import heappop, heappush
 from typing import Any
 
 from holdfast import wire
-from holdfast.table import attempts, quotas, verification
+from holdfast.table import attempts, done_records, quotas, verification
 from holdfast.table.checkpoints import keep_checkpoint_for_next_holder
 from holdfast.table.closed_views import in_doubt_view_of_unclean_key
-from holdfast.table.doubts import convert_to_pending, describe_attempt_end
+from holdfast.table.doubts import describe_attempt_end, inherit_closed_key
 from holdfast.table.endings import has_holder_abandoned_work, record_hold_end
 from holdfast.table.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.limits import INCARNATION_TOKENS_MAX
@@ -173,12 +173,10 @@ def grant(
     keys, terms, context = request.keys, request.terms, request.context
     hold = Hold(token, session.id, keys, owner, terms, context, now_ms)
     if (attempt := terms.attempt) is not None:
-        if (doubt := state.closures.get(keys[0])) is not None:
-            reopen_key(state, doubt)
-        elif attempt.reopen and (done := state.records.find_done(keys[0])) is not None:
-            reopen_key(state, done)
-            doubt = convert_to_pending(state, hold, attempt, done)
-        hold.doubt = doubt
+        closure = attempts.find_closure_to_take(state, attempt)
+        if closure is not None:
+            reopen_key(state, closure)
+        inherit_closed_key(state, hold, attempt, closure)
         verification.set_first_stage(hold, state.periods, now_ms)
     index_hold(state, session, hold)
     mode, limit = terms.mode, terms.limit
@@ -436,6 +434,8 @@ def _grant_waiters_in_steps(state: State, keys: Collection[str], out: OutcomeLis
         waiter = state.waiters.get(heappop(heads))
         if waiter is None or not _is_grantable(state, waiter) or check_tokens_not_exhausted(state):
             continue  # if tokens are exhausted, the waiter times out
+        if waiter.terms.attempt is not None and waiter.terms.attempt.reopen:
+            done_records.forget_if_expired(state, waiter.keys[0])  # it may have waited beside one
         refusal = check_options_allow_grant(state, waiter.keys, waiter.terms)
         if refusal is not None:
             refuse_waiter(state, waiter, refusal, out)
@@ -572,3 +572,22 @@ def reopen_key(state: State, closure: Closure) -> None:
     elif closure.digest is not None:
         state.tally.attempts_in_doubt -= 1
         state.tally.kept_bytes -= closure.kept_bytes
+
+
+def migrate_to_stored_records(state: State) -> Steps:
+    """Move the unclean ends and done records into `State.records`, when a cluster reaches format level 7."""
+    history, closures = state.history, []
+    for closure in list(state.closures.values()):
+        if closure.by == "done":
+            reopen_key(state, closure)
+            closures.append(closure)
+        yield
+    state.records.is_enabled = True
+    for key in list(history.previous):
+        history.store_if_unclean(key)
+        yield
+    for closure in closures:
+        register_closed_key(state, closure)
+        history.record_completed_key(closure.token, closure.key)
+        yield
+    state.deadlines.sweep()

@@ -2,8 +2,8 @@
 
 Invariants:
 * A running attempt is exported as the doubt that it would leave.
-* An import never changes a result or a digest, and ends only a doubt that an earlier import has brought. So it can be repeated,
-  with the same export or a later one.
+* An import never changes a result or a digest, and ends only a doubt that an earlier import has brought. The same holds for
+  replacing a recorded note. So it can be repeated, with the same export or a later one.
 """
 
 from __future__ import annotations
@@ -89,7 +89,9 @@ def _decide_on_doubt(
     is_settled = closure is not None and closure.result is not None
     # No attempt takes over the doubt of a plain lock, because `recover` knows nothing of its work. A digest would allow that.
     gains_digest = closure is not None and closure.digest is not None and present.digest is None
-    if (is_settled or is_new_generation or gains_digest) and not details.is_imported:
+    notes = {present.note, None if closure is None else closure.note} - {None, ""}
+    is_decisive = is_settled or is_new_generation or gains_digest or len(notes) > 1
+    if is_decisive and not details.is_imported:
         return ImportDecision("other_attempt")
     if closure is None:
         return ImportDecision("updated" if is_new_generation else "unchanged")
@@ -100,13 +102,13 @@ def _decide_on_doubt(
         details,
         arguments=details.arguments or offered.arguments or details.arguments,
         check_at_ms=offered.check_at_ms if details.check_at_ms is None else details.check_at_ms,
-        note=details.note or offered.note or details.note,
+        note=offered.note or details.note or (offered.note if details.note == "" else None),
     )
     is_same = (merged, digest) == (details, present.digest) and not is_new_generation
     # The body may have run again in the other store, so the age counts from the later end.
     merged = doubts.restart_age(merged, max(details.body_ended_ms, offered.body_ended_ms))
-    if details.began_ms is not None and offered.began_ms is not None:
-        merged = replace(merged, began_ms=min(details.began_ms, offered.began_ms))
+    if details.began_ms is not None or offered.began_ms is not None:
+        merged = replace(merged, began_ms=min(map(doubts.read_first_time, (details, offered))))
     return ImportDecision(
         "unchanged" if is_same else "updated", replace(present, digest=digest, details=merged)
     )

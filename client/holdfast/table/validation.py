@@ -139,6 +139,8 @@ def check_mark(operation: operations.MarkAttempt) -> Refused | None:
     if type(operation) is operations.MarkWithNote:
         if operation.mark != "pending":
             return bad_request("note", "a note requires mark=pending")
+        if not operation.note:
+            return bad_request("note", "a note must not be empty")
         if refusal := _check_result_or_checkpoint_text("note", operation.note, wire.NOTE_BYTES_MAX):
             return refusal
     delay_ms = operation.check_after_ms
@@ -233,6 +235,8 @@ def _check_portable_doubt(doubt: PortableDoubt, *, has_digest: bool) -> Refused 
     is_attempt = doubt.arguments or doubt.later_attempts or doubt.check_after_ms is not None
     if (is_attempt or doubt.is_of_payment) and not has_digest:
         return bad_request("digest", "the doubt of an attempt needs a digest")
+    if doubt.note and doubt.check_after_ms is None:
+        return bad_request("note", "a doubt with a note is pending, and needs check_after_ms")
     later = ("later_attempts", "later_age_ms", "later_wall_ms")
     for field in ("age_ms", "ended_wall_ms", *later, "first_age_ms"):
         if refusal := _check_range(field, getattr(doubt, field) or 0, 0, IMPORTED_TIME_MS_MAX):

@@ -42,8 +42,8 @@ def _find_enclosing(periods: Periods, key: str) -> VerificationPeriod | None:
 def set_first_stage(hold: Hold, periods: Periods, now_ms: int) -> None:
     """Decide whether a newly granted attempt is a lookup.
 
-    It is if it asks to be one, if it verifies and its key's record may be missing, or if
-    it is a payment's and has inherited a doubt.
+    It is if it asks to be one, if it verifies and its key's record may be missing, or if it is a payment's and has inherited
+    a doubt.
     """
     attempt = hold.terms.attempt
     assert attempt is not None

@@ -1552,10 +1552,12 @@ components:
         payment:
           description: |
             The attempt of a payment, from format level 9 on. It takes a key that is in doubt or pending, as a lookup. It may leave a
-            `note`, and its grant has `doubt_note` and `doubt_first_age_ms`.
+            `note`, and its grant has `doubt_note` and `doubt_first_age_ms`. No other attempt takes a key that has a note.
           type: [boolean, "null"]
         reopen:
-          description: With `payment`, also take a done or declined key. That makes the key pending, with its result as the note.
+          description: |
+            With `payment`, also take a done or declined key. That makes the key pending, with its result as the note (`null` for an
+            empty one). A cancel, or a release as `unused` or `no_effect`, restores the result unless the hold was marked `pending`.
           type: [boolean, "null"]
       not: {required: [reopen], properties: {reopen: {const: true}, payment: {enum: [false, null]}}}
     AcquireRequest:
@@ -1650,7 +1652,7 @@ components:
         token: {$ref: "#/components/schemas/Token"}
         mark: {type: string, enum: [lookup, body, pending, not_done]}
         check_after_ms: {type: [integer, "null"], minimum: 0, maximum: 31622400000, description: "Required with `pending`, and only then."}
-        note: {type: string, maxLength: 4096, description: "With `pending` in a payment's attempt: replaces the note of the key. At most 4096 bytes of UTF-8."}
+        note: {type: string, minLength: 1, maxLength: 4096, description: "With `pending` in a payment's attempt: replaces the note of the key. At most 4096 bytes of UTF-8."}
       allOf:
         - anyOf:
             - {properties: {mark: {enum: [lookup, body, not_done]}, check_after_ms: {type: "null"}}, not: {required: [note]}}
@@ -1777,7 +1779,7 @@ components:
         later_wall_ms: {$ref: "#/components/schemas/OptionalCount"}
         later_error: {$ref: "#/components/schemas/ErrorClass"}
         first_age_ms: {$ref: "#/components/schemas/OptionalCount", description: The time since a payment's first attempt began.}
-        note: {type: [string, "null"], maxLength: 4096}
+        note: {type: [string, "null"], maxLength: 4096, description: "As `doubt_note` of a grant. Unless it is empty, it needs `check_after_ms`."}
     LateWriteRequest:
       type: object
       additionalProperties: false
@@ -2153,7 +2155,7 @@ components:
         doubt_later_attempts: {$ref: "#/components/schemas/Count", description: With `doubt_age_ms`.}
         doubt_check_after_ms: {$ref: "#/components/schemas/Milliseconds", description: Only if the key is pending; 0 if it is overdue.}
         doubt_first_age_ms: {$ref: "#/components/schemas/Milliseconds", description: "Only for a payment: the time since its first attempt, if known."}
-        doubt_note: {type: string, maxLength: 4096, description: "Only for a payment: the note of the key, which is empty if a payment began the doubt."}
+        doubt_note: {type: string, maxLength: 4096, description: "Only for a payment: the note of the key. It is empty if only payments have attempted the key and none has left a note."}
         verification:
           $ref: "#/components/schemas/Token"
           description: Only in a verification period, for a payment or an attempt whose key has no record; its number. The work may have been done.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 import sqlalchemy as sa
@@ -82,6 +83,26 @@ def play(hf, prefix):
                 (type(error), str(error).replace(prefix, ""), getattr(error, "status", None))
             )
     return results
+
+
+@pytest.mark.parametrize("is_direct", [True, False])
+def test_payment_gets_its_first_age_and_its_note_on_both_paths(
+    hf, responses, monkeypatch, is_direct
+):
+    """The second call sends only if it knows the first age, and the third books only if it knows the note."""
+    monkeypatch.setattr(StoreThreadPool, "is_ready", is_direct)
+    send = Mock(side_effect=[TimeoutError, holdfast.Paid("ch_1")])
+    book = Mock(side_effect=[KeyError, None])
+
+    @hf.payment("k", find=lambda: None, book=book, resend_for=3600)
+    def collect() -> holdfast.Outcome:
+        return send()
+
+    for error in (TimeoutError, KeyError):
+        with pytest.raises(error):
+            collect()
+    assert collect() == holdfast.Paid("ch_1")
+    assert (book.call_count, "GrantEntry" in responses) == (2, is_direct)
 
 
 def test_fast_path_gives_the_results_of_the_general_path(hf, responses, monkeypatch):

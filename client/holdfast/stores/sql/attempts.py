@@ -12,7 +12,12 @@ from msgspec.structs import replace
 from holdfast.stores.sql import generations, key_rows, records
 from holdfast.stores.sql.notify import notify_all_waiters
 from holdfast.stores.sql.pipeline import Rows
-from holdfast.stores.sql.record_rows import DatabaseMoment, encode_attempt, encode_doubt
+from holdfast.stores.sql.record_rows import (
+    DatabaseMoment,
+    KeyRecord,
+    encode_attempt,
+    encode_closure,
+)
 from holdfast.stores.sql.statements import FAILED_FLAG
 from holdfast.table import doubts, verification
 from holdfast.table.attempts import describe_inheritance
@@ -26,7 +31,6 @@ if TYPE_CHECKING:
 
     from holdfast.protocol.views import HolderView
     from holdfast.stores.base import StoreAcquireRequest
-    from holdfast.stores.sql.record_rows import KeyRecord
     from holdfast.table.operations import Attempt, MarkAttempt, ReleaseOutcome
     from holdfast.table.outcomes import Granted, Previous
     from holdfast.table.records import Closure
@@ -34,12 +38,13 @@ if TYPE_CHECKING:
 
 
 class HeldAttempt(NamedTuple):
-    """An attempt whose hold lasts, the last hold of its key before it, and the moment at which it was read."""
+    """An attempt whose hold lasts, and the moment at which it was read. The other fields are those of `KeyRecord`."""
 
     key: str
     hold: Hold
     found: Previous | None
     moment: DatabaseMoment
+    completed_by: str | None
 
 
 def read_locked_keys(
@@ -55,7 +60,7 @@ def read_locked_keys(
     found = records.decode_records(record_rows, [each.token for each in holders])
     for key, record in list(found.items()):
         if record.is_outdated:
-            _write_doubt(connection, key, record.closure)
+            _write_closure(connection, key, record.closure)
             if record.restores_found:
                 key_rows.free_keys(connection, {key: record.found})
                 free[key] = record.found
@@ -76,15 +81,14 @@ def begin_attempt(
     periods: Periods,
 ) -> Granted:
     """Write a granted attempt over the key's record, and return the grant with the inherited doubt and `generation`."""
-    doubt, now_ms = (None, now_ms) if record is None else (record.closure, record.now_ms)
-    terms = Terms(attempt=attempt)
+    record = record or KeyRecord(attempt.key, now_ms)
+    terms, now_ms = Terms(attempt=attempt), record.now_ms
     hold = Hold(granted.token, request.session, request.keys, owner, terms, request.context, now_ms)
     moment = DatabaseMoment(now_ms)
-    if doubt is not None and doubt.by == "done":
-        doubt = doubts.convert_to_pending(moment, hold, attempt, doubt)
-    hold.doubt = doubt
+    doubts.inherit_closed_key(moment, hold, attempt, record.closure)
     verification.set_first_stage(hold, periods, now_ms)
-    records.replace_records(connection, [attempt.key], **encode_attempt(hold, granted.previous[0]))
+    columns = encode_attempt(hold, granted.previous[0], record.completed_by)
+    records.replace_records(connection, [attempt.key], **columns)
     return describe_inheritance(moment, hold, generation, granted)
 
 
@@ -106,7 +110,7 @@ def find_attempt(rows: Rows, keys: Sequence[str]) -> HeldAttempt | None:
 
 def _decode_held_attempts(rows: Rows, tokens: Collection[int]) -> list[HeldAttempt]:
     return [
-        HeldAttempt(key, each.hold, each.found, each.moment)
+        HeldAttempt(key, each.hold, each.found, each.moment, each.completed_by)
         for key, each in records.decode_records(rows, tokens).items()
         if each.hold is not None
     ]
@@ -114,22 +118,22 @@ def _decode_held_attempts(rows: Rows, tokens: Collection[int]) -> list[HeldAttem
 
 def write_mark(connection: Connection, attempt: HeldAttempt, operation: MarkAttempt) -> None:
     """Write a mark that fits the attempt."""
-    key, hold, found, moment = attempt
+    key, hold, found, moment, completed_by = attempt
     if (doubt := doubts.apply_mark(moment, hold, operation)) is not None:
         if found and found.token == doubt.token and key_rows.has_failed_or_expired(found):
             found = replace(found, resolved=True)
         generations.extend_generations(connection, [key])
-    records.replace_records(connection, [key], **encode_attempt(hold, found))
+    records.replace_records(connection, [key], **encode_attempt(hold, found, completed_by))
 
 
 def end_attempt(
     connection: Connection, attempt: HeldAttempt, outcome: ReleaseOutcome | None, error: str | None
 ) -> None:
     """Write what a released attempt leaves of its key, whose row has just been freed."""
-    key, hold, found, moment = attempt
+    key, hold, found, moment, completed_by = attempt
     hold.error = error
-    doubt = doubts.find_doubt_after_attempt(moment, hold, "released", outcome)
-    _write_doubt(connection, key, doubt)
+    closure = doubts.find_doubt_after_attempt(moment, hold, "released", outcome)
+    _write_closure(connection, key, closure, completed_by)
     is_unused = outcome == "unused" and found and key_rows.has_failed_or_expired(found)
     if is_unused or doubts.leaves_key_as_found(moment, hold, outcome):
         key_rows.free_keys(connection, {key: found})
@@ -145,8 +149,10 @@ def end_attempts_without_outcome(connection: Connection, freed: Sequence[Row[Any
             end_attempt(connection, attempt, None, None)
 
 
-def _write_doubt(connection: Connection, key: str, doubt: Closure | None) -> None:
-    if doubt is None:
+def _write_closure(
+    connection: Connection, key: str, closure: Closure | None, completed_by: str | None = None
+) -> None:
+    if closure is None:
         records.delete_record(connection, key)
     else:
-        records.replace_records(connection, [key], **encode_doubt(doubt))
+        records.replace_records(connection, [key], **encode_closure(closure, completed_by))

@@ -9,7 +9,7 @@ Invariants:
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY
@@ -19,7 +19,7 @@ from holdfast.protocol.transfer import RecordPageView
 from holdfast.stores.sql import attempts, generations, periods, records, schema, token_counter
 from holdfast.stores.sql.migration import has_generations_table, require_records_table
 from holdfast.stores.sql.reads import read_clock_ms
-from holdfast.stores.sql.record_rows import DatabaseMoment, encode_doubt
+from holdfast.stores.sql.record_rows import DatabaseMoment, encode_closure
 from holdfast.stores.sql.schema import locks, now_ms, queue, sessions
 from holdfast.stores.sql.statements import NEVER_HELD, insert_into, session_is_alive
 from holdfast.table import transfer, verification
@@ -184,21 +184,10 @@ def _import_batch(connection: Connection, operation: ImportRecords) -> list[Impo
 
 
 def _write_closures(connection: Connection, closures: Sequence[Closure]) -> None:
-    rows = [{**_BLANK, "key": each.key, **_encode_closure(each)} for each in closures]
+    rows = [{**_BLANK, "key": each.key, **encode_closure(each)} for each in closures]
     dialect = connection.dialect.name
     if dialect == "sqlite":
         connection.execute(_UPSERT[dialect], rows)
     else:
         columns = {f"all_{name}": [row[name] for row in rows] for name in _BLANK}
         connection.execute(_UPSERT[dialect], columns)
-
-
-def _encode_closure(closure: Closure) -> dict[str, Any]:
-    if closure.result is None:
-        return encode_doubt(closure)
-    return {
-        "token": closure.token,
-        "digest": closure.digest,
-        "result": closure.result.encode(),
-        "expires_ms": closure.deadline_ms,
-    }

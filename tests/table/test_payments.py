@@ -1,0 +1,111 @@
+"""The rules of format level 9 at limits, across outages, and in imports. The transcripts `a_payment_*` have the usual cases."""
+
+from __future__ import annotations
+
+import pytest
+
+from holdfast import wire
+from holdfast.portable import PortableDoubt, PortableRecord
+from holdfast.table import (
+    Acquire,
+    Attempt,
+    Complete,
+    Entry,
+    Granted,
+    Limits,
+    Machine,
+    OpenSession,
+    Origin,
+    Release,
+    Terms,
+    check_invariants,
+)
+from holdfast.table.levels import PAYMENTS_LEVEL
+from holdfast.table.operations import ImportRecords, MarkWithNote
+
+HOUR_MS = 3_600_000
+
+
+class Table:
+    """A lock table with one session, which is loaded from its snapshot before every operation."""
+
+    def __init__(self, **limits):
+        self.limits = Limits(**limits)
+        self.machine = Machine(self.limits)
+        self.sequence, self.wall_ms = 0, 1_700_000_000_000
+        self.do(OpenSession("s", 60_000))
+
+    def do(self, operation):
+        self.sequence += 1
+        self.machine = Machine.restore(self.machine.snapshot(), self.limits)
+        addressed = ((Origin("n1", 1, self.sequence), operation),)
+        outcomes = self.machine.apply(Entry(1, 0, addressed, self.wall_ms, PAYMENTS_LEVEL))
+        check_invariants(self.machine)
+        return outcomes[-1][1]
+
+    def take(self, *, payment=True):
+        attempt = Attempt("k", "d", True, payment=payment, reopen=payment)
+        return self.do(Acquire(("k",), "s", terms=Terms(attempt=attempt)))
+
+    def record(self, note):
+        token = self.take().token
+        self.do(MarkWithNote("s", token, "pending", 0, note))
+        self.do(Release("s", token))
+
+    def load(self, record):
+        return self.do(ImportRecords((record,), 0, "", "ivan")).outcomes[0]
+
+
+def recorded(note):
+    return PortableRecord("k", "d", doubt=PortableDoubt("expired", check_after_ms=0, note=note))
+
+
+def test_reopening_fits_when_done_records_and_their_bytes_are_at_the_limit():
+    table = Table(done_max=1, done_bytes_max=wire.RESULT_BYTES_MAX)
+    table.do(Complete("s", table.take().token, "ch_1", 9_000))
+    assert table.take().doubt_note == "ch_1"
+
+
+def test_reopened_key_with_an_empty_result_does_not_read_as_one_without_an_outcome():
+    table = Table()
+    table.do(Complete("s", table.take().token, "", 9_000))
+    assert table.take().doubt_note == "null"
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_first_age_includes_an_outage_during_or_after_the_first_attempt(is_running):
+    table = Table()
+    token = table.take().token
+    table.wall_ms += HOUR_MS * is_running
+    table.do(Release("s", token))
+    table.wall_ms += HOUR_MS * (not is_running)
+    assert table.take().doubt_first_age_ms == HOUR_MS
+
+
+@pytest.mark.parametrize(("is_payment", "note"), [(True, ""), (False, None)])
+def test_empty_note_remains_only_while_every_attempt_is_that_of_a_payment(is_payment, note):
+    table = Table()
+    table.do(Release("s", table.take().token))
+    table.do(Release("s", table.take(payment=is_payment).token))
+    granted = table.take()
+    assert (type(granted), granted.doubt_note) == (Granted, note)
+
+
+def test_later_export_replaces_an_imported_note():
+    table = Table()
+    outcomes = [table.load(recorded(each)) for each in ("paid", "paid", "reversed")]
+    assert (outcomes, table.take().doubt_note) == (["added", "unchanged", "updated"], "reversed")
+
+
+@pytest.mark.parametrize("record", [recorded("paid"), PortableRecord("k", "d", "ch_1", 9_000)])
+def test_import_does_not_replace_an_outcome_that_was_recorded_after_an_earlier_import(record):
+    table = Table()
+    table.load(recorded("paid"))
+    table.record("reversed")
+    assert (table.load(record), table.take().doubt_note) == ("other_attempt", "reversed")
+
+
+def test_imported_note_of_a_key_that_is_not_pending_is_refused():
+    """The body of such a key could run again."""
+    record = PortableRecord("k", "d", doubt=PortableDoubt("expired", note="paid"))
+    assert "needs check_after_ms" in Table().do(ImportRecords((record,), 0, "", "ivan")).detail
