@@ -34,6 +34,7 @@ from holdfast.table.levels import (
     ATTEMPTS_LEVEL,
     DOUBT_DETAILS_LEVEL,
     HIGHEST_LEVEL,
+    PAYMENTS_LEVEL,
     STORED_RECORDS_LEVEL,
 )
 from holdfast_jepsen.sim.table import life_cycle, transfers
@@ -46,6 +47,7 @@ from holdfast_jepsen.sim.table.operations import (
     Aimed,
     attempt_walk_operation,
     doubt_walk_operation,
+    payment_walk_operation,
     store_walk_operation,
     walk_operation,
 )
@@ -318,6 +320,61 @@ def walk_with_missing_records(seed: int, limits: Limits) -> Counter[str]:
         pair.step([("n1", "next", step)], rng.choice((*(0,) * 5, 1, 20, 200, 200)), 1)
         pair.agree()
         if number % 5 == 0:
+            pair.agree_on_reads()
+        pair.model.drop_finished_requests()
+    return pair.met + Counter(pair.model.totals)
+
+
+MET_AT_LEVEL_9: Final = """
+reopened | reopened after waiting | result restored | result expired while reopened | result expired beside a waiter
+reopened key left with news | reopened key left without news | complete repeated after a reopening
+granted with a note | granted with an empty note | granted with a first age | granted a doubt in a period
+note refused | empty note removed | lookup refused a key with a note | payment outlasted an outage
+import replaced a note | imported other_attempt | no room for arguments | limit done_max | limit in_doubt_max
+period after a restore | store attached late | restored beside a store
+"""
+
+
+@pytest.mark.slow
+def test_random_payments_at_format_level_9_match_the_reference_model(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The walks rise from level 8, and mix payments with other attempts, imports, restores and outages, also at small limits."""
+    met: Counter[str] = Counter()
+    monkeypatch.setattr(attempts, "KEPT_BYTES_PER_KEY", 0)
+    monkeypatch.setattr(done_records, "EXPIRIES_PER_MS", 0)
+    for seed in range(40):
+        monkeypatch.setattr(attempts, "KEPT_BYTES_MIN", (6, 1 << 20, 1 << 20)[seed % 3])
+        monkeypatch.setattr(done_records, "EXPIRIES_PER_ENTRY", (16, -1, -1, -1)[seed % 4])
+        limits = (WIDE, WIDE, FEW_BYTES, FEW_RECORDS, replace(WIDE, in_doubt_max=2))[seed % 5]
+        met += walk_through_payments(seed, limits)
+    assert cases_of(MET_AT_LEVEL_9) - set(met) == set()
+
+
+def walk_through_payments(seed: int, limits: Limits) -> Counter[str]:
+    """Apply entries of one operation, most of which are steps of payments, and return the cases that they met."""
+    rng = random.Random(seed)  # noqa: S311 -- a reproducible walk
+    pair = Pair(limits, DOUBT_DETAILS_LEVEL)
+    pair.may_drop_new_events = True
+    for number in range(300):
+        if rng.random() < 0.15:
+            rng.choice((*STORE_ACTIONS, Pair.restore))(pair)
+        if rng.random() < 0.005:
+            pair.restore_from_backup(keep_holds=rng.random() < 0.5)
+        if number == seed % 4 * 10:
+            pair.level = PAYMENTS_LEVEL
+        pair.outage_ms += 5_000 * (rng.random() < 0.05)
+        key = rng.choice("ab")
+        steps: tuple[Operation | Aimed, ...] = (
+            life_cycle.draw_payment_step(rng, pair.model, key),
+            life_cycle.draw_next_step(rng, pair.model, key),
+            payment_walk_operation(rng),
+            transfers.draw_import(rng, pair.model, rng.choice((KEYS, ("c",), ("c",)))),
+        )
+        (step,) = rng.choices(steps, (10, 5, 2, 3))
+        pair.step([("n1", "next", step)], rng.choice((*(0,) * 6, 1, 20, 200, 400)), 1)
+        pair.agree()
+        if number % 10 == 0:
             pair.agree_on_reads()
         pair.model.drop_finished_requests()
     return pair.met + Counter(pair.model.totals)

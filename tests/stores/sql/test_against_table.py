@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import itertools
 import random
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +21,7 @@ from holdfast.testing.clock import VirtualClock, VirtualTime
 from holdfast_jepsen.raw_calls import raw_call
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable, Iterator
     from pathlib import Path
 
 START_MS = 1_800_000_000_000
@@ -73,6 +75,7 @@ class Walk:
         self.grants: list[tuple[int, dict[str, Any]]] = []
         self.history: list[str] = []
         self.states: set[str] = set()
+        self.met: set[str] = set()
 
     async def call(self, path: str, **body: Any) -> Any:
         expected, found = [await each.call(path, body) for each in self.sides]
@@ -103,6 +106,9 @@ class Walk:
     def draw_hold(self) -> dict[str, Any]:
         return {"session": self.session, "token": self.draw.choice(self.grants[-2:])[0]}
 
+    def draw_flags(self) -> dict[str, bool]:
+        return {}
+
     async def acquire(self, number: int) -> None:
         draw = self.draw
         attempt = {
@@ -111,6 +117,7 @@ class Walk:
             "arguments": draw.choice((None, f'{{"n":{number}}}')),
             "lookup": draw.random() < 0.4,
             "any_digest": draw.random() < 0.2,
+            **self.draw_flags(),
         }
         keys = [draw.choice(KEYS), *draw.choice(([], [], ["customer"]))]
         body = {"session": self.session, "keys": keys, "request_id": number, "attempt": attempt}
@@ -155,6 +162,70 @@ class Walk:
         self.session, self.grants = "", []
 
 
+class PaymentWalk(Walk):
+    """A walk in which most attempts are those of payments, and records also move from each store into both."""
+
+    @functools.cached_property
+    def after_reopening(self) -> Iterator[Callable[[int], Awaitable[None]]]:
+        return itertools.cycle((self.give_back, self.leave_note, self.end))
+
+    async def step(self, number: int) -> None:
+        await super().step(number)
+        if number % 3 == 0:
+            await self.compare_exports(number)
+
+    def draw_flags(self) -> dict[str, bool]:
+        is_payment = self.draw.random() < 0.75
+        return {"payment": is_payment, "reopen": is_payment and self.draw.random() < 0.7}
+
+    async def acquire(self, number: int) -> None:
+        done = (await self.call("/closed/read", prefix="k/", by="done"))["closed"]
+        await super().acquire(number)
+        for each in done:
+            if (await self.call("/locks/read", key=each["key"]))["closed"] is None:
+                self.met.add("reopened")
+                await next(self.after_reopening)(number)
+                return
+
+    async def give_back(self, _: int) -> None:
+        hold = {"session": self.session, "token": self.grants[-1][0]}
+        await self.call("/locks/release", **hold, outcome=self.draw.choice(("unused", "no_effect")))
+        lock = await self.call("/locks/read", key=self.grants[-1][1]["keys"][0])
+        self.met.add(f"given back as {lock['closed'] and lock['closed']['by']}")
+        await self.call("/locks/complete", **self.draw_hold(), result="r", retain_ms=30_000)
+
+    async def mark(self, number: int) -> None:
+        (step,) = self.draw.choices((super().mark, self.complete, self.leave_note), (2, 3, 3))
+        await step(number)
+
+    async def leave_note(self, number: int) -> None:
+        mark = {"mark": "pending", "check_after_ms": 0, "note": f'note \0\x02"é {number}'}
+        await self.call("/locks/mark", **self.draw_hold(), **mark)
+
+    async def compare_exports(self, number: int) -> None:
+        pages = [
+            (await each.call("/records/read", {"prefix": "k/"}))[1]["records"]
+            for each in self.sides
+        ]
+        assert pages[0] == pages[1], "\n".join(self.history[-10:])
+        for record in pages[0]:
+            doubt = record.get("doubt", {})
+            self.met |= {"exported note"} if doubt.get("note") else set()
+            self.met |= {"exported first age"} if doubt.get("first_age_ms") else set()
+            if "note" in doubt and self.draw.random() < 0.3:
+                copy = {"key": f"moved/{number}", "digest": record["digest"], "doubt": doubt}
+                await self.import_copy(copy)
+                return
+
+    async def import_copy(self, record: dict[str, Any]) -> None:
+        for side in self.sides:
+            body = {"records": [record], "floor": 0, "prefix": "moved/", "operator": "o"}
+            assert (await side.call("/records/import", body))[1]["outcomes"] == ["added"]
+            page = (await side.call("/records/read", {"prefix": record["key"]}))[1]
+            assert page["records"][0] == record
+        self.met.add("imported")
+
+
 def install_clock(url: str, engine: Any, read_ms: Callable[[], int]) -> Callable[[], None]:
     """Replace the database's clock, and return the function to call after the time has changed."""
     if url.startswith("sqlite"):
@@ -182,7 +253,17 @@ def install_clock(url: str, engine: Any, read_ms: Callable[[], int]) -> Callable
     return update
 
 
+MET_BY_PAYMENTS = {
+    "reopened",
+    "given back as done",
+    "exported note",
+    "exported first age",
+    "imported",
+}
+
+
 @pytest.mark.slow
+@pytest.mark.parametrize("kind", [Walk, PaymentWalk])
 @pytest.mark.parametrize(
     ("store", "seed"),
     [
@@ -194,6 +275,7 @@ def install_clock(url: str, engine: Any, read_ms: Callable[[], int]) -> Callable
 async def test_random_attempts_marks_and_crashes_give_the_responses_of_the_lock_table(
     store: str,
     seed: int,
+    kind: type[Walk],
     request: pytest.FixtureRequest,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -222,7 +304,8 @@ async def test_random_attempts_marks_and_crashes_give_the_responses_of_the_lock_
                 node.query_table(lambda _: None)
             update_clock()
 
-        walk = Walk(seed, Side(MemoryTransport(node, BootClock())), Side(transport), advance)
+        walk = kind(seed, Side(MemoryTransport(node, BootClock())), Side(transport), advance)
         for number in range(1, 250):
             await walk.step(number)
     assert walk.states >= {"in_doubt", "pending", "done"}
+    assert kind is Walk or walk.met >= MET_BY_PAYMENTS

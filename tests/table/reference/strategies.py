@@ -29,6 +29,7 @@ from holdfast_jepsen.sim.table.operations import (
     KEYS,
     LEVEL_5_ACTS,
     LEVEL_8_ACTS,
+    LEVEL_9_ACTS,
     MARKS,
     NONSENSE,
     RETAINED,
@@ -38,6 +39,7 @@ from holdfast_jepsen.sim.table.operations import (
     Aimed,
     as_attempt,
     as_extended_attempt,
+    as_payment,
 )
 
 _names = st.sampled_from(SESSIONS)
@@ -114,11 +116,14 @@ _acquires = st.builds(
     st.sampled_from(TERMS),
 )
 _attempts = st.builds(
-    operator.call, st.sampled_from((as_attempt, as_extended_attempt)), _acquires, st.integers(0, 50)
+    operator.call,
+    st.sampled_from((as_attempt, as_extended_attempt, as_payment)),
+    _acquires,
+    st.integers(0, 50),
 )
 _aimed = st.builds(
     Aimed,
-    st.sampled_from(ACTS + LEVEL_5_ACTS + LEVEL_8_ACTS + ("set limits",) * 8),
+    st.sampled_from(ACTS + LEVEL_5_ACTS + LEVEL_8_ACTS + LEVEL_9_ACTS + ("set limits",) * 8),
     st.integers(0, 50),
 )
 _steps = st.sampled_from(("next",) * 20 + ("seen", "gap", "boot"))

@@ -39,15 +39,20 @@ def can_recover(closure: ModelClosure, terms: Terms) -> bool:
     """Return whether an acquire with the options `terms` may take over a key that an interrupted `once` call has left blocked.
 
     The acquire must ask for recovery, and carry the same digest of the call's arguments as the interrupted call. Pending work
-    admits only a lookup.
+    admits only a lookup or a payment, a key with a note only a payment, and a done key only a payment that reopens it.
     """
     attempt = terms.attempt
-    if attempt is None or not attempt.recover or attempt.key != closure.key:
+    if attempt is None or attempt.key != closure.key:
         return False
-    if closure.by != "in_doubt" or closure.digest is None:
+    if check_digests(closure.digest, digest_for(closure.key, terms)):
         return False
-    is_same_call = digest_for(closure.key, terms) in (None, closure.digest)
-    return is_same_call and (attempt.lookup or not closure.is_pending)
+    if closure.by == "done":
+        return attempt.reopen
+    if closure.by != "in_doubt" or closure.digest is None or not attempt.recover:
+        return False
+    if closure.note:
+        return attempt.payment
+    return attempt.lookup or attempt.payment or not closure.is_pending
 
 
 def check_digests(*digests: str | None) -> Refused | None:

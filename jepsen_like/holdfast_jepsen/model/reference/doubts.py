@@ -8,6 +8,8 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Final
 
+from msgspec import UNSET
+
 from holdfast import wire
 from holdfast.table.outcomes import DoubtView
 
@@ -15,6 +17,9 @@ if TYPE_CHECKING:
     from holdfast_jepsen.model.reference.records import ModelClosure, ModelRequest
 
 LEVEL: Final = 8
+PAYMENTS_LEVEL: Final = 9
+REOPENED_MS: Final = 60_000
+"""How long a reopened key is pending."""
 
 
 def is_only_looking(hold: ModelRequest) -> bool:
@@ -23,7 +28,28 @@ def is_only_looking(hold: ModelRequest) -> bool:
     if attempt is None:
         return False
     is_verifying = attempt.verify and hold.period is not None
-    return (attempt.lookup or is_verifying or "lookup" in hold.marks) and "body" not in hold.marks
+    is_continuing = attempt.payment and hold.taken is not None
+    began_as_lookup = attempt.lookup or is_verifying or is_continuing
+    return (began_as_lookup or "lookup" in hold.marks) and "body" not in hold.marks
+
+
+def is_payment(hold: ModelRequest) -> bool:
+    """Return whether a hold is the attempt of a payment."""
+    return hold.terms.attempt is not None and hold.terms.attempt.payment
+
+
+def measure_first_age(closure: ModelClosure, now: int, wall: int) -> int | None:
+    """Return the age of a doubt's first attempt by whichever clock says more, or None if its end has no wall time."""
+    first = closure.ends[0]
+    if first.wall is None:
+        return None
+    return max(0, now - find_first_time(closure, now), wall - first.wall)
+
+
+def find_first_time(closure: ModelClosure, now: int) -> int:
+    """Return when a payment began the doubt, or else the time from which its age counts."""
+    began = closure.ends[0].began
+    return now - build_doubt_view(closure, now, recovering=False).age_ms if began is None else began
 
 
 def may_have_acted(hold: ModelRequest, outcome: str | None) -> bool:
@@ -106,4 +132,5 @@ def build_doubt_view(closure: ModelClosure, now: int, *, recovering: bool) -> Do
         later_wall_ms=None if last is None else last.wall,
         later_error=None if last is None else last.error or last.lost,
         recovering=recovering,
+        note=closure.note or UNSET,
     )

@@ -46,6 +46,7 @@ from holdfast.table import (
 from holdfast.table.operations import (
     ImportRecords,
     MarkAttempt,
+    MarkWithNote,
     RedisTransaction,
     ReleaseWithError,
     ResolveWithNewGeneration,
@@ -87,6 +88,11 @@ ATTEMPTS_LEVEL = 5
 def required_format_level(op: Operation) -> int:
     """Return the lowest format level (the cluster-wide version of the log format) that supports the operation."""
     attempt = op.terms.attempt if isinstance(op, Acquire) else None
+    if isinstance(op, MarkWithNote) or (attempt and (attempt.payment or attempt.reopen)):
+        return doubts.PAYMENTS_LEVEL
+    imported = [each.doubt for each in op.records] if isinstance(op, ImportRecords) else []
+    if any(each and (each.first_age_ms, each.note) != (None, None) for each in imported):
+        return doubts.PAYMENTS_LEVEL
     if attempt and attempt != Attempt(attempt.key, attempt.digest, attempt.recover):
         return doubts.LEVEL
     if isinstance(op, MarkAttempt | ReleaseWithError | ResolveWithNewGeneration):
@@ -138,6 +144,11 @@ class ReferenceModel(Table):
             if self.was_restored:
                 self.start_period_after_restore(before)
         self.level = max(self.level, entry.level)
+        if self.level >= STORE_LEVEL:  # before anything else in the entry can grant their keys
+            self.lapsed += [
+                c for c in self.closures if c.by == "done" and (c.deadline or 0) <= self.now
+            ]
+            self.closures = [each for each in self.closures if each not in self.lapsed]
         live, newer = self.deduplicate(entry)
         first = [
             (origin, operation)
@@ -214,8 +225,7 @@ class ReferenceModel(Table):
                 self.closures.remove(record)
                 if record.by == "done":
                     self.lapsed.append(record)
-                    if self.level < STORE_LEVEL:
-                        self.delete_done_record(record)
+                    self.delete_done_record(record)
                 self.grant_waiters()
 
     def expire_generations(self) -> None:
@@ -423,6 +433,8 @@ class ReferenceModel(Table):
                 if closure.result != op.result:
                     return refused("conflict")
                 return Completed(op.token, (closure.deadline or 0) - self.now)
+        if any(each.token == op.token for each in self.closures):
+            self.count("complete repeated after a reopening")
         return Completed(op.token, 0)
 
     def mark(self, op: MarkAttempt) -> Outcome:
@@ -430,6 +442,9 @@ class ReferenceModel(Table):
         hold = self.find_hold(op.session, op.token)
         if hold is None:
             return refused("not_held", self.find_ending(op.session, op.token))
+        if isinstance(op, MarkWithNote) and not doubts.is_payment(hold):
+            self.count("note refused")
+            return refused("conflict")
         if not doubts.may_mark(hold, op.mark):
             self.count(f"mark {op.mark} refused")
             return refused("conflict")
@@ -437,6 +452,7 @@ class ReferenceModel(Table):
         hold.marks.append(op.mark)
         if op.mark == "pending":
             hold.check_at = self.now + op.check_after_ms
+            hold.note = op.note if isinstance(op, MarkWithNote) else hold.note
         elif op.mark == "not_done" and hold.doubt is not None:
             resolve.reopen_as_not_done(self, hold.doubt, hold.owner)
             hold.doubt = None

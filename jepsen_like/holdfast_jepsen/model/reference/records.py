@@ -67,7 +67,12 @@ class ModelRequest:
     error: str | None = None
     """The class of the error with which the hold was released or completed."""
     period: int | None = None
-    """The number of the verification period in which this attempt was granted as the first at its key."""
+    """The number of the verification period in which this attempt was granted as the first at its key, or as a payment's."""
+    granted_wall: int = 0
+    taken: ModelClosure | None = None
+    """The doubt or the done record that closed the key when this attempt was granted."""
+    note: str | None = None
+    """The note that the last mark with one has left."""
     redis: ModelRedisKey | None = None
     """Set if this is a key of the Redis port, which has no session."""
 
@@ -93,6 +98,9 @@ class ModelHoldEnd(NamedTuple):
     arguments: str | None = None
     check_at: int | None = None
     is_imported: bool = False
+    is_payment: bool = False
+    began: int | None = None
+    note: str | None = None
 
 
 @dataclass(eq=False)
@@ -124,6 +132,13 @@ class ModelClosure:
     def is_pending(self) -> bool:
         """Whether the provider has accepted the work, however long ago."""
         return self.check_at is not None
+
+    @property
+    def note(self) -> str | None:
+        """The last note that an attempt has left. Without one it is empty if all attempts were a payment's, and otherwise None."""
+        if notes := [each.note for each in self.ends if each.note]:
+            return notes[-1]
+        return "" if self.ends and all(each.is_payment for each in self.ends) else None
 
 
 class ModelGeneration(NamedTuple):

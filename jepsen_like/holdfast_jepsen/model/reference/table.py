@@ -245,6 +245,8 @@ class Table:
         """Return the refusal that an acquire gets because its key is closed to new acquires, or None if it may wait instead."""
         if closure.by == "delay" or attempts.can_recover(closure, terms):
             return None
+        if closure.note and terms.attempt and terms.attempt.recover and terms.attempt.lookup:
+            self.count("lookup refused a key with a note")
         digest = attempts.digest_for(closure.key, terms)
         return attempts.check_digests(closure.digest, digest) or self.build_closed_key_refusal(
             closure
@@ -278,8 +280,9 @@ class Table:
         return None
 
     def kept_bytes(self) -> int:
-        """Return the size of the arguments that closed keys keep."""
-        return sum(len((doubts.find_kept_arguments(each) or "").encode()) for each in self.closures)
+        """Return the size of the arguments and notes that closed keys keep."""
+        kept = [*map(doubts.find_kept_arguments, self.closures), *(c.note for c in self.closures)]
+        return sum(len(each.encode()) for each in kept if each)
 
     def room_for_kept_arguments(self) -> int:
         """Return the size of kept arguments from which no further ones are accepted."""
@@ -302,13 +305,13 @@ class Table:
         hold ended uncleanly.
         """
         may_close = request.terms.attempt or request.terms.on_unclean != "grant"
-        is_recovery = self.closure(request.keys[0]) is not None
+        is_recovery = any(c.key == request.keys[0] and c.by != "done" for c in self.closures)
         is_full = sum(c.by != "done" for c in self.closures) >= self.limits.in_doubt_max
         if self.level >= STORE_LEVEL and may_close and is_full and not is_recovery:
             return refused("limit_reached", limit="in_doubt_max")
         if request.terms.attempt:
-            adds_arguments = request.terms.attempt.arguments is not None and not is_recovery
-            if adds_arguments and self.kept_bytes() >= self.room_for_kept_arguments():
+            may_keep = request.terms.attempt.arguments is not None or doubts.is_payment(request)
+            if may_keep and not is_recovery and self.kept_bytes() >= self.room_for_kept_arguments():
                 self.count("no room for arguments")
                 return refused("limit_reached", limit="in_doubt_max")
             return self.check_done_limits(request.work_keys, wire.RESULT_BYTES_MAX)
@@ -344,6 +347,9 @@ class Table:
             heads = all(self.queue(key)[0] is request for key in request.keys)
             if not heads or not all(self.is_available(key, request.terms) for key in request.keys):
                 continue
+            if any(each.key == request.keys[0] for each in self.lapsed):
+                self.count("result expired beside a waiter")
+                self.delete_lapsed_record(request.keys[0])
             refusal = self.check_options_allow_grant(request)
             if refusal is None:
                 self.emit(request.origin, self.grant(request))
@@ -354,10 +360,13 @@ class Table:
         """Grant a request under the next token, log the event, and return the response."""
         self.token += 1
         self.count("grants")
-        request.doubt = self.closure(request.keys[0])
-        if request.doubt is not None:
-            self.closures.remove(request.doubt)
-        elif request.terms.attempt:
+        request.doubt = request.taken = taken = self.closure(request.keys[0])
+        request.granted_wall = self.wall
+        if taken is not None:
+            self.closures.remove(taken)
+            if taken.by == "done":
+                request.doubt = self.build_reopened_doubt(request, taken)
+        if request.terms.attempt and (taken is None or doubts.is_payment(request)):
             period = periods.period_of(self.orders, request.keys[0], self.now)
             request.period = None if period is None else period.number
         opened = [next(iter(self.holding(key)), None) for key in request.keys]
@@ -376,6 +385,25 @@ class Table:
         self.log_event("granted", request, waited_ms=waited)
         return self.build_grant_response(request)
 
+    def build_reopened_doubt(self, request: ModelRequest, done: ModelClosure) -> ModelClosure:
+        """Build the pending doubt that stands for a done record while a payment looks at its key again."""
+        attempt = request.terms.attempt
+        assert attempt is not None
+        self.count("reopened after waiting" if request.status == "waiting" else "reopened")
+        end = ModelHoldEnd(
+            self.now,
+            wall=self.wall,
+            owner=request.owner,
+            context=request.context,
+            arguments=attempt.arguments,
+            check_at=self.now + doubts.REOPENED_MS,
+            note="null" if done.result == "" else done.result,
+        )
+        digest = done.digest or attempt.digest
+        return ModelClosure(
+            done.key, "in_doubt", done.token, "released", None, None, digest, (end,)
+        )
+
     def build_grant_response(self, r: ModelRequest) -> Granted:
         """Build the response for a granted request."""
         fence: int | tuple[int, ...] | None = r.token
@@ -383,9 +411,12 @@ class Table:
             fence = None
         elif r.terms.mode == "shared":
             fence = r.fences[0] if len(r.keys) == 1 else r.fences
-        doubt = None
+        doubt = first_age = note = None
         if r.doubt is not None and r.doubt.ends:
             doubt = doubts.build_doubt_view(r.doubt, self.now, recovering=True)
+            if doubts.is_payment(r):
+                first_age = doubts.measure_first_age(r.doubt, self.now, self.wall)
+                note = r.doubt.note
         return Granted(
             r.token,
             fence,
@@ -403,6 +434,8 @@ class Table:
             0 if doubt is None else doubt.later_attempts,
             None if doubt is None else doubt.check_after_ms,
             r.period,
+            first_age,
+            note,
         )
 
     def log_event(self, kind: Any, r: ModelRequest, **more: Any) -> None:
@@ -562,7 +595,17 @@ class Table:
         kind = "pending" if "pending" in hold.marks else kind
         where = "in doubt" if hold.doubt else "of a free key"
         self.count(f"{kind} {where} {outcome or hold.ended}")
-        if (doubt := self.find_doubt_after(hold, outcome)) is not None:
+        done = hold.taken if hold.taken and hold.taken.by == "done" else None
+        if done and "pending" not in hold.marks and outcome in ("unused", "no_effect"):
+            is_kept = (done.deadline or 0) > self.now
+            self.count("result restored" if is_kept else "result expired while reopened")
+            if is_kept:
+                self.close(done)
+        elif (doubt := self.find_doubt_after(hold, outcome)) is not None:
+            if hold.doubt and (hold.doubt.note, doubt.note) == ("", None):
+                self.count("empty note removed")
+            if done:
+                self.count(f"reopened key left {'with' if hold.note else 'without'} news")
             self.close(doubt)
 
     def find_doubt_after(self, hold: ModelRequest, outcome: str | None) -> ModelClosure | None:
@@ -579,6 +622,9 @@ class Table:
         """Describe a hold that has just ended. A later attempt that accepts any digest cannot replace the kept arguments."""
         attempt = hold.terms.attempt
         is_trusted = attempt is not None and not (attempt.any_digest and hold.doubt)
+        held_ms = max(self.now - hold.granted_at, self.wall - hold.granted_wall)
+        if doubts.is_payment(hold) and held_ms > self.now - hold.granted_at:
+            self.count("payment outlasted an outage")
         return ModelHoldEnd(
             at=self.now,
             has_acted=has_acted,
@@ -589,6 +635,9 @@ class Table:
             lost=hold.ended if hold.ended in UNCLEAN else None,
             arguments=attempt.arguments if attempt and is_trusted else None,
             check_at=hold.check_at,
+            is_payment=doubts.is_payment(hold),
+            began=self.now - held_ms if doubts.is_payment(hold) else None,
+            note=hold.note,
         )
 
     def close(self, closure: ModelClosure) -> None:

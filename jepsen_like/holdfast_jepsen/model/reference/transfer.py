@@ -53,6 +53,8 @@ def _export_closure(closure: ModelClosure, now: int) -> PortableRecord:
         first = closure.ends[0]
         fields |= msgspec.structs.asdict(doubts.build_doubt_view(closure, now, recovering=False))
         fields |= {"owner": first.owner, "context": first.context, "ended_wall_ms": first.wall}
+        fields["first_age_ms"] = None if first.began is None else now - first.began
+        fields["note"] = closure.note
         del fields["recovering"]
     return PortableRecord(closure.key, closure.digest, doubt=PortableDoubt(**fields))
 
@@ -102,7 +104,9 @@ def _find_obstacle(table: Table, record: PortableRecord) -> ImportOutcome | None
     key = record.key
     ours, generation = table.closure(key), table.generation(key)
     is_done = ours is not None and ours.by == "done"
-    is_own_doubt = ours is not None and any(e.has_acted and not e.is_imported for e in ours.ends)
+    is_own_doubt = ours and any((e.has_acted or e.note) and not e.is_imported for e in ours.ends)
+    note = record.doubt and record.doubt.note
+    replaces_note = ours and ours.note and note and note != ours.note
     opens_to_recovery = ours is not None and ours.digest is None and record.digest is not None
     is_decisive = record.result is not None or record.generation != generation or opens_to_recovery
     obstacles: dict[ImportOutcome, object] = {
@@ -112,7 +116,7 @@ def _find_obstacle(table: Table, record: PortableRecord) -> ImportOutcome | None
         "other_result": is_done and ours and ours.result != record.result,
         "unchanged": is_done,
         "other_idempotency_key": generation is not None and generation != record.generation,
-        "other_attempt": is_own_doubt and is_decisive,
+        "other_attempt": is_own_doubt and (is_decisive or replaces_note),
     }
     return next((outcome for outcome, applies in obstacles.items() if applies), None)
 
@@ -134,6 +138,12 @@ def _combine(table: Table, record: PortableRecord, token: int) -> ModelClosure |
         first = first._replace(arguments=theirs.arguments)
     if not ours.is_pending:
         first = first._replace(check_at=ends[0].check_at)
+    first = first._replace(
+        note=theirs.note or first.note, is_payment=first.is_payment and ends[0].is_payment
+    )
+    if (first.began, ends[0].began) != (None, None):
+        offered = replace(ours, ends=ends, unknown_until=None)
+        first = first._replace(began=min(doubts.find_first_time(c, now) for c in (ours, offered)))
     until = ends[0].at if ours.unknown_until is None else max(ours.unknown_until, ends[0].at)
     return replace(ours, digest=digest, ends=(first, *ours.ends[1:]), unknown_until=until)
 
@@ -149,11 +159,15 @@ def _recall_ends(doubt: PortableDoubt, now: int) -> tuple[ModelHoldEnd, ...]:
         arguments=doubt.arguments,
         check_at=None if doubt.check_after_ms is None else now + doubt.check_after_ms,
         is_imported=True,
+        is_payment=doubt.note is not None,
+        began=None if doubt.first_age_ms is None else now - doubt.first_age_ms,
+        note=doubt.note,
     )
     if not doubt.later_attempts:
         return (first,)
     at = first.at if doubt.later_age_ms is None else max(first.at, now - doubt.later_age_ms)
     later = ModelHoldEnd(at, has_acted=False, wall=doubt.later_wall_ms, error=doubt.later_error)
+    later = later._replace(is_payment=first.is_payment)
     return (first, *(later,) * doubt.later_attempts)
 
 
@@ -185,12 +199,14 @@ def _summarize(table: Table, key: str) -> tuple[object, ...]:
     if (found := table.closure(key)) is None:
         return (table.generation(key),)
     kept = doubts.find_kept_arguments(found)
-    return table.generation(key), found.result, found.digest, found.check_at, kept
+    return table.generation(key), found.result, found.digest, found.check_at, kept, found.note
 
 
 def _accept(table: Table, record: PortableRecord, operator: str) -> ImportOutcome:
     key, ours, before = record.key, table.closure(record.key), _summarize(table, record.key)
     closure = _combine(table, record, table.token)
+    if ours and ours.note and closure and closure.note not in (None, ours.note):
+        table.count("import replaced a note")
     if closure is not None or record.generation != table.generation(key):
         table.keep_generation(key, record.generation)
     if closure is not None:

@@ -19,7 +19,7 @@ from holdfast.table import (
     ResolveDone,
     Terms,
 )
-from holdfast.table.operations import ImportRecords, MarkAttempt, SetVerification
+from holdfast.table.operations import ImportRecords, MarkAttempt, MarkWithNote, SetVerification
 
 if TYPE_CHECKING:
     from holdfast.table import Limits
@@ -59,6 +59,8 @@ def is_wellformed(op: Operation, limits: Limits) -> bool:
                 and is_text(op.operator, 1, wire.OPERATOR_BYTES_MAX)
                 and (not isinstance(op, ResolveDone) or is_result_valid(op))
             )
+        case MarkWithNote() if not is_note(op.note) or op.mark != "pending":
+            return False
         case MarkAttempt():
             is_in_range = 0 < op.check_after_ms <= wire.CHECK_AFTER_MS_MAX
             return op.check_after_ms == 0 or (op.mark == "pending" and is_in_range)
@@ -101,6 +103,7 @@ def is_record(record: PortableRecord) -> bool:
 def is_doubt(doubt: PortableDoubt, digest: str | None) -> bool:
     """Return whether the details of a doubt are within their ranges. Only an attempt has arguments, retries or pending work."""
     of_attempt = doubt.arguments or doubt.later_attempts or doubt.check_after_ms is not None
+    of_attempt = of_attempt or doubt.first_age_ms is not None or doubt.note is not None
     errors = (doubt.error or "", doubt.later_error or "")
     return (
         (digest is not None or not of_attempt)
@@ -109,7 +112,13 @@ def is_doubt(doubt: PortableDoubt, digest: str | None) -> bool:
         and is_text(doubt.context or "", 0, wire.CONTEXT_BYTES_MAX)
         and all(is_text(each, 0, wire.ERROR_BYTES_MAX) for each in errors)
         and is_value(doubt.arguments or "", wire.ARGUMENTS_BYTES_MAX)
+        and (not doubt.note or (is_note(doubt.note) and doubt.check_after_ms is not None))
     )
+
+
+def is_note(note: str) -> bool:
+    """Return whether a payment may record this text."""
+    return note != "" and is_value(note, wire.NOTE_BYTES_MAX)
 
 
 def is_result_valid(op: Complete | ResolveDone) -> bool:
@@ -125,6 +134,7 @@ def is_attempt_valid(terms: Terms, first_key: str) -> bool:
     """
     return terms.attempt is None or (
         terms.attempt.key == first_key
+        and (terms.attempt.payment or not terms.attempt.reopen)
         and is_text(terms.attempt.digest, 1, wire.DIGEST_BYTES_MAX)
         and is_value(terms.attempt.arguments or "", wire.ARGUMENTS_BYTES_MAX)
         and (terms.mode, terms.on_unclean, terms.require_clean) == ("exclusive", "grant", False)

@@ -130,6 +130,12 @@ def keeps_arguments(model: ReferenceModel) -> bool:
     return any(each.arguments for each in attempts) or any(map(find_kept_arguments, closures))
 
 
+def keeps_notes(model: ReferenceModel) -> bool:
+    """Return whether a running attempt or a doubt has a note. Nothing else may store one."""
+    closures = [*model.closures, *model.doubts_in_recovery()]
+    return any(each.note for each in model.held()) or any(each.note for each in closures)
+
+
 def explanation(model: ReferenceModel, key: str) -> Explanation:
     """Return what the real lock table's `explain` query must report for `key`: its status and the holds that block each waiter."""
     in_the_way = tuple(blockers(model, waiter) for waiter in model.queue(key))

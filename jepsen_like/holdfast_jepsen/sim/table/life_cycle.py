@@ -25,7 +25,7 @@ from holdfast.table import (
     ResolveDone,
     Terms,
 )
-from holdfast.table.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.levels import DOUBT_DETAILS_LEVEL, PAYMENTS_LEVEL
 from holdfast.table.operations import MarkAttempt, ReleaseWithError, ResolveWithNewGeneration
 from holdfast_jepsen.sim.table.operations import (
     CONTEXTS,
@@ -36,6 +36,8 @@ from holdfast_jepsen.sim.table.operations import (
     OUTCOMES,
     TERMS,
     VALUES,
+    convert_to_payment,
+    draw_note,
     extend_attempt,
 )
 
@@ -49,10 +51,14 @@ if TYPE_CHECKING:
 
 RECOVERY_SHARE: Final = 0.6
 """The share of the steps on a key in doubt that begin or continue its recovery."""
+PAYMENT_SHARE: Final = 0.35
+"""The share of the steps that are those of a payment, from format level 9 on."""
 
 
 def draw_next_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation:
     """Draw an operation that fits the state of `key` (free, held, done or blocked), or a late retry of an earlier operation."""
+    if model.level >= PAYMENTS_LEVEL and rng.random() < PAYMENT_SHARE:
+        return draw_payment_step(rng, model, key)
     if rng.random() < RECOVERY_SHARE and (step := _draw_recovery_step(rng, model, key)):
         return step
     if _may_use_level_8(rng, model) and (step := _draw_doubt_step(rng, model, key)):
@@ -69,6 +75,27 @@ def draw_next_step(rng: random.Random, model: ReferenceModel, key: str) -> Opera
     if not closure and key in model.last_ends and chance < (0.7 if model.lapsed else 0.25):
         return _draw_resolution(rng, key, model.last_ends[key].token)
     return _draw_acquire(rng, model, key)
+
+
+def draw_payment_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation:
+    """Draw the next request of a payment at `key`. Some also need another key, and so wait beside a result."""
+    holds, closure, chance = model.holding(key), model.closure(key), rng.random()
+    completed = [each for each in model.endings if closure and each.token == closure.token]
+    if completed and chance < 0.15:
+        return _draw_retry(rng, completed[0], key)
+    if not holds or chance < 0.2:
+        attempt = Attempt(key, rng.choice(("d1",) * 12 + ("d2",)), rng.random() < 0.95)
+        busy = [each.keys[0] for each in model.held()]
+        is_done = closure is not None and closure.by == "done"
+        keys = tuple(dict.fromkeys((key, rng.choice((key, key, *busy * (8 if is_done else 1))))))
+        terms = Terms(attempt=convert_to_payment(attempt, rng))
+        return _draw_acquire_with(rng, model, keys, terms)
+    session, token = holds[0].session, holds[0].token
+    if chance < 0.45:
+        return draw_note(rng, session, token)
+    if chance < 0.7:
+        return Complete(session, token, rng.choice((*VALUES, DECLINES[0])), wire.RETAIN_MS_MIN)
+    return _draw_holder_step(rng, holds[0], key)
 
 
 def _draw_recovery_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation | None:

@@ -36,6 +36,7 @@ from holdfast.table import (
 )
 from holdfast.table.operations import (
     MarkAttempt,
+    MarkWithNote,
     QuotaValues,
     ReleaseWithError,
     ResolveWithNewGeneration,
@@ -225,6 +226,19 @@ DECLINES: Final = (
 )
 """Results that store an error, some of them malformed, and one that only contains such a result."""
 
+LEVEL_9_ACTS: Final = (*("note",) * 3, *("pay closed",) * 3, "pay held")
+NOTES: Final = (
+    *("<note>", "<note é€>", "<note\0\x02>") * 4,
+    "",
+    "<note>".ljust(wire.NOTE_BYTES_MAX),
+    "<note>".ljust(wire.NOTE_BYTES_MAX + 1),
+)
+"""The notes of payments. `<note` occurs in no other text, so a search of a snapshot finds them."""
+NOTED_MARKS: Final[tuple[tuple[wire.AttemptMark, int], ...]] = (
+    *(("pending", 0),) * 12,
+    *MARKS[-11:],
+)
+
 
 def as_attempt(acquire: Acquire, pick: int) -> Acquire:
     """Return `acquire` as the `once` API would send it, with a digest of the call's arguments and a recovery flag.
@@ -250,6 +264,25 @@ def as_extended_attempt(acquire: Acquire, pick: int) -> Acquire:
     assert terms.attempt is not None
     attempt = extend_attempt(terms.attempt, random.Random(pick))
     return replace(acquire, terms=replace(terms, attempt=attempt))
+
+
+def convert_to_payment(attempt: Attempt, rng: random.Random) -> Attempt:
+    """Return `attempt` with the fields of format levels 8 and 9. A few reopen without being a payment's, which is invalid."""
+    attempt = extend_attempt(attempt, rng)
+    return replace(attempt, payment=rng.random() < 0.97, reopen=rng.random() < 0.6)
+
+
+def as_payment(acquire: Acquire, pick: int) -> Acquire:
+    """Return `acquire` like `as_attempt`, as the attempt of a payment."""
+    terms = as_attempt(acquire, pick).terms
+    assert terms.attempt is not None
+    attempt = convert_to_payment(terms.attempt, random.Random(pick))
+    return replace(acquire, terms=replace(terms, attempt=attempt))
+
+
+def draw_note(rng: random.Random, session: str, token: int) -> MarkWithNote:
+    """Draw a mark with a note. A few are invalid."""
+    return MarkWithNote(session, token, *rng.choice(NOTED_MARKS), rng.choice(NOTES))
 
 
 def _attempt_at(key: str, pick: int) -> Acquire:
@@ -301,6 +334,8 @@ def aim(model: ReferenceModel, aimed: Aimed) -> Operation:
             return _attempt_at(closure.key, pick)
         if act == "look up closed":
             return as_extended_attempt(_attempt_at(closure.key, pick), pick)
+        if act == "pay closed":
+            return as_payment(_attempt_at(closure.key, pick), pick)
         if act == "renew closed":
             return ResolveWithNewGeneration(closure.key, closure.token, "it bounced", "olga")
         if act == "mark closed done":
@@ -320,9 +355,9 @@ def _wanted(model: ReferenceModel, act: str) -> list[ModelRequest]:
             return model.held()
         case "release with outcome" | "complete keys" | "attempt held" | "replace":
             return model.held()
-        case "release with error" | "look up held" | "decline":
+        case "release with error" | "look up held" | "decline" | "pay held":
             return model.held()
-        case "mark":
+        case "mark" | "note":
             return [r for r in model.held() if r.terms.attempt] * 8 + model.endings[-1:]
         case "cancel granted" | "repeat granted":
             return [r for r in model.held() if r.name is not None]
@@ -396,6 +431,10 @@ def _aimed_at(request: ModelRequest, act: str, pick: int) -> Operation:
             return as_extended_attempt(_attempt_at(key, pick), pick)
         case "mark":
             return MarkAttempt(session, token, *MARKS[pick % len(MARKS)])
+        case "pay held":
+            return as_payment(_attempt_at(key, pick), pick)
+        case "note":
+            return draw_note(random.Random(pick), session, token)
         case "release with error":
             return ReleaseWithError(session, token, OUTCOMES[pick % 5], ERRORS[pick % len(ERRORS)])
         case "decline":
@@ -470,4 +509,14 @@ def doubt_walk_operation(rng: random.Random) -> Operation | Aimed:
     operation = attempt_walk_operation(rng)
     if isinstance(operation, Acquire) and rng.random() < 0.5:
         return as_extended_attempt(operation, rng.randrange(1000))
+    return operation
+
+
+def payment_walk_operation(rng: random.Random) -> Operation | Aimed:
+    """Draw a random operation like `doubt_walk_operation`, but often one that format level 9 has added or extended."""
+    if rng.random() < 0.25:
+        return Aimed(rng.choice(LEVEL_9_ACTS), rng.randrange(1000))
+    operation = doubt_walk_operation(rng)
+    if isinstance(operation, Acquire) and rng.random() < 0.4:
+        return as_payment(operation, rng.randrange(1000))
     return operation

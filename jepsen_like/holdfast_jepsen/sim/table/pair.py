@@ -44,6 +44,7 @@ from holdfast_jepsen.model.reference.views import (
     explanation,
     group_outcomes,
     keeps_arguments,
+    keeps_notes,
     lock,
     usage,
 )
@@ -88,6 +89,10 @@ def kinds_of(outcome: Outcome) -> list[str]:
         kinds += ["granted after later attempts"] * (outcome.doubt_later_attempts > 0)
         kinds += ["granted while pending"] * bool(outcome.doubt_check_after_ms)
         kinds += ["granted when overdue"] * (outcome.doubt_check_after_ms == 0)
+        kinds += ["granted with a note"] * bool(outcome.doubt_note)
+        kinds += ["granted with an empty note"] * (outcome.doubt_note == "")
+        kinds += ["granted with a first age"] * bool(outcome.doubt_first_age_ms)
+        kinds += ["granted a doubt in a period"] * bool(outcome.recovering and outcome.verification)
         kinds += ["granted past the horizon"] * (outcome.previous_horizon > 0)
     elif isinstance(outcome, Imported):
         kinds += [f"imported {each}" for each in outcome.outcomes]
@@ -145,6 +150,8 @@ class Pair:
         self.sent = {"n1": (1, 0), "n2": (1, 0)}
         self.met: Counter[str] = Counter()
         self.read_up_to = 0
+        self.outage_ms = 0
+        """What is added to the wall time of the next entries. Otherwise it runs backwards, so that no rule can rely on it."""
         self.may_drop_new_events = False
         """Whether the event log is so small that it may drop events before they are compared."""
         # Sessions from the start: most invented entries would otherwise only be refused.
@@ -174,7 +181,8 @@ class Pair:
             (self.origin(node, step), aim(self.model, op) if isinstance(op, Aimed) else op)
             for node, step, op in sends
         )
-        entry = Entry(term, elapsed_ms, addressed, 1_700_000_000_000 - self.model.now, self.level)
+        wall_ms = 1_700_000_000_000 - self.model.now + self.outage_ms
+        entry = Entry(term, elapsed_ms, addressed, wall_ms, self.level)
         expect("the decoded entry", decode_entry(encode_entry(entry)), entry)
         outcomes = self.machine.apply(entry)
         expect("the outcomes after a snapshot", outcomes, self.twin.apply(entry))
@@ -281,6 +289,8 @@ class Pair:
         expect("the snapshots are equal", snapshot == self.twin.snapshot(), True)
         if not keeps_arguments(model):
             expect("the snapshot has kept arguments", b"<kept" in snapshot, False)
+        if not keeps_notes(model):
+            expect("the snapshot has notes", b"<note" in snapshot, False)
         for by in get_args(ClosedBy):
             listed = machine.closures("", by, None, 10)
             expect(f"the keys closed by {by}", listed, (closed_keys(model, by), None))

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from holdfast import wire
 from holdfast.portable import PortableDoubt, PortableRecord
+from holdfast.table.levels import PAYMENTS_LEVEL
 from holdfast.table.operations import ImportRecords, SetVerification
 from holdfast_jepsen.model.reference.transfer import TOKENS_PER_INCARNATION, export_records
 
@@ -48,6 +49,14 @@ INVALID_RECORDS: Final = (
     PortableRecord(
         "a", "d1", doubt=PortableDoubt("expired", arguments="k" * (wire.ARGUMENTS_BYTES_MAX + 1))
     ),
+    PortableRecord("a", doubt=PortableDoubt("expired", note="")),
+    PortableRecord("a", doubt=PortableDoubt("expired", first_age_ms=0)),
+    PortableRecord("a", "d1", doubt=PortableDoubt("expired", note="<note>")),
+    PortableRecord(
+        "a",
+        "d1",
+        doubt=PortableDoubt("expired", check_after_ms=0, note="n" * (wire.NOTE_BYTES_MAX + 1)),
+    ),
 )
 """Records that no store exports."""
 
@@ -68,8 +77,8 @@ def draw_verification_request(rng: random.Random) -> SetVerification:
     return rng.choice(invalid)
 
 
-def draw_record(rng: random.Random, key: str) -> PortableRecord:
-    """Draw a valid record: a result, a doubt or only a generation."""
+def draw_record(rng: random.Random, key: str, payment_share: float = 0.0) -> PortableRecord:
+    """Draw a valid record: a result, a doubt or only a generation. `payment_share` of the doubts of attempts are a payment's."""
     digest, generation = rng.choice((None, *("d1",) * 6, "d2")), rng.choice((*(None,) * 8, 2, 3))
     chance = rng.random()
     if chance < 0.1:
@@ -94,14 +103,22 @@ def draw_record(rng: random.Random, key: str) -> PortableRecord:
             later_wall_ms=rng.choice((None, 1_600_000_000_001)),
             later_error=rng.choice((None, "expired")),
         )
+        if payment_share and rng.random() < payment_share:
+            note = rng.choice((None, "", "", "<note>", "<note é€>"))
+            due_ms = doubt.check_after_ms or 0 if note else doubt.check_after_ms
+            first_ms = rng.choice((None, doubt.age_ms, doubt.age_ms + 500))
+            doubt = replace(doubt, note=note, check_after_ms=due_ms, first_age_ms=first_ms)
     return PortableRecord(key, digest, doubt=doubt, generation=generation)
 
 
 def draw_import(rng: random.Random, model: ReferenceModel, keys: Sequence[str]) -> ImportRecords:
     """Draw a batch of invented records and of records that the table itself exports. A few batches are invalid."""
     own = {each.key: each for each in export_records(model)}
+    payment_share = 0.6 if model.level >= PAYMENTS_LEVEL else 0.0
     records = [
-        own[key] if key in own and rng.random() < 0.25 else draw_record(rng, key)
+        _advance_note(rng, own[key])
+        if key in own and rng.random() < 0.25
+        else draw_record(rng, key, payment_share)
         for key in rng.sample(keys, min(len(keys), rng.choice((0, 1, 1, 1, 2, 4))))
     ]
     prefix = rng.choice(("", "", records[0].key if len(records) == 1 else ""))
@@ -116,6 +133,14 @@ def draw_import(rng: random.Random, model: ReferenceModel, keys: Sequence[str]) 
         replace(batch, operator=""),
     )
     return rng.choice(invalid)
+
+
+def _advance_note(rng: random.Random, record: PortableRecord) -> PortableRecord:
+    """Return an exported record. That of a payment may have a new note, as in a later export."""
+    if record.doubt is None or record.doubt.note is None or rng.random() < 0.3:
+        return record
+    doubt = replace(record.doubt, check_after_ms=0, note=f"<note {rng.randrange(9)}>")
+    return replace(record, doubt=doubt)
 
 
 def _draw_floor(rng: random.Random, token: int) -> int:

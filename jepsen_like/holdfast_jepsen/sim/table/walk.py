@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 from holdfast.table.levels import (
     ATTEMPTS_LEVEL,
+    DOUBT_DETAILS_LEVEL,
     HIGHEST_LEVEL,
     REDIS_KEYS_LEVEL,
     STORED_RECORDS_LEVEL,
@@ -38,7 +39,12 @@ COMPARE_SHARE: Final = 0.2
 """The share of the entries after which the whole state is compared. Outcomes are compared after every entry."""
 UPGRADE_SHARE: Final = 0.5
 """The share of the walks that begin below the highest format level."""
-INITIAL_LEVELS: Final = (1, *(ATTEMPTS_LEVEL,) * 3, *(STORED_RECORDS_LEVEL,) * 2)
+INITIAL_LEVELS: Final = (
+    1,
+    *(ATTEMPTS_LEVEL,) * 3,
+    *(STORED_RECORDS_LEVEL,) * 2,
+    DOUBT_DETAILS_LEVEL,
+)
 WEIGHTS: Final[dict[Focus, dict[str, int]]] = {
     "attempts": {"life": 20, "general": 2, "favourite": 1, "edge": 1, "limits": 2, "redis": 1},
     "limits": {"life": 6, "general": 8, "favourite": 2, "edge": 3, "limits": 3, "redis": 1},
@@ -65,6 +71,7 @@ GENERATORS: Final = (
     operations.walk_operation,
     operations.attempt_walk_operation,
     operations.doubt_walk_operation,
+    operations.payment_walk_operation,
 )
 ORIGIN_STEPS: Final = (*("next",) * 40, "seen", "gap", "boot")
 
@@ -113,7 +120,7 @@ class _Walk:
         self._transfer_share = rng.choice(TRANSFER_SHARES)
         self._limit_prefix = rng.choice(LIMIT_PREFIXES[focus])
         acts = {*operations.ACTS, *operations.ATTEMPT_ACTS, *operations.LEVEL_8_ACTS}
-        self._favourites = rng.sample(sorted(acts), 5)
+        self._favourites = rng.sample(sorted({*acts, *operations.LEVEL_9_ACTS}), 5)
         self._reads: deque[tuple[RedisRead, ...]] = deque(maxlen=4)
         """Recent reads of Redis keys, which a transaction sends late, as a replica that is behind would."""
 
@@ -135,7 +142,9 @@ class _Walk:
                 (rng.choice(("n1", "n2")), rng.choice(ORIGIN_STEPS), self._draw_operation(pair))
                 for _ in range(rng.choice((0, 1, 1, 1, 2, 2, 4, 6)))
             ]
-            term += rng.random() < 0.03
+            if rng.random() < 0.03:
+                term += 1
+                pair.outage_ms += rng.choice((0, 5_000))
             is_rising = pair.level > pair.model.level
             pair.step(sends, self._draw_elapsed_ms(pair, has_result=has_result), term)
             if is_rising or rng.random() < COMPARE_SHARE:

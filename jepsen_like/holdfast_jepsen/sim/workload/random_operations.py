@@ -24,6 +24,7 @@ from holdfast.table.operations import (
     ForceReleaseWithin,
     ImportRecords,
     MarkAttempt,
+    MarkWithNote,
     OpenSession,
     RedisRead,
     RedisTransaction,
@@ -81,6 +82,9 @@ DIGESTS: Final = ("d1", "d1", "d1", "d2")
 OUTCOMES: Final = ("failed", "unclean", "no_effect", "unused")
 EXTENDED_SHARE: Final = 0.6
 """The share of the attempts that draw the fields of format level 8."""
+PAYMENT_SHARE: Final = 0.4
+"""The share of those attempts, and of imported doubts, that are a payment's. They need format level 9."""
+NOTES: Final = ("paid", "paid", "reversed \N{SNOWMAN}", "")
 ARGUMENTS: Final = (None, "[1]", '["\N{SNOWMAN}"]')
 MARKS: Final[tuple[AttemptMark, ...]] = ("lookup", "lookup", "body", "body", "pending", "not_done")
 ERRORS: Final = ("Timeout", "psp.RateLimit", "")
@@ -93,6 +97,7 @@ HOLD_OPERATIONS: Final = (
     *("release with outcome",) * 3,
     *("release with error",) * 2,
     *("mark",) * 4,
+    *("note",) * 2,
     "new generation",
     "complete keys",
     *("resolve done",) * 2,
@@ -205,7 +210,7 @@ class RandomOperationsWorkload:
     def _import(self) -> ImportRecords:
         rng = self._rng
         keys = rng.sample(KEYS, rng.between(0, 2))
-        records = tuple(draw_record(random.Random(rng.bits()), key) for key in keys)
+        records = tuple(draw_record(random.Random(rng.bits()), key, PAYMENT_SHARE) for key in keys)
         floor = self._holds[-1].token + rng.below(20) if self._holds else 0
         return ImportRecords(records, floor, PREFIX, "ivan")
 
@@ -251,7 +256,9 @@ class RandomOperationsWorkload:
         if not rng.chance(EXTENDED_SHARE):
             return Attempt(*head)
         flags = rng.chance(0.5), rng.chance(0.2), rng.chance(0.5)
-        return Attempt(*head, rng.choice(ARGUMENTS), *flags)
+        is_payment = rng.chance(PAYMENT_SHARE)
+        may_reopen = is_payment and rng.chance(0.7)
+        return Attempt(*head, rng.choice(ARGUMENTS), *flags, is_payment, may_reopen)
 
     def _scale_delay(self, terms: Terms) -> Terms:
         if not terms.delay_ms:
@@ -301,6 +308,8 @@ class RandomOperationsWorkload:
                 mark = rng.choice(MARKS)
                 delays_ms = (0, 300, 5_000, -1) if mark == "pending" else (0,)
                 return MarkAttempt(session, token, mark, rng.choice(delays_ms) * self._pace)
+            case "note":
+                return MarkWithNote(session, token, "pending", 0, rng.choice(NOTES))
             case "new generation":
                 return ResolveWithNewGeneration(key, hold.recovering or token, "it bounced", "olga")
             case "resolve done":
