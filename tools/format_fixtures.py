@@ -69,6 +69,7 @@ from holdfast.table.levels import (
     DOUBT_DETAILS_LEVEL,
     HIGHEST_LEVEL,
     MEMBERSHIP_CHANGES_LEVEL,
+    PAYMENTS_LEVEL,
     REDIS_KEYS_LEVEL,
     STORED_RECORDS_LEVEL,
 )
@@ -78,6 +79,7 @@ from holdfast.table.operations import (
     ImportRecords,
     LoadRedisScript,
     MarkAttempt,
+    MarkWithNote,
     RedisListing,
     RedisRead,
     RedisTransaction,
@@ -236,6 +238,34 @@ def transfer_operations() -> list[Operation]:
     ]
 
 
+def payment_operations(last_token: int) -> list[Operation]:
+    """Return the operations of level 9, which leave every new kind of record in the state."""
+    session = "j" * 32
+
+    def attempt(*keys: str, reopen: bool = False) -> Acquire:
+        fields = Attempt(keys[0], "digest", True, '{"amount":5}', payment=True, reopen=reopen)
+        name = f"{keys[0]} {reopen}"
+        return Acquire(keys, session, request_id=name, wait_ms=20_000, terms=Terms(attempt=fields))
+
+    doubt = PortableDoubt("expired", 9_000, check_after_ms=0, first_age_ms=12_000, note="paid")
+    return [
+        OpenSession(session, 60_000, "worker-j"),
+        attempt("pay/unknown"),
+        Release(session, last_token + 1),
+        attempt("pay/recorded"),
+        MarkWithNote(session, last_token + 2, "pending", 0, "paid"),
+        Release(session, last_token + 2),
+        attempt("pay/reopened"),
+        Complete(session, last_token + 3, '"ch_1"', DAY_MS),
+        attempt("pay/reopened", reopen=True),
+        MarkWithNote(session, last_token + 4, "pending", 0, "reversed"),
+        attempt("pay/awaited"),
+        Complete(session, last_token + 5, '"ch_2"', DAY_MS),
+        attempt("pay/awaited", "payments/9", reopen=True),  # waits beside the result
+        ImportRecords((PortableRecord("pay/moved", "digest", doubt=doubt),), 0, "pay/", "on-call"),
+    ]
+
+
 def redis_operations() -> list[Operation]:
     """Return the operations of level 6, which leave every new kind of record in the state."""
     writes = (
@@ -275,6 +305,11 @@ def entries(level: int) -> list[bytes]:
             sequence += 1
             addressed.append((Origin("n1", 1, sequence), operation))
         made.append(encode_entry(_entry(level, 7, 25, tuple(addressed), 1_700_000_000_000 + begin)))
+    if level >= PAYMENTS_LEVEL:
+        further = enumerate(payment_operations(machine_after(made).last_token), sequence + 1)
+        numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
+        sequence += len(numbered)
+        made.append(encode_entry(_entry(level, 7, 25, numbered, 1_700_000_000_100)))
     if level >= ATTEMPTS_LEVEL:
         last_token, later = machine_after(made).last_token, []
         if level >= DOUBT_DETAILS_LEVEL:
@@ -407,6 +442,8 @@ async def data_directories(directory: Path, level: int) -> dict[str, Any]:
         if level >= DOUBT_DETAILS_LEVEL:
             await _leave_pending_key(post, session)
             await _leave_periods(post, session)
+        if level >= PAYMENTS_LEVEL:
+            await _leave_payments(post, session)
         if level >= REDIS_KEYS_LEVEL:
             async with redis.asyncio.from_url(f"redis://{cluster.redis['n1']}/2") as client:
                 await client.set("kept", b"\xff", nx=True)
@@ -444,6 +481,22 @@ async def _leave_pending_key(post: Callable[..., Awaitable[dict[str, Any]]], ses
     hold = {"session": session, "token": grant["token"]}
     await post("locks/mark", {**hold, "mark": "pending", "check_after_ms": DAY_MS})
     await post("locks/release", {**hold, "outcome": "failed", "error": "Pending"})
+
+
+async def _leave_payments(post: Callable[..., Awaitable[dict[str, Any]]], session: str) -> None:
+    """Leave a recorded outcome, and an attempt that has reopened its key."""
+
+    async def acquire(key: str) -> dict[str, Any]:
+        attempt = {"digest": "digest", "payment": True, "reopen": True}
+        grant = await post("locks/acquire", {"key": key, "session": session, "attempt": attempt})
+        return {"session": session, "token": grant["token"]}
+
+    hold = await acquire("pay/recorded")
+    await post("locks/mark", {**hold, "mark": "pending", "check_after_ms": 0, "note": "paid"})
+    await post("locks/release", {**hold, "outcome": "failed"})
+    hold = await acquire("pay/reopened")
+    await post("locks/complete", {**hold, "result": '"ch_1"', "retain_ms": DAY_MS})
+    await acquire("pay/reopened")
 
 
 async def _leave_periods(post: Callable[..., Awaitable[dict[str, Any]]], session: str) -> None:

@@ -30,6 +30,7 @@ from holdfast.table.levels import (
     DOUBT_DETAILS_LEVEL,
     HIGHEST_LEVEL,
     LOWEST_LEVEL,
+    PAYMENTS_LEVEL,
     STORED_RECORDS_LEVEL,
 )
 from holdfast.table.limits import LIMITS_ADDED_LATER, hash_limits, with_former_defaults
@@ -163,6 +164,11 @@ def check_kept_state(machine: Machine, level: int, prefixes: tuple[str, ...]) ->
         assert state.closures["moved/doubt"].details.is_imported
         verifying = state.occupants["checked/1"]
         assert (verifying.stage, verifying.verification) == ("lookup", verifying.token)
+    if level >= PAYMENTS_LEVEL:
+        recorded = machine.state.closures["pay/recorded"]
+        assert (recorded.note, recorded.details.began_ms is not None) == ("paid", True)
+        reopening = machine.state.occupants["pay/reopened"]
+        assert reopening.doubt.note == reopening.reopened.result == '"ch_1"'
     if machine.level >= DOUBT_DETAILS_LEVEL:
         causes = {prefix: each.cause for prefix, each in machine.state.periods.items()}
         left = {"checked/": "operator", "moved/": "import"} if level >= DOUBT_DETAILS_LEVEL else {}

@@ -1,0 +1,262 @@
+"""`payment` beside the real nodes and clients of earlier releases, whose source comes from this repository's history."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from signal import Signals
+from typing import TYPE_CHECKING, Any, Final
+
+import pytest
+from mixed_versions import Mixed
+
+import holdfast
+from archives import unpack
+from holdfast import Declined, Paid, Reversed
+from holdfast.table.levels import PAYMENTS_LEVEL
+from holdfast_jepsen.raw_calls import raw_call
+from kit.requirements import cannot_run
+from kit.waiting import until
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+ROOT: Final = Path(__file__).parents[2]
+COMMITS: Final = {"0.1.0": "cc0b7a0", "0.2.0": "ef995336"}
+AMOUNT: Final = 5
+WORKER_SECONDS_MAX: Final = 120.0
+STORES: Final = (
+    pytest.param("cluster", marks=pytest.mark.needs("node_processes")),
+    "sqlite",
+    pytest.param("postgres", marks=pytest.mark.needs("postgres_server")),
+)
+
+
+@pytest.fixture(scope="module")
+def checkout(
+    external_programs: None, tmp_path_factory: pytest.TempPathFactory
+) -> Callable[[str], Path]:
+    """Return a function that unpacks the source of a release, once."""
+    base = tmp_path_factory.mktemp("releases")
+
+    def unpack_release(release: str) -> Path:
+        archive = base / f"{release}.tar"
+        if not archive.exists():
+            command = ["git", "archive", "-o", archive, COMMITS[release], "client", "coordinator"]
+            done = subprocess.run(command, cwd=ROOT, capture_output=True, check=False, timeout=60)  # noqa: S603 - a fixed command
+            if done.returncode:
+                cannot_run("older_releases", f"git lacks {release}: {done.stderr.decode()}")
+            unpack(archive, base / release)
+        return base / release
+
+    return unpack_release
+
+
+@pytest.fixture(params=STORES)
+async def address(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
+    """Return the address of an empty store of this version."""
+    if request.param == "cluster":
+        async with request.getfixturevalue("new_cluster")(nodes=1) as cluster:
+            yield cluster.endpoints
+    elif request.param == "postgres":
+        yield request.getfixturevalue("postgres_url")
+    else:
+        yield f"sqlite:///{tmp_path / 'locks.db'}"
+
+
+class BooksClosed(Exception):
+    """The failure of `book` while `Shop.is_open` is false."""
+
+
+class Shop:
+    """A payment handler with the template and the arguments of `older_worker.py`, with its provider and its books."""
+
+    def __init__(self, client: holdfast.AsyncClient) -> None:
+        self.provider: dict[str, holdfast.Outcome] = {}
+        self.sent: list[str] = []
+        self.booked: list[tuple[str, holdfast.Outcome]] = []
+        self.is_open = True
+
+        async def find(order: str, amount: int) -> holdfast.Outcome | None:
+            return self.provider.get(order)
+
+        async def book(order: str, amount: int, outcome: holdfast.Outcome) -> None:
+            if not self.is_open:
+                raise BooksClosed
+            self.booked.append((order, outcome))
+
+        @client.payment("payments/{order}", find=find, book=book, resend_for=3_600)
+        async def collect(order: str, amount: int) -> holdfast.Outcome:
+            self.sent.append(order)
+            outcome = Declined("no_funds") if "declined" in order else Paid(f"ch-{order}")
+            return self.provider.setdefault(order, outcome)
+
+        self.collect = collect
+
+
+async def run_older_worker(source: Path, address: str, *orders: str) -> dict[str, Any]:
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, Path(__file__).with_name("older_worker.py"), address, *orders),
+        env=os.environ | {"PYTHONPATH": str(source / "client")},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+    )
+    try:
+        output, errors = await asyncio.wait_for(process.communicate(), WORKER_SECONDS_MAX)
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    assert process.returncode == 0, errors.decode()
+    return json.loads(output)
+
+
+async def record_elsewhere(order: str) -> holdfast.PortableRecord:
+    """Return the record of a payment whose booking has failed in another store."""
+    async with holdfast.connect("memory://") as other:
+        shop = Shop(other)
+        shop.is_open = False
+        with pytest.raises(BooksClosed):
+            await shop.collect(order, AMOUNT)
+        (record,) = (await other.read_records(f"payments/{order}")).records
+    return record
+
+
+async def crash_in_attempt(client: holdfast.AsyncClient, order: str, *, has_outcome: bool) -> None:
+    """Take a payment's key, even a finished one, perhaps record that it is paid, and let the lease run out."""
+    record, session = await record_elsewhere(order), f"a-session-that-ends-{order}"
+
+    async def call(path: str, **body: Any) -> Any:
+        answer = await raw_call(client._transport, client._settings.endpoints[0], path, body, 60.0)
+        assert answer.status < 300, answer.body
+        return answer.body
+
+    attempt = {"digest": record.digest, "arguments": record.doubt.arguments}
+    attempt |= {"payment": True, "reopen": True}
+    await call("/sessions", session=session, ttl_ms=3_000)
+    body = {"session": session, "keys": [record.key], "request_id": 1, "attempt": attempt}
+    token = (await call("/locks/acquire", **body))["token"]
+    if has_outcome:
+        mark = {"mark": "pending", "check_after_ms": 0, "note": record.doubt.note}
+        await call("/locks/mark", session=session, token=token, **mark)
+
+
+async def leave_payments(client: holdfast.AsyncClient, shop: Shop) -> None:
+    """Leave a key in each state that has an outcome. The name of its order says which."""
+    for order in ("paid", "declined", "reversed", "unbooked-reversal", "reopened"):
+        await shop.collect(order, AMOUNT)
+    shop.provider |= dict.fromkeys(("reversed", "unbooked-reversal"), Reversed())
+    await client.settle(shop.collect, "reversed", AMOUNT)
+    shop.is_open = False
+    with pytest.raises(BooksClosed):
+        await client.settle(shop.collect, "unbooked-reversal", AMOUNT)
+    for order in ("unbooked", "unbooked-declined"):
+        with pytest.raises(BooksClosed):
+            await shop.collect(order, AMOUNT)
+    shop.is_open = True
+    await crash_in_attempt(client, "reopened", has_outcome=False)
+    await crash_in_attempt(client, "crashed", has_outcome=True)
+
+    async def have_leases_ended() -> bool:
+        return not (await client.list_locks()).locks
+
+    await until(have_leases_ended)
+
+
+@pytest.mark.parametrize("release", COMMITS)
+async def test_older_worker_reads_only_a_booked_payment_as_success_and_changes_no_outcome(
+    release: str, address: str, checkout: Callable[[str], Path]
+) -> None:
+    """Its calls, lookups and reconcilers neither send nor finish anything. Afterwards each outcome is booked from its record."""
+    source = checkout(release)
+    async with holdfast.connect(address, timeout=60.0) as client:
+        shop = Shop(client)
+        await leave_payments(client, shop)
+        orders = [*shop.sent, "crashed"]
+        older = await run_older_worker(source, address, *orders)
+        assert older["sent"] == []
+        successes = {order: set(each) for order, each in older["returned"].items() if each}
+        assert successes == {"paid": {"ch-paid"}}
+        assert all(older["raised"][order] for order in orders if order != "paid")
+
+        shop.provider, shop.sent, shop.booked = {}, [], []
+        outcomes = {order: await shop.collect(order, AMOUNT) for order in orders}
+        assert outcomes["reopened"] == Paid("ch-reopened")
+        assert shop.sent == []
+        assert shop.booked == [
+            ("unbooked-reversal", Reversed()),
+            ("unbooked", Paid("ch-unbooked")),
+            ("unbooked-declined", Declined("no_funds")),
+            ("crashed", Paid("ch-crashed")),
+        ]
+        assert {each.by async for each in client.all_closures()} == {"done", "declined"}
+
+
+@pytest.mark.parametrize("release", COMMITS)
+async def test_payment_neither_sends_nor_books_a_key_that_an_older_once_has_finished(
+    release: str, address: str, checkout: Callable[[str], Path]
+) -> None:
+    """The older worker still reads its result after `settle`. Its doubt is looked up and booked."""
+    source = checkout(release)
+    older = await run_older_worker(source, address, "old", "timeout")
+    assert older["sent"] == ["old", "timeout"]
+    async with holdfast.connect(address, timeout=60.0) as client:
+        shop = Shop(client)
+        shop.provider = {"old": Paid("ch-old"), "timeout": Paid("ch-timeout")}
+        assert await shop.collect("old", AMOUNT) == Paid("once-old")
+        assert await client.settle(shop.collect, "old", AMOUNT) == Paid("once-old")
+        assert await shop.collect("timeout", AMOUNT) == Paid("ch-timeout")
+    assert (shop.sent, shop.booked) == ([], [("timeout", Paid("ch-timeout"))])
+    older = await run_older_worker(source, address, "old")
+    assert (older["sent"], set(older["returned"]["old"])) == ([], {"once-old"})
+
+
+async def test_payment_is_refused_during_a_rolling_upgrade_from_0_2_and_works_afterwards(
+    node_processes: None, checkout: Callable[[str], Path], tmp_path: Path
+) -> None:
+    """Old and new nodes refuse it, and the import of its record, before anything is sent. A lock is held throughout."""
+    source, moved = checkout("0.2.0"), await record_elsewhere("moved")
+    cluster = Mixed(tmp_path, source)
+
+    async def expect_refusals(name: str) -> None:
+        async with holdfast.connect(cluster.url(name), timeout=60.0) as client:
+            shop = Shop(client)
+            with pytest.raises(holdfast.Unsuitable, match="format level 9"):
+                await shop.collect("early", AMOUNT)
+            with pytest.raises(holdfast.Unsuitable, match="format level 9"):
+                await client.settle(shop.collect, "old", AMOUNT)
+            with pytest.raises(holdfast.Refused, match=r"format level 9|first_age_ms"):
+                await client.import_records([moved], floor=0, operator="olga")
+            assert (shop.sent, shop.booked) == ([], [])
+
+    async def wait_for_level(level: int) -> None:
+        raised = f'"format_level": {level}'
+        await until(lambda: all(raised in cluster.log(name) for name in cluster.names))
+
+    async with (
+        cluster,
+        holdfast.connect(cluster.endpoints, ttl=60.0, timeout=60.0) as client,
+        client.lock("held through it all") as grant,
+    ):
+        await wait_for_level(PAYMENTS_LEVEL - 1)
+        await run_older_worker(source, cluster.endpoints, "old", "timeout")
+        for name in cluster.names:
+            for asked in ("n1", "n3"):  # the first node to be upgraded, and the last
+                await expect_refusals(asked)
+            await cluster.kill(name, Signals.SIGTERM)
+            cluster.older.remove(name)
+            await cluster.start(name)
+        await wait_for_level(PAYMENTS_LEVEL)
+
+        shop = Shop(client)
+        await client.import_records([moved], floor=0, operator="olga")
+        for order in ("old", "early", "timeout", "moved"):
+            await shop.collect(order, AMOUNT)
+        assert shop.sent == ["early", "timeout"]
+        assert shop.booked == [(each, Paid(f"ch-{each}")) for each in ("early", "timeout", "moved")]
+        holders = (await client.read_lock(grant.key)).holders
+        assert [each.token for each in holders] == [grant.token]
