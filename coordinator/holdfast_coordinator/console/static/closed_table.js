@@ -13,7 +13,7 @@ export function closedTable(keys, age, checkbox) {
     tr(
       { key: closed.key },
       checkbox ? td({ class: "pick" }, checkbox([closed], `Select ${closed.key}`)) : null,
-      td({ class: "main" }, lockLink(closed.key), closed.doubt?.arguments ? div(excerpt(closed.doubt.arguments)) : null),
+      td({ class: "main" }, lockLink(closed.key), closed.doubt?.arguments ? div(excerpt(closed.doubt.arguments)) : null, recordedOutcome(closed.doubt)),
       td({ class: "brief" }, stateBadge(closed), remark(describeNextStep(closed, age))),
       hasResult(closed) ? td({ colspan: hasDoubts ? 3 : 1 }, excerpt(describeResult(closed.result))) : doubtCells(closed),
     );
@@ -31,6 +31,8 @@ export function closedTable(keys, age, checkbox) {
 }
 
 const remark = (words) => (words ? div({ class: "faint remark" }, words) : null);
+
+const recordedOutcome = (doubt) => (doubt?.note ? div(span({ class: "faint" }, "recorded outcome: "), excerpt(doubt.note)) : null);
 
 // The node omits the owner and the time of a key that was closed before an upgrade, if its history no longer has them.
 const doubtCells = (closed) => [
