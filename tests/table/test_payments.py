@@ -105,6 +105,16 @@ def test_import_does_not_replace_an_outcome_that_was_recorded_after_an_earlier_i
     assert (table.load(record), table.take().doubt_note) == ("other_attempt", "reversed")
 
 
+@pytest.mark.parametrize(
+    ("note", "outcome"),
+    [("", "already_done"), ("ch_1", "already_done"), ("reversed", "other_result")],
+)
+def test_imported_outcome_that_a_done_key_lacks_is_a_conflict(note, outcome):
+    table = Table()
+    table.do(Complete("s", table.take().token, "ch_1", 9_000))
+    assert table.load(recorded(note)) == outcome
+
+
 def test_imported_note_of_a_key_that_is_not_pending_is_refused():
     """The body of such a key could run again."""
     record = PortableRecord("k", "d", doubt=PortableDoubt("expired", note="paid"))

@@ -71,7 +71,10 @@ def decide_import(
         return ImportDecision("other_arguments")
     if present is not None and present.result is not None:
         if record.result is None:
-            return ImportDecision("already_done")
+            # The other store may have reopened the key, and recorded an outcome that this one would never book.
+            note = None if record.doubt is None else record.doubt.note
+            has_news = note and note != present.result
+            return ImportDecision("other_result" if has_news else "already_done")
         return ImportDecision("unchanged" if record.result == present.result else "other_result")
     if generation not in (None, record.generation):
         return ImportDecision("other_idempotency_key")

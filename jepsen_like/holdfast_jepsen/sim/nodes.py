@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL
+from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL, STORED_RECORDS_LEVEL
 from holdfast_coordinator.raft.membership.peers import ACCEPTED
 from holdfast_jepsen.history import History
 from holdfast_jepsen.rng import Rng
@@ -112,9 +112,9 @@ class Nodes:
         ].try_call(second.on_peer_accepted, one, ours, by_first)
 
     def begin_with_old_versions(self, rng: Rng) -> None:
-        """Make one or more nodes run an old version, whose newest log format is the oldest or the second newest that exists."""
+        """Make one or more nodes run an old version, whose newest format level is the first, 7, or the second newest."""
         old = rng.sample(self.servers, rng.between(1, len(self.servers)))
-        level = rng.choice((LOWEST_LEVEL, HIGHEST_LEVEL - 1))
+        level = rng.choice((LOWEST_LEVEL, STORED_RECORDS_LEVEL, HIGHEST_LEVEL - 1))
         for server in old:
             server.install_old_version(level)
 

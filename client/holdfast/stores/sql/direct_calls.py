@@ -119,6 +119,6 @@ class DirectCalls:
         if type(outcome) is not Granted:
             return None  # it waits in a queue
         self._granted.add(entry.session, entry.request_id, outcome)
-        entry: entries.GrantEntry = entries.GrantEntry(0, *_read_grant_fields(outcome))
-        entry.doubt_first_age_ms, entry.doubt_note = outcome.doubt_first_age_ms, outcome.doubt_note
-        return entry
+        grant = entries.GrantEntry(0, *_read_grant_fields(outcome))
+        grant.doubt_first_age_ms, grant.doubt_note = outcome.doubt_first_age_ms, outcome.doubt_note
+        return grant

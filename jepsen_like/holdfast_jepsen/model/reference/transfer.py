@@ -107,12 +107,13 @@ def _find_obstacle(table: Table, record: PortableRecord) -> ImportOutcome | None
     is_own_doubt = ours and any((e.has_acted or e.note) and not e.is_imported for e in ours.ends)
     note = record.doubt and record.doubt.note
     replaces_note = ours and ours.note and note and note != ours.note
+    has_news = ours and note and note != ours.result
     opens_to_recovery = ours is not None and ours.digest is None and record.digest is not None
     is_decisive = record.result is not None or record.generation != generation or opens_to_recovery
     obstacles: dict[ImportOutcome, object] = {
         "held": table.holding(key) or table.queue(key) or (ours and ours.by == "delay"),
         "other_arguments": ours and attempts.check_digests(ours.digest, record.digest),
-        "already_done": is_done and record.result is None,
+        "already_done": is_done and record.result is None and not has_news,
         "other_result": is_done and ours and ours.result != record.result,
         "unchanged": is_done,
         "other_idempotency_key": generation is not None and generation != record.generation,
