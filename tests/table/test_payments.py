@@ -11,12 +11,14 @@ from holdfast.table import (
     Attempt,
     Complete,
     Entry,
+    ForceRelease,
     Granted,
     Limits,
     Machine,
     OpenSession,
     Origin,
     Release,
+    ResolveDone,
     Terms,
     check_invariants,
 )
@@ -70,6 +72,16 @@ def test_reopened_key_with_an_empty_result_does_not_read_as_one_without_an_outco
     table = Table()
     table.do(Complete("s", table.take().token, "", 9_000))
     assert table.take().doubt_note == "null"
+
+
+def test_payment_that_waits_for_a_delayed_key_reopens_it_when_an_operator_marks_it_done():
+    table = Table()
+    token = table.do(Acquire(("k",), "s", terms=Terms(on_unclean="delay", delay_ms=9_000))).token
+    table.do(ForceRelease("k", token, "hung", "olga"))
+    attempt = Attempt("k", "d", True, payment=True, reopen=True)
+    table.do(Acquire(("k",), "s", wait_ms=9_000, terms=Terms(attempt=attempt)))
+    granted = table.do(ResolveDone("k", token, "found it", "olga", "ch_1", 9_000))
+    assert granted.doubt_note == "ch_1"
 
 
 @pytest.mark.parametrize("is_running", [True, False])

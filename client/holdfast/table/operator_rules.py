@@ -222,7 +222,7 @@ def _check_room_for_result(state: State, closure: Closure | None, result: str) -
 
 
 def _close_key_as_done(state: State, done: Closure, out: OutcomeList) -> Steps:
-    changed: dict[str, None] = {}
+    changed: dict[str, None] = {done.key: None}  # a payment that has waited may reopen it
     yield from close_key(state, done, changed, out)
     yield from grant_unblocked_waiters(state, changed, out) or ()
 

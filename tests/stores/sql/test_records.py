@@ -153,7 +153,8 @@ def test_cleanup_deletes_expired_results_in_bounded_batches_and_keeps_unresolved
 def dump_tables(engine: Engine) -> str:
     with engine.connect() as connection:
         tables = (*schema.metadata.sorted_tables, schema.records, schema.generations)
-        return str([connection.execute(select(each)).all() for each in tables])
+        # The text of a `Row` shortens its long values.
+        return str([tuple(row) for each in tables for row in connection.execute(select(each))])
 
 
 @pytest.mark.parametrize("end", ["recover", "resolve", "reopen"])
