@@ -111,7 +111,7 @@ def test_grant_decodes_the_same_from_stream_http_and_database_backend(keys, mode
 
 def test_fields_that_a_newer_node_appends_are_ignored():
     known = [4, 5, 7, 900, 7, 2, [[3, "vanished", None, False, False]], [[3, "half"]], 3]
-    known += [1, 60_000, 2, None, None]
+    known += [1, 60_000, 2, None, None, "an idempotency key", 70_000, "a note"]
     newer = [*known[:6], [[*known[6][0], "new"]], [[3, "half", "new"]], *known[8:], "new"]
     assert receive(newer) == receive(known)
     assert type(receive(newer)[0]) is stream_entries.GrantEntry
