@@ -87,6 +87,9 @@ VerificationCause = Literal["restore", "failover", "missing_tables", "import", "
 ERROR_RESULT_PREFIX: Final = '{"$holdfast":["$error",'
 """The start of a result that is an error. The name of the error's class follows, as a JSON string."""
 
+RESOLVED_NOTE_PREFIX: Final = '{"$holdfast":["$resolved",'
+"""The start of a note that has an operator's result, as a JSON string."""
+
 _read_json_value: Final = json.JSONDecoder().raw_decode
 
 
@@ -99,6 +102,11 @@ def stored_error_name(result: str) -> str | None:
         with contextlib.suppress(ValueError):  # without a readable name it is still an error
             name, _ = _read_json_value(result, len(ERROR_RESULT_PREFIX))
     return to_error_label(name or "")
+
+
+def build_resolved_note(result: str) -> str:
+    """Return the note of a payment whose outcome an operator has given as `result`, and which has yet to be booked."""
+    return f"{RESOLVED_NOTE_PREFIX}{json.dumps(result, ensure_ascii=False)}]}}"
 
 
 def build_error_result(name: str) -> str:

@@ -10,12 +10,13 @@ import asyncio
 import pytest
 
 import holdfast
-from holdfast import Declined, Paid, Processing, Reversed
+from holdfast import Declined, Paid, Processing, Reversed, wire
 from kit.payments import PAID, Shop
 
 from .sites import Handler, Stall, in_style
 
 STORES = ("memory", "sqlite", "postgres", "cluster")
+OPERATOR = {"operator": "on-call", "reason": "checked with the provider"}
 NOW = {"older_than": 0}
 
 pytestmark = pytest.mark.timeout(120)
@@ -137,6 +138,42 @@ async def test_second_reference_stays_open_for_a_person_and_is_not_booked(
     closed = await site.closure(key + "/p")
     assert (closed.by, closed.doubt.later_error) == ("in_doubt", "SecondPayment")
     assert shop.booked == [PAID]
+
+
+@pytest.mark.parametrize(
+    ("result", "outcome", "state"),
+    [
+        ("ch_1", PAID, "done"),
+        (wire.build_error_result("no_charge"), Declined("no_charge"), "declined"),
+    ],
+    ids=["paid", "declined"],
+)
+async def test_outcome_from_an_operator_is_booked_before_the_key_is_finished(
+    site, define, shop, key, result, outcome, state
+):
+    collect, name = define(find=None, resend_for=0), key + "/p"
+    shop.fail("response")
+    with pytest.raises(TimeoutError):
+        await collect("p", 5)
+    token = (await site.closure(name)).token
+    for _ in range(2):
+        assert await site.hf.resolve(name, token=token, result=result, **OPERATOR)
+    assert not await site.hf.resolve(name, token=token, **OPERATOR)
+    assert (await site.closure(name)).by == "in_doubt"
+    assert (await collect.reconcile(**NOW)).settled == [name]
+    assert ([await collect("p", 5)], len(shop.sent)) == (shop.booked, 1)
+    assert (shop.booked, (await site.closure(name)).by) == ([outcome], state)
+
+
+async def test_operator_closes_a_key_whose_recorded_outcome_cannot_be_booked(
+    site, define, shop, key
+):
+    shop.fail("book")
+    with pytest.raises(TimeoutError):
+        await define()("p", 5)
+    token = (await site.closure(key + "/p")).token
+    assert await site.hf.resolve(key + "/p", token=token, result="ch_1", **OPERATOR)
+    assert (await define()("p", 5), shop.booked) == (PAID, [])
 
 
 async def test_once_reads_only_a_booked_payment_as_success(site, style, define, shop, key):

@@ -99,6 +99,15 @@ def test_book_that_writes_and_raises_keeps_the_key_until_the_transaction_ends(
     block_until(lambda: shop.state() == "in_doubt")
 
 
+@both
+def test_commit_finishes_a_payment_whose_lock_was_lost_meanwhile(shop, collect):
+    with shop.database.begin():
+        collect("o")
+        (hold,) = shop.hf.read_lock(KEY.format(order="o")).holders
+        shop.hf.force_release(KEY.format(order="o"), token=hold.token, reason="r", operator="o")
+    assert (read_rows(shop), shop.state()) == (["Paid"], "done")
+
+
 @only_alchemy
 def test_reconcile_reports_a_failed_booking_and_commits_none_of_it(shop, provider, collect):
     provider.fail("response")

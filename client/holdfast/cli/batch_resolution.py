@@ -172,6 +172,12 @@ async def _compare(client: holdfast.AsyncClient, history: KeyHistory, decision: 
     stored = None if closed is None or closed.token < decision.token else closed.result
     if stored is not None and is_same_result(stored, decision.result):
         return Item(decision, Status.ALREADY_APPLIED)
+    if (
+        closed is not None
+        and closed.token > decision.token
+        and awaits_booking(closed, decision.result)
+    ):
+        return Item(decision, Status.ALREADY_APPLIED)
     if closed is not None and closed.token == decision.token:
         return _compare_with_same_token(decision, closed, is_held=bool(lock.holders))
     events = await history.read_newest(decision.key, EVENTS_SEARCHED_MAX)
@@ -203,6 +209,9 @@ def _compare_with_same_token(
     if closed.result is not None and decision.result is not None:
         detail = f"it has another result ({format_result(closed.result)}); only `holdfast resolve KEY` replaces one"
         return Item(decision, Status.SKIPPED, detail, closed)
+    if closed.doubt is not None and closed.doubt.note is not None:
+        detail = "it has a recorded outcome, which `reconcile` books; only `holdfast resolve KEY` overrides one"
+        return Item(decision, Status.SKIPPED, detail, closed)
     was_known = decision.state in ("pending", state)
     if state in _PENDING_STATES and not was_known:
         change = "it has become" if decision.state else "the row has no state, and it is"
@@ -211,6 +220,14 @@ def _compare_with_same_token(
     if is_held or (closed.doubt is not None and closed.doubt.recovering):
         return Item(decision, Status.BUSY, "a call is recovering the key", closed)
     return Item(decision, Status.READY, "", closed)
+
+
+def awaits_booking(closed: holdfast.Closure | None, result: str | None) -> bool:
+    """Return whether a payment's key is open only until an operator's `result` has been booked."""
+    doubt = None if closed is None else closed.doubt
+    return (
+        doubt is not None and result is not None and doubt.note == wire.build_resolved_note(result)
+    )
 
 
 def _records_decision(event: holdfast.Record, decision: Decision) -> bool:

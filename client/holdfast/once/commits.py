@@ -139,9 +139,7 @@ class KeptAttempt:
         call.options = replace(
             call.options,
             recover=True,
-            lookup=call.options.lookup or is_payment,
             verify=False,
-            payment=False,  # which would reopen a done key
             reopen=False,
             arguments=None,
             wait=LATE_STORE_WAIT_SECONDS,

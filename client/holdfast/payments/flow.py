@@ -38,9 +38,7 @@ LATE_REQUEST_SECONDS: Final = 3600.0
 
 NOT_FOUND: Final = Declined("not_found")
 
-_RESOLVE: Final = (
-    "check it at the provider, correct your books, and close the key with `holdfast resolve`"
-)
+_RESOLVE: Final = "check it at the provider, and decide with `holdfast resolve`"
 
 
 class PaymentDefinition(OnceDefinition, Protocol):
@@ -268,7 +266,8 @@ class PaymentCall(OnceCall):
             )
         self.hold.raise_if_lost()
         if progress.second_reference is not None:
-            detail = f"it is {progress.outcome!r}, but the provider also reports {progress.second_reference!r} as paid; {_RESOLVE}"
+            detail = f"it is {progress.outcome!r}, but the provider also reports {progress.second_reference!r} as paid; "
+            detail += "refund one or correct your books, and close the key with `holdfast resolve`"
             log.error("%r may have been paid twice: %s", key, detail)
             self._leave_open("review", detail, "SecondPayment")
             if self.has_written:

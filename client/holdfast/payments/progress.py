@@ -88,19 +88,24 @@ def decode_note(note: str | None) -> Progress:
     """
     if not note:
         return Progress()
-    if not note.startswith(_NOTE_PREFIX):
-        progress = Progress(decode_result(note))
-        return (
-            progress if progress.encode_result() == note else replace(progress, foreign_result=note)
-        )
+    if not note.startswith((_NOTE_PREFIX, wire.RESOLVED_NOTE_PREFIX)):
+        return _decode_finished(note)
     try:
         content = json.loads(note)[_TAG][1]
+        if isinstance(content, str):  # from an operator
+            return replace(_decode_finished(content), unbooked=(decode_result(content),))
         outcome, *unbooked = (
             _BY_NAME[name](text) for name, text in (content["outcome"], *content["unbooked"])
         )
         return Progress(outcome, tuple(unbooked), content.get("second_reference"))
     except (LookupError, TypeError) as error:
         raise ValueError(f"{type(error).__name__}: {error}") from error
+
+
+def _decode_finished(result: str) -> Progress:
+    progress = Progress(decode_result(result))
+    is_own = progress.encode_result() == result
+    return progress if is_own else replace(progress, foreign_result=result)
 
 
 def decode_result(result: str) -> Decision:

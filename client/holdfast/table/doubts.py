@@ -81,6 +81,30 @@ def inherit_closed_key(
     doubt.details = DoubtDetails(*head, now_ms + REOPENED_CHECK_AFTER_MS, note=note)
 
 
+def record_operator_result(
+    state: Moment, closure: Closure | None, result: str, token: int
+) -> Closure | None:
+    """Return the doubt that keeps an operator's result until it is booked, or None if the key is simply done.
+
+    Only a payment without a recorded outcome stays open. So an operator can always close one, at the latest with its new token.
+    """
+    note = wire.build_resolved_note(result)
+    if closure is None or closure.details is None or closure.note != "":
+        return None
+    if len(note.encode()) > wire.NOTE_BYTES_MAX:
+        return None
+    due_ms = state.cluster_time_ms
+    details = replace(closure.details, check_at_ms=due_ms, is_imported=False, note=note)
+    return replace(closure, token=token, details=details)
+
+
+def repeats_operator_result(closure: Closure, result: str, token: int) -> bool:
+    """Return whether an operator has already resolved the hold `token` with `result`."""
+    if closure.result is not None:
+        return closure.result == result and closure.token >= token
+    return closure.token > token and closure.note == wire.build_resolved_note(result)
+
+
 def measure_first_age(state: Moment, details: DoubtDetails) -> int | None:
     """Return the time since the first attempt of a doubt, or None if the doubt is from before format level 8.
 

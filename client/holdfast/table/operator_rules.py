@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 
 from holdfast import wire
-from holdfast.table import done_records, generations
+from holdfast.table import done_records, doubts, generations
 from holdfast.table.attempts import check_result_capacity
 from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
 from holdfast.table.levels import DOUBT_DETAILS_LEVEL
@@ -172,12 +172,13 @@ def resolve_done(
     """Mark a key as done with the result that an operator supplies, or correct the result of a key that is already done.
 
     The done record gets a new token. Otherwise a second operator, who still sees the doubt, could reopen the finished work.
+    A payment stays open with the result as its note, so that its handler books it.
     """
     key, token, result = operation.key, operation.token, operation.result
     closure = state.find_closure(key)
     refusal = check_operator_request(operation) or check_result_and_retention(operation)
     ended = _hold_end_reason_if_resolvable(state, key, token)
-    is_repeat = closure is not None and closure.result == result and closure.token >= token
+    is_repeat = closure is not None and doubts.repeats_operator_result(closure, result, token)
     if refusal is None and ended is not None and not is_repeat:
         done_records.forget_if_expired(state, key)
         refusal = _check_room_for_result(state, closure, result) or check_tokens_not_exhausted(
@@ -197,7 +198,8 @@ def resolve_done(
     digest = None if closure is None else closure.digest
     state.last_token += 1
     done = Closure(key, "done", state.last_token, "completed", deadline_ms, result, digest)
-    return run_first_steps(_close_key_as_done(state, done, out))
+    unbooked = doubts.record_operator_result(state, closure, result, done.token)
+    return run_first_steps(_close_key_as_done(state, unbooked or done, out))
 
 
 def _hold_end_reason_if_resolvable(state: State, key: str, token: int) -> Ended | None:

@@ -12,6 +12,7 @@ import holdfast
 from holdfast import wire
 from holdfast.cli import decisions, exit_codes
 from holdfast.cli.arguments import EXISTING_FILE, SecondsRange
+from holdfast.cli.batch_resolution import awaits_booking
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import format_closed_key_reason, format_result
 from holdfast.cli.options import json_option, operator_option, reason_option
@@ -175,8 +176,17 @@ def resolve(
             **renewal,
         ),
     )
+    is_unbooked = (
+        resolved
+        and result is not None
+        and call_client_or_exit(endpoints, lambda client: _is_unbooked(client, key, result))
+    )
     if as_json:
         print_json({"resolved": resolved})
+    elif is_unbooked:
+        print_line(
+            f"{key} is decided, and stays open until the next call or `holdfast reconcile` has booked it"
+        )
     elif resolved:
         print_line(f"{key} is {_describe_outcome(result, is_renewed=new_idempotency_key)}")
     if not resolved:
@@ -185,11 +195,19 @@ def resolve(
             "`holdfast show`",
             exit_codes.FAILED,
         )
-    if result is not None and not decisions.is_json(result):
+    if result is not None and not (is_unbooked or decisions.is_json(result)):
         print_notice(
             "the result is not JSON: a `once` function can read it only if it returns str; "
             "to correct it, resolve the key again with its new token from `holdfast show`"
         )
+
+
+async def _is_unbooked(client: holdfast.AsyncClient, key: str, result: str) -> bool:
+    try:
+        return awaits_booking((await client.read_lock(key)).closed, result)
+    except holdfast.HoldfastError as error:  # the key is resolved, so the command must not fail
+        print_notice(f"the key could not be read again: {error}")
+        return False
 
 
 def _build_declined_result(name: str) -> str:
@@ -228,6 +246,10 @@ def _confirm_or_exit(closed: holdfast.Closure, result: str | None, *, is_renewed
     risks = list_risks_of_reopening(closed, is_renewed) if result is None else []
     if result is not None and closed.result not in (None, result):
         risks = ["the stored result is replaced"]
+    if closed.doubt is not None and closed.doubt.note is not None:
+        risks.append(
+            "its recorded outcome is dropped and `book` does not run; correct your books first"
+        )
     if not risks:
         return
     after = _describe_outcome(result, is_renewed=is_renewed)

@@ -19,11 +19,13 @@ from holdfast.stores.sql import attempts, generations, key_rows, outcomes, reads
 from holdfast.stores.sql.migration import can_use_records_table, require_records_table
 from holdfast.stores.sql.notify import notify_all_waiters, notify_first_waiters
 from holdfast.stores.sql.pipeline import first_row, send
+from holdfast.stores.sql.record_rows import DatabaseMoment, encode_closure
 from holdfast.stores.sql.session_calls import read_session, require_live_session, send_session_query
 from holdfast.stores.sql.statements import LOCK_HOLD, NEXT_COUNTER_VALUE, RELEASE_ONE_HOLD
-from holdfast.table.doubts import read_attempt_digest
+from holdfast.table import doubts
 from holdfast.table.holder_rules import check_mark_fits
 from holdfast.table.outcomes import Previous
+from holdfast.table.records import Closure
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -116,7 +118,11 @@ def complete_hold(
     if not keys:
         return _replay_completion(connection, session, token, done)
     now_ms = _read_time_of_live_hold(holder)
-    work = done.work if attempt is None else Work(attempt.key, read_attempt_digest(attempt.hold))
+    work = (
+        done.work
+        if attempt is None
+        else Work(attempt.key, doubts.read_attempt_digest(attempt.hold))
+    )
     allowed = keys if work is None else [work.key]
     closed = named or allowed
     for key in closed:
@@ -153,8 +159,8 @@ def resolve_closed_key(
     rows = key_rows.create_and_lock_rows(connection, [key])
     _, free, found = attempts.read_locked_keys(connection, rows)
     record = found[key].closure if key in found else None
-    if record is not None and done is not None and record.result == done.result:
-        return Resolution(record.result) if record.token >= token else None  # a repeat
+    if record and done and doubts.repeats_operator_result(record, done.result, token):
+        return Resolution(done.result)
     last = free.get(key)
     if last is not None and not (last.token == token and key_rows.has_failed_or_expired(last)):
         last = None
@@ -173,16 +179,17 @@ def resolve_closed_key(
         else:
             generations.extend_generations(connection, [key])
     else:
-        records.replace_records(
-            connection,
-            [key],
-            token=connection.execute(
-                NEXT_COUNTER_VALUE[connection.dialect.name, "token"]
-            ).scalar_one(),
-            digest=None if record is None else record.digest,
-            result=done.result.encode(),
-            expires_ms=reads.read_clock_ms(connection) + done.retain_ms,
+        draw = NEXT_COUNTER_VALUE[connection.dialect.name, "token"]
+        new_token, now_ms = connection.execute(draw).scalar_one(), reads.read_clock_ms(connection)
+        closure = doubts.record_operator_result(
+            DatabaseMoment(now_ms), record, done.result, new_token
         )
+        if closure is None:
+            closure = Closure(
+                key, "done", new_token, "completed", now_ms + done.retain_ms, done.result
+            )
+            closure.digest = None if record is None else record.digest
+        records.replace_records(connection, [key], **encode_closure(closure))
     notify_all_waiters(connection, [key])
     return Resolution(None if record is None else record.result)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from typing import TYPE_CHECKING, Any
 
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 
 from holdfast.table import EventRecord, Resolve, Resolved
 from holdfast.table.operations import ResolveWithNewGeneration
+from holdfast.wire import NOTE_BYTES_MAX
 from holdfast_jepsen.model.reference import doubts
 from holdfast_jepsen.model.reference.records import ModelClosure, refused
 from holdfast_jepsen.model.reference.table import STORE_LEVEL
@@ -60,6 +62,9 @@ def mark_done(table: Table, op: ResolveDone) -> Outcome:
     closure = table.closure(op.key)
     if closure is not None and closure.result == op.result and closure.token >= op.token:
         return Resolved(True)
+    note = '{"$holdfast":["$resolved",' + json.dumps(op.result, ensure_ascii=False) + "]}"
+    if closure is not None and closure.note == note and closure.token > op.token:
+        return Resolved(True)
     end = closure or (table.last_ends[op.key] if table.is_unfinished(op.key) else None)
     if end is None or end.token != op.token or table.holding(op.key):
         return Resolved(False)
@@ -76,6 +81,10 @@ def mark_done(table: Table, op: ResolveDone) -> Outcome:
     if closure is not None:
         table.closures.remove(closure)
         done.digest = closure.digest
+        if closure.note == "" and len(note.encode()) <= NOTE_BYTES_MAX:
+            last = closure.ends[-1]._replace(note=note, check_at=table.now, is_imported=False)
+            done = dataclasses.replace(closure, token=table.token, ends=(*closure.ends[:-1], last))
+            table.count("an operator's result awaits its booking")
     _mark_resolved(table, op)
     if op.key in table.crashed:  # an older unclean end, which a done key keeps as an ordinary one
         table.remember_ends({op.key: table.last_ends[op.key]})
