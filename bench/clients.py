@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import ssl
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from functools import partial
 from time import perf_counter
 from typing import Any, Final
@@ -43,14 +44,38 @@ def connect_holdfast(address: dict[str, Any]) -> Cycle:
     return cycle
 
 
-def connect_holdfast_once(address: dict[str, Any] | str, *, is_full: bool = False) -> Cycle:
-    """Use `once` on a cluster or at a SQL address. With `is_full`, it also keeps its arguments and verifies, as in the README."""
+def _connect_cluster_or_sql(address: dict[str, Any] | str) -> Any:
     import holdfast
 
     if isinstance(address, str):
-        client = holdfast.connect_sync(address, ttl=TTL_SECONDS)
-    else:
-        client = holdfast.connect_sync(address["endpoints"], **_holdfast_options(address))
+        return holdfast.connect_sync(address, ttl=TTL_SECONDS)
+    return holdfast.connect_sync(address["endpoints"], **_holdfast_options(address))
+
+
+def connect_holdfast_payment(address: dict[str, Any] | str) -> Cycle:
+    """Use `payment` on a cluster or at a SQL address, with a `find` that finds nothing and a `book` that does nothing."""
+    import holdfast
+
+    client = _connect_cluster_or_sql(address)
+    sent_at: dict[str, float] = {}
+
+    @client.payment(KEY, find=lambda *_: None, book=lambda *_: None, resend_for=timedelta(hours=23))
+    def charge(payment: str, amount: int) -> holdfast.Outcome:
+        sent_at[payment] = perf_counter()
+        return holdfast.Paid(payment)
+
+    def cycle(payment: str) -> float:
+        charge(payment, 1999)
+        return sent_at.pop(payment)
+
+    return cycle
+
+
+def connect_holdfast_once(address: dict[str, Any] | str, *, is_full: bool = False) -> Cycle:
+    """Use `once` on a cluster or at a SQL address. With `is_full`, it also keeps its arguments and verifies."""
+    import holdfast
+
+    client = _connect_cluster_or_sql(address)
     options: Any = {"keep": True, "verify": True, "recover": lambda *_: holdfast.NOT_DONE}
 
     @client.once(KEY, retain=RETAIN_SECONDS, **(options if is_full else {}))
@@ -178,6 +203,7 @@ def _require(succeeded: object) -> None:
 
 CLIENTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "holdfast": ("holdfast.blocking.client", connect_holdfast),
+    "holdfast-payment": ("holdfast.blocking.client", connect_holdfast_payment),
     "holdfast-once": ("holdfast.blocking.client", connect_holdfast_once),
     "holdfast-keep": ("holdfast.blocking.client", partial(connect_holdfast_once, is_full=True)),
     "dbos": ("dbos", connect_dbos),

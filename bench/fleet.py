@@ -8,7 +8,7 @@ Parts:
     shapes      Holdfast beside etcd and one fsyncing Redis
     production  prefix rights, a quota and TLS, relative to the default settings
     once        `once` with a million records on disk, relative to a plain lock cycle
-    payments    `once` on a cluster and on PostgreSQL, beside a DBOS workflow
+    payments    `payment` and `once` on a cluster and on PostgreSQL, beside a DBOS workflow
     latency     percentiles at a fixed arrival rate, also with a slower network and slower disks
     fast-paths  each fast path, relative to the same code without it
 """
@@ -178,7 +178,7 @@ async def measure_payments(run: Run) -> None:
     contenders = {
         f"{name}-{kind}": connect(f"holdfast-{kind}", server, PROCESSES_16)
         for name, server in servers.items()
-        for kind in ("once", "keep")
+        for kind in ("payment", "once", "keep")
     }
     contenders["dbos"] = connect("dbos", servers["postgres"], PROCESSES_16)
     await run.compare(PROCESSES_16.title, contenders, 9, 2)

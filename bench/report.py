@@ -27,8 +27,10 @@ SYSTEMS: Final = {"holdfast": "Holdfast", "etcd": "etcd", "redis": "one fsyncing
 CONDITIONS: Final = {"local": "this machine", "delayed": "1 ms between nodes, 2 ms per sync"}
 SETTINGS: Final = {"restricted": "prefix rights and a quota", "tls": "the same with TLS"}
 PAYMENTS: Final = {
+    "cluster-payment": "`payment` on three nodes",
     "cluster-once": "`once` on three nodes",
     "cluster-keep": "the same with `keep=True` and `verify=True`",
+    "postgres-payment": "`payment` on PostgreSQL",
     "postgres-once": "`once` on PostgreSQL",
     "postgres-keep": "the same with `keep=True` and `verify=True`",
 }
@@ -126,6 +128,7 @@ def render_payments(part: Part) -> str:
     rows = [
         [title, format_rate_and_cpu(row[name]), format_ratio(row[name], row["dbos"])]
         for name, title in PAYMENTS.items()
+        if name in row
     ]
     peer = "a DBOS {DBOS} workflow with one step, on the same PostgreSQL {PostgreSQL}"
     rows.append([peer.format_map(part["versions"]), format_rate_and_cpu(row["dbos"]), ""])
@@ -216,6 +219,7 @@ def list_targets(results: dict[str, Part]) -> Iterator[tuple[str, float, str, fl
         ("shapes", "256 tasks", "holdfast", "redis", 1.3),
         ("production", "64 tasks", "restricted", "default", 0.95),
         ("once", "32 processes", "once", "cycle", 0.8),
+        ("payments", "16 processes", "cluster-payment", "dbos", 3.0),
         ("payments", "16 processes", "postgres-once", "dbos", 2.0),
         ("payments", "16 processes", "cluster-keep", "dbos", 5.0),
     ):

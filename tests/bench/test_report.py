@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+import holdfast
+
 BENCH = Path(__file__).parents[2] / "bench"
 
 
@@ -56,6 +58,29 @@ def test_terminal_report_shows_missed_targets_and_cpu_used_by_other_programs(rep
     assert "| 32 processes: holdfast to redis | 0.90 | at least 1.0 | NO |" in text
     assert "| 32 processes: holdfast to etcd | 4.50 | at least 3.3 | yes |" in text
     assert "Other programs used up to 0.40 cores during `shapes`." in text
+
+
+def test_payment_on_a_cluster_is_compared_with_three_times_the_rate_of_dbos(report: Any) -> None:
+    row = dict.fromkeys(report.PAYMENTS, summary(290, 290)) | {"dbos": summary(100, 100)}
+    part = {"versions": {"DBOS": "3", "PostgreSQL": "15"}, "comparisons": {"16 processes": row}}
+    text = report.render_terminal({"payments": part})
+    assert "| `payment` on three nodes | 290 (100 + 200) | 2.90 (2.90 to 2.90) |" in text
+    assert "| `payment` on PostgreSQL | 290 (100 + 200) |" in text
+    assert "| 16 processes: cluster-payment to dbos | 2.90 | at least 3.0 | NO |" in text
+
+
+def test_payment_cycle_fails_if_a_stored_outcome_spares_it_the_work(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.syspath_prepend(str(BENCH))
+    import clients
+
+    with holdfast.connect_sync(f"sqlite:///{tmp_path}/locks.db") as client:
+        monkeypatch.setattr(clients, "_connect_cluster_or_sql", lambda _: client)
+        cycle = clients.connect_holdfast_payment("")
+        assert cycle("p1") < cycle("p2")
+        with pytest.raises(KeyError, match="p1"):
+            cycle("p1")
 
 
 def test_report_warns_of_cpu_time_stolen_by_hypervisor(report: Any) -> None:
