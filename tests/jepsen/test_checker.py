@@ -239,6 +239,26 @@ def test_checker_rejects_grant_before_result_retention_ends() -> None:
         assert answer(history) == expected
 
 
+@pytest.mark.parametrize(("reopens", "verdict"), [(True, "ok"), (False, "illegal")])
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_checker_accepts_a_grant_of_a_done_key_only_after_an_acquire_that_reopens_it(
+    is_answered: bool, reopens: bool, verdict: str
+) -> None:
+    """An acquire without a response may have reopened the key, and left it to the next."""
+    second = acquire("b", 4, 5, 2) if is_answered else acquire("b", 4, None)
+    second.reopens = reopens
+    later = [] if is_answered else [acquire("c", 6, 7, 3)]
+    operations = [acquire("a", 0, 1, 1), completed("a", 2, 3, 1, 1000), second, *later]
+    assert answer(History(operations)) == verdict
+
+
+def test_checker_rejects_a_grant_of_a_key_that_is_done_again_after_its_reopening() -> None:
+    first = acquire("a", 0, 1, 1)
+    first.reopens = True
+    operations = [first, completed("a", 2, 3, 1, 1000), acquire("b", 4, 5, 2)]
+    assert answer(History(operations)) == "illegal"
+
+
 def test_checker_accepts_an_already_completed_refusal_after_an_unanswered_complete_request() -> (
     None
 ):

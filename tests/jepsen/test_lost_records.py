@@ -20,7 +20,7 @@ from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.node.message_engine import MessageEngine
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import run
-from holdfast_jepsen.workload.once import ONCE, UNVERIFIED
+from holdfast_jepsen.workload.once import ONCE, PAYMENT, UNVERIFIED
 from holdfast_jepsen.workload.once.backend import LOSSES, Backend, compute_request_lifetime_ns
 from holdfast_jepsen.workload.once.provider import PENDING_LIFETIMES_MAX, Behaviour, Provider
 from holdfast_jepsen.workload.once.worker import Worker
@@ -112,6 +112,13 @@ async def audit_dropped_tables(directory, workload, seed, tables, is_restarted):
 @pytest.mark.parametrize("drop", DROPS, ids=str)
 async def test_dropped_tables_charge_nothing_twice_with_verify(tmp_path, drop):
     audit = await audit_dropped_tables(tmp_path, ONCE, *drop)
+    assert audit.violations == []
+    assert audit.counts["movements"] >= MOVEMENTS_BEFORE_DROP
+
+
+@pytest.mark.slow
+async def test_dropped_tables_charge_nothing_twice_with_payment(tmp_path):
+    audit = await audit_dropped_tables(tmp_path, PAYMENT, *DROPS[1])
     assert audit.violations == []
     assert audit.counts["movements"] >= MOVEMENTS_BEFORE_DROP
 

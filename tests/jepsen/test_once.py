@@ -11,9 +11,18 @@ import pytest
 from live_runs import live
 
 from holdfast_jepsen.checker import payments
-from holdfast_jepsen.checker.payments import IN_DOUBT, MISMATCH, NOT_DONE, UNCOVERED, Evidence
+from holdfast_jepsen.checker.payments import UNCOVERED, Evidence
 from holdfast_jepsen.command import main
-from holdfast_jepsen.history.payments import COLLECT, DECLINED, PENDING, Movement, Order
+from holdfast_jepsen.history.payments import (
+    COLLECT,
+    DECLINED,
+    IN_DOUBT,
+    MISMATCH,
+    NOT_DONE,
+    PENDING,
+    Movement,
+    Order,
+)
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.options import RunOptions

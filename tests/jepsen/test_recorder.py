@@ -149,6 +149,16 @@ async def test_lease_is_recorded_from_send_time_with_server_reported_duration() 
     assert history.operations == []
 
 
+@pytest.mark.parametrize(("session", "kinds"), [(SESSION, ["told over"]), ("5e" * 32, [])])
+async def test_refused_renewal_is_recorded_as_the_end_of_any_session_but_a_heartbeat(
+    session: str, kinds: list[str]
+) -> None:
+    history = History()
+    recorder = made(history, Script((404, {"code": "no_such_session", "detail": ""})))
+    await attempt(recorder, RENEW, {"session": session})
+    assert [each.kind for each in history.operations] == kinds
+
+
 async def test_killed_client_sends_and_records_nothing() -> None:
     """Its code may still clean up behind itself; a killed process releases nothing."""
     history, script = History(), Script()

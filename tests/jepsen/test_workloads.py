@@ -28,6 +28,7 @@ def test_seeds_select_every_workload_except_the_deliberately_incorrect_ones() ->
         *seldom,
         catalog.ledger.FENCED,
         catalog.once.ONCE,
+        catalog.once.PAYMENT,
         catalog.once.WITH_OPERATOR,
     }
     assert all(0 < drawn[each] < drawn["queue"] / 2 for each in catalog.RARE_WORKLOADS)

@@ -10,6 +10,8 @@ It compares the records of the mock payment provider, the ledger, the cluster an
 Its body never runs under `settle`, under `reconcile` without `rerun`, or after a caller was told that it is pending or finished.
 All this also holds after the store has lost records, and a lookup before a first attempt leaves no doubt.
 
+An order of the `payment` handler has outcomes that change, so `payment_outcomes` checks its states instead.
+
 Any other order is delivered a last time without worker faults, and must then be in one of three states:
 
 * done: the provider moved its amount once, the ledger has it, and every caller got the provider's reference for that transfer;
@@ -33,16 +35,14 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.history.payments import COLLECT, DECLINED, PENDING
+from holdfast_jepsen.checker import payment_outcomes
+from holdfast_jepsen.history.payments import COLLECT, DECLINED, IN_DOUBT, MISMATCH, PENDING
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Sequence
 
     from holdfast_jepsen.history.payments import Movement, Order
 
-IN_DOUBT: Final = "in doubt"
-MISMATCH: Final = "payload mismatch"
-NOT_DONE: Final = "not done"
 UNCOVERED: Final = "uncovered late movements"
 
 
@@ -69,6 +69,8 @@ class Evidence:
     """The circumstances of each run of the body that `once` must have prevented."""
     needless_doubts: Collection[int] = ()
     """The tokens of the first attempts that left a doubt although they ended in their lookup."""
+    story: payment_outcomes.Story | None = None
+    """The steps of an order of the `payment` handler."""
 
 
 @dataclass(slots=True)
@@ -84,8 +86,12 @@ def check(orders: Iterable[Evidence]) -> Audit:
     audit = Audit()
     for each in orders:
         is_reconciled = each.order.is_reconciled
-        check_state = _check_reconciled_state if is_reconciled else _check_final_state
-        found = (*_check_books(each), *check_state(each), *_check_results(each))
+        if each.story is None:
+            check_state = _check_reconciled_state if is_reconciled else _check_final_state
+            of_state = [*_check_once_books(each), *check_state(each)]
+        else:
+            of_state = list(payment_outcomes.check(each.story, each.closed, each.booked))
+        found = (*_check_books(each), *of_state, *_check_results(each))
         audit.violations += [f"{each.order.key}: {sentence}" for sentence in found]
         kind = "collects" if each.order.action == COLLECT else "refunds"
         state = each.closed or ("unpaid" if is_reconciled else DECLINED)
@@ -98,7 +104,7 @@ def check(orders: Iterable[Evidence]) -> Audit:
 
 def references(outcomes: Iterable[str]) -> set[str]:
     """Return the payment provider's transfer ids among the outcomes that callers got, leaving out declines and errors."""
-    return set(outcomes) - {DECLINED, PENDING, NOT_DONE, IN_DOUBT, MISMATCH}
+    return {each for each in outcomes if payment_outcomes.rank(each) == payment_outcomes.PAID_RANK}
 
 
 def format_counts(counts: Counter[str]) -> str:
@@ -110,8 +116,6 @@ def _check_books(each: Evidence) -> Iterator[str]:
     timely = [moved.token for moved in each.movements if not moved.late]
     if len(timely) > 1:
         yield f"the provider moved the money {len(timely)} times, under tokens {timely}"
-    if timely and each.booked is None and each.closed != "in_doubt":
-        yield "the provider moved the money, but it is neither in the ledger nor listed as in doubt"
     if each.booked is not None and not each.movements:
         yield "it is in the ledger, but the provider moved no money"
     amounts = [each.booked, *(moved.amount for moved in each.movements)]
@@ -123,6 +127,12 @@ def _check_books(each: Evidence) -> Iterator[str]:
         yield f"the body ran under tokens {list(each.unchecked_repeats)} while an earlier attempt was in doubt"
     for circumstance in each.forbidden_runs:
         yield f"the body ran {circumstance}"
+
+
+def _check_once_books(each: Evidence) -> Iterator[str]:
+    has_effect = any(not moved.late for moved in each.movements)
+    if has_effect and each.booked is None and each.closed != "in_doubt":
+        yield "the provider moved the money, but it is neither in the ledger nor listed as in doubt"
     for token in sorted(each.needless_doubts):
         yield f"token {token} left it in doubt, although that attempt only looked it up"
     if each.closed == "done" and each.booked is None:

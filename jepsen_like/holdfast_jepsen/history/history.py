@@ -81,6 +81,8 @@ class Operation:
     """The time from which the acquire was certainly queued until its grant; None if it did not wait or the time is unknown."""
     freed: tuple[str, ...] = ()
     """The keys that a completion releases without marking them done."""
+    reopens: bool = False
+    """Whether the acquire may take its first key although that is done, as `settle` of a payment does."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,14 +1,21 @@
-"""The records of the payment workloads: ledger writes, orders, and money movements at the payment provider."""
+"""The records of the payment workloads: ledger writes, orders, money movements, and the steps of a `payment` handler."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final, Literal, TypeAlias
 
 PREFIX: Final = "payments/"
 COLLECT: Final = "collect"
 DECLINED: Final = "declined"
 PENDING: Final = "pending"
+REVERSED: Final = "reversed"
+REVERSED_UNBOOKED: Final = "declined as reversed"
+"""The decline that `book` gets for the reversal of a payment that it never got."""
+NOT_FOUND: Final = "not_found"
+IN_DOUBT: Final = "in doubt"
+MISMATCH: Final = "payload mismatch"
+NOT_DONE: Final = "not done"
 Answer = Literal["ok", "stale", "duplicate"]
 
 
@@ -32,8 +39,8 @@ class Order:
     """A request to collect or refund a payment.
 
     `customer` is the customer's lock key. If `recoverable` is set, the order goes to the handler with a `recover` callback, which
-    asks the payment provider whether an interrupted attempt took effect. If `is_reconciled` is set too, that handler uses the
-    options of format level 8, and webhooks and reconcilers must finish the order without an operator.
+    asks the payment provider whether an interrupted attempt took effect. If `is_reconciled` is set too, that handler is a
+    `payment` or uses the options of format level 8, and webhooks and reconcilers must finish the order without an operator.
     """
 
     payment: str
@@ -60,3 +67,50 @@ class Movement:
     amount: int
     token: int
     late: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Lookup:
+    """A search by `find`, which reached the provider at time `at`. `found` is empty if it saw no trace of the order."""
+
+    at: int
+    token: int
+    found: str
+
+
+@dataclass(frozen=True, slots=True)
+class Send:
+    """A request of a `payment` handler. Its attempt began its lookup at `began_at`, and ended it at `decided_at`."""
+
+    at: int
+    token: int
+    began_at: int
+    decided_at: int
+    is_webhook: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Booking:
+    """A call of `book` that reached the books. A payment is named by its reference."""
+
+    at: int
+    token: int
+    began_at: int
+    outcome: str
+    is_committed: bool = True
+    is_locked: bool = True
+    is_known_to_provider: bool = False
+    """Whether the provider had executed or queued a request of the order by then."""
+
+
+@dataclass(frozen=True, slots=True)
+class Answered:
+    """The outcome of a call or of `settle` that began at `began_at`. If it ran `in_transaction`, that has committed."""
+
+    at: int
+    began_at: int
+    outcome: str
+    in_transaction: bool = False
+
+
+Event: TypeAlias = Lookup | Send | Booking | Answered

@@ -1,4 +1,4 @@
-"""Runs the payment workload, which tests Holdfast's `once` API, on real worker processes.
+"""Runs the payment workload, which tests `once` and `payment`, on real worker processes.
 
 The fake payment provider (the backend) runs in the harness process, so its record of charges survives worker crashes. Workers
 reach it over a Unix socket, with one connection per request. They inject faults by sending themselves real signals.
@@ -22,7 +22,7 @@ import holdfast
 from holdfast_jepsen.checker.payments import Audit
 from holdfast_jepsen.history.payments import PREFIX
 from holdfast_jepsen.workload.once.backend import Backend, Request
-from holdfast_jepsen.workload.once.worker import Worker
+from holdfast_jepsen.workload.once.worker import Worker, shorten_late_request_time
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -50,7 +50,10 @@ class LivePayments:
         messages = self.backend.stop_orders()
         try:
             async with asyncio.timeout(FINISH_SECONDS + FINISH_SECONDS_PER_ORDER * len(messages)):
-                await Worker(client, LiveProcess(self.address, self._directory)).finish(messages)
+                with shorten_late_request_time(client.mix):
+                    await Worker(client, LiveProcess(self.address, self._directory)).finish(
+                        messages
+                    )
                 self.audit = self.backend.audit(await _closed_keys(urls))
         except TimeoutError:
             stuck = messages[0].order.key if messages else "the list of closed keys"

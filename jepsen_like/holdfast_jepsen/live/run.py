@@ -280,6 +280,8 @@ async def _run_on_cluster(stage: _RunContext) -> LiveResult:
     around = NodeOverrides(
         has_power=any(kind in plan.GROUPS["power"] for kind in kinds), mutant=options.mutant
     )
+    if stage.payments is not None:
+        stage.payments.backend.has_true_wall_clocks = "clock" not in kinds
     network = choose_network(options, say)
     _recreate_directory(directory)
     shown = f"{options.nodes} nodes, network: {network.kind}"

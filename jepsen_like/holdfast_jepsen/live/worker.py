@@ -21,7 +21,7 @@ from holdfast_jepsen.live.ledger import create_shop
 from holdfast_jepsen.live.payments import LiveProcess
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.workload import catalog as workloads
-from holdfast_jepsen.workload.once.worker import Worker
+from holdfast_jepsen.workload.once.worker import Worker, shorten_late_request_time
 
 if TYPE_CHECKING:
     from holdfast_jepsen.workload.parameters import WorkloadParameters
@@ -73,6 +73,11 @@ def live_workload_parameters(workload: str, seed: int, *, on_store: bool) -> Wor
     return mix.for_store() if on_store else mix
 
 
+async def _run_payment_worker(client: LiveClient, backend: str, directory: Path) -> None:
+    with shorten_late_request_time(client.mix):
+        await Worker(client, LiveProcess(backend, directory)).run()
+
+
 async def run_client(specification: ClientSpecification) -> NoReturn:
     """Run the workload until SIGTERM, then close the history and exit the process.
 
@@ -96,8 +101,9 @@ async def run_client(specification: ClientSpecification) -> NoReturn:
         rate=specification.rate,
     )
     if specification.backend:
-        worker = Worker(client, LiveProcess(specification.backend, path.parent))
-        working = asyncio.ensure_future(worker.run())
+        working = asyncio.ensure_future(
+            _run_payment_worker(client, specification.backend, path.parent)
+        )
     else:
         working = asyncio.ensure_future(workloads.run_workload(client))
     ending = asyncio.ensure_future(ended.wait())

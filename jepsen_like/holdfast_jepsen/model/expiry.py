@@ -31,7 +31,7 @@ class ExpiryBounds:
     by_token: dict[int, int] = field(default_factory=dict)
     by_session: dict[str, int] = field(default_factory=dict)
     done: dict[int, int] = field(default_factory=dict)
-    """The earliest time at which the done record of each token may have expired."""
+    """The earliest time at which the done record of each token may have expired, or been reopened."""
     repeated_releases: set[int] = field(default_factory=set)
     """The `id()` of each acknowledged release whose hold a session close or a cancel may already have ended.
 
@@ -55,6 +55,10 @@ class ExpiryBounds:
             for seen in each.holders:
                 end = given_up.any_cancelled.get(seen.session, NEVER)
                 tokens.setdefault(seen.token, min(sessions.get(seen.session, 0), end))
+        reopenings: dict[str, list[Operation]] = {}
+        for each in history.operations:
+            if each.reopens and each.result in ("ok", "unknown"):
+                reopenings.setdefault(each.keys[0], []).append(each)
         for each in history.operations:
             is_ok = each.kind == "release" and each.result == "ok"
             if is_ok and given_up.earliest_end(each) < (each.returned or 0):
@@ -64,6 +68,9 @@ class ExpiryBounds:
                 tokens[each.token] = min(tokens.get(each.token, NEVER), each.called)
             if each.kind == "complete":
                 until = each.called + int(each.ttl_ns * (1 - CLOCK_DRIFT_MAX))
+                for other in reopenings.get(each.keys[0], ()) if each.keys else ():
+                    if other.result == "unknown" or other.token > each.token:
+                        until = min(until, other.called)
                 timeline.done[each.token] = min(timeline.done.get(each.token, NEVER), until)
         return timeline
 

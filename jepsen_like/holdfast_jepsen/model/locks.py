@@ -9,7 +9,7 @@ A key is free, held exclusively by one token, shared by several, or marked as do
     acquire done(t)    t completed the key's work
     release ok(t)      t holds the keys before and not after; the same applies to a forced release
     complete ok(t)     t holds the keys exclusively; afterwards they are done for the retention time, except that keys which
-                       the request does not list are only released
+                       the request does not list are only released. An acquire that `reopens` the key ends that time
     ... not_held       t does not hold the keys
     read               exactly the reported tokens hold the key; it is free if there are none
     unknown            may take effect at any time after its call, or never: see `inference` and `ExpiryBounds`

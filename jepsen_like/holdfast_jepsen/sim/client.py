@@ -50,7 +50,7 @@ STREAM_CLIENT_SHARE = 0.75
 PROBE = b""
 """A request that a node refuses at once, without a log entry."""
 REQUEST_DURATION_FIELDS = ("ttl_ms", "wait_ms", "retain_ms", "delay_ms")
-RESPONSE_DURATION_FIELDS = ("ttl_ms", "remaining_ms", "retry_after_ms")
+RESPONSE_DURATION_FIELDS = ("ttl_ms", "remaining_ms", "retry_after_ms", "doubt_first_age_ms")
 
 
 class ClientClock:

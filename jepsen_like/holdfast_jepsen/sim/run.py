@@ -57,6 +57,7 @@ from holdfast_jepsen.sim.world import World
 from holdfast_jepsen.units import MILLISECOND, SECOND
 from holdfast_jepsen.workload import catalog as workloads
 from holdfast_jepsen.workload import once, redis_transactions
+from holdfast_jepsen.workload.once.worker import shorten_late_request_time
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -237,8 +238,9 @@ def _run(seed: int, run_options: RunOptions, keep_trace: bool, faults: int) -> R
 def _run_in_new_world(
     seed: int, run_options: RunOptions, keep_trace: bool, pace: int, faults: int
 ) -> RunResult:
-    with contextlib.closing(World(keep_trace=keep_trace, pace=pace)) as world:
-        return _run_phases(seed, run_options, world, faults)
+    with contextlib.ExitStack() as stack:
+        world = stack.enter_context(contextlib.closing(World(keep_trace=keep_trace, pace=pace)))
+        return _run_phases(seed, run_options, world, faults, stack)
 
 
 def _build_cluster(
@@ -304,11 +306,14 @@ def _build_cluster(
     return cluster, settings
 
 
-def _run_phases(seed: int, run_options: RunOptions, world: World, faults: int) -> RunResult:
+def _run_phases(
+    seed: int, run_options: RunOptions, world: World, faults: int, stack: contextlib.ExitStack
+) -> RunResult:
     pace, is_outage = world.pace, run_options.is_outage_run(seed)
     warm_up = WARM_UP * pace
     plan = _draw_schedule(seed, run_options, begin=warm_up, end=warm_up + faults, pace=pace)
     cluster, settings = _build_cluster(seed, run_options, world, {fault.kind for fault in plan})
+    stack.enter_context(shorten_late_request_time(cluster.mix))
     if not is_outage and Rng(seed, "votes").chance(LATE_VOTE_RUN_SHARE):
         latest = int(2 * settings.election_s[1] * SECOND)
         world.at(warm_up, setattr, cluster.network, "votes_late_by", latest)
@@ -318,6 +323,7 @@ def _run_phases(seed: int, run_options: RunOptions, world: World, faults: int) -
     _start_background_workloads(cluster, seed, may_force=not is_outage)
     if cluster.payments is not None:
         cluster.payments.schedule_faults(warm_up, warm_up + faults)
+        cluster.payments.backend.has_true_wall_clocks = all(it.kind != "wall-jump" for it in plan)
     older = _schedule_older_backup(cluster, seed, run_options, plan, warm_up, warm_up + faults)
     phases: list[int] = []
     final_check: _FinalCheck | None = None

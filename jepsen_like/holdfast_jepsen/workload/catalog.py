@@ -92,6 +92,8 @@ ONCE_SHARE = 0.1
 """Share of the remaining seeds that run payments through `once`."""
 WITH_OPERATOR_SHARE = 0.3
 """The share of those that have an operator instead of reconcilers."""
+PAYMENT_SHARE = 0.4
+"""The share of those with reconcilers whose handler is a `payment`."""
 STORM_SESSIONS = 15
 """The extra sessions per process in a renewal storm: about seventy in total, each renewed every second or two."""
 
@@ -111,6 +113,8 @@ def draw(rng: Rng, ledgers: Rng) -> WorkloadParameters:
         name = REDIS_PORT
     elif ledgers.chance(ONCE_SHARE):
         name = once.WITH_OPERATOR if ledgers.chance(WITH_OPERATOR_SHARE) else once.ONCE
+        if name == once.ONCE and ledgers.chance(PAYMENT_SHARE):
+            name = once.PAYMENT
     return make(name, rng)
 
 

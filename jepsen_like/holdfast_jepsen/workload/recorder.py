@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
@@ -46,6 +47,8 @@ After any other rejection, an earlier attempt may have been granted a hold that 
 
 ONE_SHOT_KINDS = ("acquire", "release", "complete", "cancel")
 REDUNDANT_RETRIES_MAX = 5
+HEARTBEAT_SESSION = re.compile("[0-9a-f]{64}")
+"""The id of the session that all reconcilers share. A pass renews it before it opens it, so a refusal is not its end."""
 
 AttemptOutcome: TypeAlias = Response | BaseException | None
 """The end of an attempt: its response, its error, or None if it was abandoned."""
@@ -216,6 +219,7 @@ class Recorder:
                     body.get("delay_ms", 0) * self._millisecond_ns // NANOSECONDS_PER_MS
                 )
                 operation.require_clean = body.get("require_clean", False)
+                operation.reopens = body.get("attempt", {}).get("reopen", False)
                 note = str(body.get("context", "")).partition(" ")[0]
                 self.operations_by_context.setdefault(note, []).append(operation)
             case _ if call in (RELEASE, COMPLETE):
@@ -250,7 +254,8 @@ class Recorder:
         if http_status_of_error(answer) >= 500 or code == Code.UNKNOWN_OUTCOME:
             record.may_have_applied = True
             return
-        if code in SESSION_GONE_CODES and type(request) is not CLOSE:
+        is_gone = code in SESSION_GONE_CODES and type(request) is not CLOSE
+        if is_gone and not HEARTBEAT_SESSION.fullmatch(getattr(request, "session", None) or ""):
             self._record_session_gone(record.operation.session, sent)
         if type(request) in (OPEN, RENEW):
             self._record_lease(request, answer, sent)

@@ -34,9 +34,11 @@ from holdfast_jepsen.mutation.scoreboard.client_mutants import CLIENT_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.member_mutants import MEMBERSHIP_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.once_mutants import ONCE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.outage_mutants import OUTAGE_MUTANTS
+from holdfast_jepsen.mutation.scoreboard.payment_mutants import PAYMENT_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.steered_mutants import SCENARIO_MUTANTS, STEERED_MUTANTS
 from holdfast_jepsen.sim.client import SimClient, SimTransport
 from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.reach.payments import CHANGING_PAYMENTS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -384,6 +386,8 @@ MUTANTS: tuple[Mutant, ...] = (
              _patch(each.owner, each.attribute, each.value, workload=each.workload, scenario=each.scenario,
                     model_checked_share=0.0, older_backup_share=each.older_backup_share))
       for each in ONCE_MUTANTS],
+    *[Mutant(each.name, "payment", each.description, _patch(each.owner, each.attribute, each.value, scenario=CHANGING_PAYMENTS))
+      for each in PAYMENT_MUTANTS],
     *[Mutant(each.name, "limits", each.description, _patch(each.owner, each.attribute, each.value, kinds=store_mutants.KINDS))
       for each in store_mutants.SIMULATED],
     *[Mutant(each.name, area, each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))

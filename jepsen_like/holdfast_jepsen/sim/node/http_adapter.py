@@ -97,10 +97,12 @@ class HttpAdapter:
             raise entry.problem
         return stream_frames.build_operation(cast("Any", entry), self._limits)
 
-    def encode_response(self, outcome: Outcome | Unknown, *, is_frame: bool) -> bytes:
+    def encode_response(
+        self, operation: Operation, outcome: Outcome | Unknown, *, is_frame: bool
+    ) -> bytes:
         """Encode an operation's outcome as a WebSocket frame, or for plain HTTP as the JSON array `[status, body]`."""
         if is_frame:
-            entry = stream_frames.build_success_response(CALL_ID, outcome)
+            entry = stream_frames.build_success_response(CALL_ID, outcome, operation)
             if entry is not None:
                 return stream_frames.encode_frame([entry])
         elif isinstance(outcome, Marked):

@@ -655,7 +655,8 @@ class Server:
             return
         task = actor.create_task(node.submit(operation))
         self.calls[call] = task, answer, operation
-        answer_of, arrived_at = partial(front.encode_response, is_frame=is_frame), self.world.now
+        answer_of = partial(front.encode_response, operation, is_frame=is_frame)
+        arrived_at = self.world.now
 
         def answered(done: asyncio.Task[Any]) -> None:
             if call in self.calls:

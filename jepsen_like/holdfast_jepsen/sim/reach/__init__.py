@@ -1,14 +1,14 @@
 """Coverage goals for the simulator: rare situations that runs must reach, and preset run options (scenarios) that provoke them.
 
-There is one module for each area of the product. Odd seeds make all choices at random. Even seeds cycle through the scenarios, so
-any `SEEDS_PER_ROUND` consecutive seeds cover every scenario.
+There is one module for each area of the product. Odd seeds make all choices at random. Even seeds cycle through the scenarios, and
+the last odd seeds of a round take those that remain. So any `SEEDS_PER_ROUND` consecutive seeds cover every scenario.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.sim.reach import clients, raft, repair, storage, table
+from holdfast_jepsen.sim.reach import clients, payments, raft, repair, storage, table
 
 if TYPE_CHECKING:
     from holdfast_jepsen.sim.options import RunOptions
@@ -21,13 +21,20 @@ PROBES: Final[tuple[Probe, ...]] = (
     *repair.PROBES,
     *table.PROBES,
     *clients.PROBES,
+    *payments.PROBES,
 )
 SCENARIOS: Final[dict[str, RunOptions]] = (
-    table.SCENARIOS | clients.SCENARIOS | raft.SCENARIOS | storage.SCENARIOS | repair.SCENARIOS
+    table.SCENARIOS
+    | clients.SCENARIOS
+    | raft.SCENARIOS
+    | storage.SCENARIOS
+    | repair.SCENARIOS
+    | payments.SCENARIOS
 )
+_PLACES: Final = (*range(0, SEEDS_PER_ROUND, 2), *range(SEEDS_PER_ROUND - 1, 0, -2))
+_SCENARIOS_BY_PLACE: Final[dict[int, str]] = dict(zip(_PLACES, SCENARIOS, strict=False))
 
 
 def choose_scenario(seed: int) -> str:
     """Return the name of the preset in `SCENARIOS` that this seed runs, or an empty string if the seed runs fully at random."""
-    turn, is_odd = divmod(seed % SEEDS_PER_ROUND, 2)
-    return "" if is_odd or turn >= len(SCENARIOS) else list(SCENARIOS)[turn]
+    return _SCENARIOS_BY_PLACE.get(seed % SEEDS_PER_ROUND, "")

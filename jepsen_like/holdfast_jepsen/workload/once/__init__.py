@@ -1,4 +1,4 @@
-"""A workload for `once`, the API that runs a handler at most once per key: workers collect and refund payments under faults.
+"""A workload for `once` and `payment`, which run a handler at most once per key: workers collect and refund payments under faults.
 
 `backend` combines the message queue (`orders`), a simulated payment `provider` and the ledger. A `worker` passes messages and
 webhooks to the `handlers`, runs `reconcile`, and injects faults between their steps. `checker.payments` compares the provider's
@@ -9,11 +9,13 @@ from typing import Final
 
 ONCE: Final = "once"
 """The name of the workload in which webhooks and reconcilers finish every payment. They need format level 8."""
+PAYMENT: Final = "payment"
+"""The name of the workload that is `ONCE` with a `payment` handler, and with outcomes that change. It needs format level 9."""
 WITH_OPERATOR: Final = "once-with-operator"
 """The name of the workload that uses only the options of format level 5, and leaves doubt to redelivery and an operator."""
 CONTROL: Final = "lock-and-complete"
 """The name of the control workload, whose handler uses only `lock` and `complete`. Its runs must be invalid."""
 UNVERIFIED: Final = "once-without-verify"
 """The name of the control workload that is `ONCE` without `verify=True`. Its runs must be invalid if the store loses records."""
-RECONCILED: Final = (ONCE, UNVERIFIED)
-NAMES: Final = (ONCE, WITH_OPERATOR, CONTROL, UNVERIFIED)
+RECONCILED: Final = (ONCE, PAYMENT, UNVERIFIED)
+NAMES: Final = (ONCE, PAYMENT, WITH_OPERATOR, CONTROL, UNVERIFIED)

@@ -5,19 +5,33 @@ Requests and responses are plain data. They travel over the simulated network, o
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import msgspec
 
 from holdfast.fencing import Stale
 from holdfast_jepsen.checker import payments as checker
-from holdfast_jepsen.history.payments import COLLECT, DECLINED, PENDING, Order
+from holdfast_jepsen.checker.payment_outcomes import PAID_RANK, Story, rank
+from holdfast_jepsen.history.payments import (
+    COLLECT,
+    DECLINED,
+    NOT_DONE,
+    PENDING,
+    REVERSED,
+    Answered,
+    Booking,
+    Event,
+    Lookup,
+    Order,
+    Send,
+)
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import MILLISECOND
-from holdfast_jepsen.workload.once import RECONCILED
+from holdfast_jepsen.workload.once import PAYMENT, RECONCILED
 from holdfast_jepsen.workload.once.orders import Message, OrderQueue
 from holdfast_jepsen.workload.once.provider import Behaviour, Provider
 
@@ -25,6 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from holdfast_jepsen.workload.parameters import WorkloadParameters
+    from holdfast_ledger import Payment
 
 CURRENCY: Final = "EUR"
 BOOKED: Final = "booked"
@@ -35,6 +50,19 @@ CHECKOUT_CHANCE: Final = 0.04
 """The probability, at each delivery, that a customer pays on the provider's page. Only a webhook reports such a payment."""
 REPLAYS_MAX: Final = 40
 """The number of orders that are replayed to the faulty workers after a loss of records. The others follow after the heal."""
+RESEND_LIFETIMES: Final = 1.5
+"""The `resend_for` of the `payment` handler, in request lifetimes. The provider forgets an idempotency key one lifetime later."""
+RESEND_TOLERANCE: Final = 1.02
+"""The factor on `resend_for` that the checker allows for the drift of the clocks."""
+UNSEEN_LIFETIMES: Final = 1.75
+"""The wait before `not_found` that the checker requires. It allows for an attempt that begins just after a forced release."""
+BOOKING_FAILURE_CHANCE: Final = 0.1
+"""The probability that a `book` fails before its commit while workers inject faults, and also that it fails after its commit."""
+TROUBLED_SHARE, TROUBLED_SHARE_BEFORE_REVERSAL = 0.15, 0.6
+TROUBLED_LIFETIMES: Final = 2
+"""For these shares of the orders, every `book` fails for this time after the first, so outcomes change while the key is open."""
+FAILED_BEFORE_COMMIT: Final = "bookings that failed before their commit"
+FAILED_AFTER_COMMIT: Final = "bookings that failed after their commit"
 
 Caller: TypeAlias = Literal["message", "webhook", "reconcile", "reconcile with rerun"]
 
@@ -47,6 +75,9 @@ class Request:
     outcome for `acknowledge`. `began_at` is when the attempt of an `execute` first ran `recover` or the body. `doubt` is the
     token of the attempt in doubt that the attempt of a `search` has taken over. If that attempt is `in_transaction`, it
     leaves a doubt until the commit.
+
+    The `payment` handler also gives `began_at` for `book`, and the start of the call for `acknowledge`. `decided_at` is when the
+    lookup before its `execute` ended. Its `book` names the `outcome`, and says whether the attempt `is_locked`.
     """
 
     action: Literal["take", "execute", "search", "book", "acknowledge"]
@@ -57,6 +88,9 @@ class Request:
     began_at: int = 0
     doubt: int | None = None
     in_transaction: bool = False
+    decided_at: int = 0
+    outcome: str = ""
+    is_locked: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +106,24 @@ def compute_request_lifetime_ns(mix: WorkloadParameters) -> int:
     return REQUEST_LIFETIME_LEASES * mix.ttl_ms[0] * MILLISECOND
 
 
+def _build_behaviour(mix: WorkloadParameters) -> Behaviour:
+    lifetime_ns = compute_request_lifetime_ns(mix)
+    behaviour = Behaviour(
+        (0, mix.ttl_ms[0] * MILLISECOND, math.inf), request_lifetime_ns=lifetime_ns
+    )
+    if mix.name != PAYMENT:
+        return behaviour
+    return replace(
+        behaviour,
+        key_lifetimes_ns=((RESEND_LIFETIMES + 1) * lifetime_ns,),
+        decline=0.2,
+        authentication=0.6,
+        reversal=0.5,
+        lag=0.4,
+        unreachable=0.2,
+    )
+
+
 class Backend:
     """Serves the workers' requests to the order queue, payment provider and ledger, and records the outcomes for the checker."""
 
@@ -81,14 +133,15 @@ class Backend:
         lease_ns = mix.ttl_ms[0] * MILLISECOND
         self.queue = OrderQueue(mix.keys, Rng(seed, "orders"), redelivery_ns=2 * lease_ns)
         self.queue.is_reconciled = mix.name in RECONCILED
-        behaviour = Behaviour(
-            (0, lease_ns, math.inf), request_lifetime_ns=compute_request_lifetime_ns(mix)
-        )
-        self.provider = Provider(behaviour, Rng(seed, "provider"), self.queue.publish_webhook)
+        behaviour = _build_behaviour(mix)
+        self.provider = Provider(behaviour, Rng(seed, "provider"), self._publish_webhook)
         self.fault_rate = 0.0
         self.worker_faults: Counter[tuple[str, str]] = Counter()
         """The number of injected worker faults, by kind and step."""
+        self.has_true_wall_clocks = True
+        """Whether no fault changes a wall clock. Otherwise nothing measures an outage, and `resend_for` is not checked."""
         self._now = now
+        self._mix = mix
         self._ledger = Ledger("sqlite://")
         self._outcomes: dict[str, list[str]] = {}
         self._altered_outcomes: dict[str, list[str]] = {}
@@ -102,6 +155,13 @@ class Backend:
         """The tokens of the first attempts whose lookup failed or found an outcome, so that they can never run the body."""
         self._needless_doubts: dict[str, set[int]] = {}
         self._losses = 0
+        self._events: dict[str, list[Event]] = {}
+        """By order of the `payment` handler: its lookups, requests, bookings and answers."""
+        self._records_until = math.inf
+        self._last_loss_at = 0
+        self._booking_rng = Rng(seed, "bookings")
+        self._troubled_until: dict[str, int] = {}
+        self._counts: Counter[str] = Counter()
 
     def handle(self, request: Request) -> str:
         """Process one request atomically and return the response."""
@@ -113,16 +173,21 @@ class Backend:
         assert order is not None
         match request.action:
             case "execute":
-                self._check_body_may_run(order, request)
+                self._record_run(order, request, now)
                 return self.provider.execute(
                     order, request.text, request.token, now, request.began_at
                 )
             case "search":
                 return self._search(order, request, now)
+            case "book" if self._is_payment(order):
+                return self._book_outcome(order, request, now)
             case "book":
                 return self._book(order, request.text, request.token)
             case "acknowledge":
                 self._acknowledge(Message(order, request.caller == "webhook"), request.text)
+                if order == self.queue.orders[order.key]:
+                    answer = Answered(now, request.began_at, request.text, request.in_transaction)
+                    self._record(order, answer)
                 return ""
 
     def look_up_as_operator(self, order: Order, token: int) -> str:
@@ -141,16 +206,18 @@ class Backend:
     def prepare_for_loss(self) -> None:
         """Take orders, with provider faults, but without the two faults against which only the record of an order protects.
 
-        Without its record, a message with another amount is the first of its key, and a search that misses a pending payment
-        lets the body run. Call this while no worker runs.
+        Without its record, a message with another amount is the first of its key, and a search that lags or misses a
+        pending payment lets the body run. Call this while no worker runs.
         """
         self._is_open = True
+        self._records_until = self._now()
         self.queue.stop_altering()
         self.provider.resume_faults()
 
     def replay_after_loss(self) -> None:
         """Let the provider forget its idempotency keys, and deliver the newest orders again, whose records the store has lost."""
         self._losses += 1
+        self._last_loss_at = self._now()
         self.provider.forget_keys()
         self.queue.replay(self._list_replays()[-REPLAYS_MAX:])
 
@@ -158,13 +225,15 @@ class Backend:
         """Stop publishing orders, heal the provider, and return the final messages.
 
         These are a webhook for each checkout that no worker has acknowledged, and then every order created so far. After a loss of
-        records, a replay of every order comes first, because `reconcile` cannot know of a doubt that was lost.
+        records, a replay of every order comes first, because `reconcile` cannot know of a doubt that was lost. The
+        provider also repeats the webhook of each changed outcome that no caller has got, because a finished key gets no lookup.
         """
         self._is_open = False
         self.provider.heal()
         unreported = [each for each in self._checkouts if each.key not in self._outcomes]
         webhooks = [Message(each, is_webhook=True) for each in unreported]
         first = self._list_replays() if self._losses else webhooks
+        first += [Message(each, is_webhook=True) for each in self._list_unreported_changes()]
         return [*first, *map(Message, self.queue.orders.values())]
 
     def audit(self, closed: Mapping[str, str]) -> checker.Audit:
@@ -188,11 +257,15 @@ class Backend:
                 is_declined=self.provider.statuses.get(key) == DECLINED,
                 forbidden_runs=self._forbidden_runs.get(key, ()),
                 needless_doubts=self._needless_doubts.get(key, ()),
+                story=self.build_story(order) if self._is_payment(order) else None,
             )
             for key, order in self.queue.orders.items()
         )
         audit.counts.update(
-            self.provider.counts + self.queue.counts + Counter({LOSSES: self._losses})
+            self.provider.counts
+            + self.queue.counts
+            + self._counts
+            + Counter({LOSSES: self._losses})
         )
         try:
             self._ledger.check_balanced()
@@ -210,6 +283,10 @@ class Backend:
             self.provider.accept_checkout(order, now)
         return self.queue.take(now)
 
+    def _publish_webhook(self, order: Order) -> None:
+        is_change = self._is_payment(order) and self.provider.has_changed_outcome(order)
+        self.queue.publish_webhook(order, is_change=is_change)
+
     def _list_replays(self) -> list[Message]:
         checkouts = set(self._checkouts)
         orders = self.queue.orders.values()
@@ -217,15 +294,20 @@ class Backend:
 
     def _search(self, order: Order, request: Request, now: int) -> str:
         found = self.provider.search(order, request.token, now)
-        if request.doubt is None and found not in ("", PENDING) and not request.in_transaction:
+        if self._is_payment(order):
+            self._record(order, Lookup(now, request.token, found))
+        elif request.doubt is None and found not in ("", PENDING) and not request.in_transaction:
             self._bare_lookups.add(request.token)
         elif request.doubt in self._bare_lookups:
             self._needless_doubts.setdefault(order.key, set()).add(request.doubt)
         return found
 
-    def _check_body_may_run(self, order: Order, request: Request) -> None:
+    def _record_run(self, order: Order, request: Request, now: int) -> None:
         answered_at, outcome = self._answers.get(order.key, (math.inf, ""))
-        if request.caller in ("webhook", "reconcile"):
+        if self._is_payment(order):
+            times = request.began_at, request.decided_at
+            self._record(order, Send(now, request.token, *times, request.caller == "webhook"))
+        elif request.caller in ("webhook", "reconcile"):
             self._forbidden_runs.setdefault(order.key, []).append(f"under a {request.caller} call")
         elif request.began_at > answered_at:
             self._forbidden_runs.setdefault(order.key, []).append(f"after the outcome {outcome}")
@@ -251,11 +333,13 @@ class Backend:
             return str(refusal)
         return BOOKED
 
-    def _booked_amount(self, order: Order) -> int | None:
+    def _find_booking(self, order: Order) -> Payment | None:
         if order.action == COLLECT:
-            row = self._ledger.payment(order.payment)
-        else:
-            row = self._ledger.payment(order.payment, "refund", refund_id=order.action)
+            return self._ledger.payment(order.payment)
+        return self._ledger.payment(order.payment, "refund", refund_id=order.action)
+
+    def _booked_amount(self, order: Order) -> int | None:
+        row = self._find_booking(order)
         return None if row is None else row.amount
 
     def _acknowledge(self, message: Message, outcome: str) -> None:
@@ -266,9 +350,94 @@ class Backend:
             return
         outcomes = self._outcomes.setdefault(order.key, [])
         if self._is_open and checker.references([outcome]) and not checker.references(outcomes):
-            self.queue.follow_up(order)
+            # The ledger would refuse the refunds of a reversed capture for ever.
+            self.queue.follow_up(order, is_refundable=order.key not in self.provider.reversible)
         outcomes.append(outcome)
-        if order.is_reconciled and outcome != checker.NOT_DONE:
+        if order.is_reconciled and outcome != NOT_DONE:
             self._answers.setdefault(order.key, (self._now(), outcome))
         if outcome == PENDING:
             self.provider.may_be_unlisted.add(order.key)
+
+    # -- the orders of the `payment` handler
+
+    def _is_payment(self, order: Order) -> bool:
+        return order.is_reconciled and self._mix.name == PAYMENT
+
+    def _record(self, order: Order, event: Event) -> None:
+        if self._is_payment(order):
+            self._events.setdefault(order.key, []).append(event)
+
+    def _book_outcome(self, order: Order, request: Request, now: int) -> str:
+        failure = self._draw_booking_failure(order, now) if self.fault_rate else ""
+        response = (
+            failure if failure == FAILED_BEFORE_COMMIT else self._commit_outcome(order, request)
+        )
+        is_committed = response == BOOKED
+        if failure:
+            self._counts[failure] += 1
+        if is_committed and rank(request.outcome) != PAID_RANK:
+            self._counts[f"bookings {request.outcome.replace('_', ' ')}"] += 1
+        booking = Booking(
+            now, request.token, request.began_at, request.outcome,
+            is_committed, request.is_locked, self.provider.knows(order),
+        )  # fmt: skip
+        self._record(order, booking)
+        return failure or response
+
+    def _draw_booking_failure(self, order: Order, now: int) -> str:
+        rng = self._booking_rng
+        if order.key not in self._troubled_until:
+            is_reversible = order.key in self.provider.reversible
+            is_troubled = rng.chance(
+                TROUBLED_SHARE_BEFORE_REVERSAL if is_reversible else TROUBLED_SHARE
+            )
+            trouble_ns = TROUBLED_LIFETIMES * compute_request_lifetime_ns(self._mix)
+            self._troubled_until[order.key] = now + trouble_ns if is_troubled else 0
+        if rng.chance(BOOKING_FAILURE_CHANCE):
+            return FAILED_BEFORE_COMMIT
+        is_failing = now < self._troubled_until[order.key] or rng.chance(BOOKING_FAILURE_CHANCE)
+        return FAILED_AFTER_COMMIT if is_failing else ""
+
+    def _commit_outcome(self, order: Order, request: Request) -> str:
+        from holdfast_ledger import NotBooked
+
+        key, fence = request.text, request.token
+        if rank(request.outcome) == PAID_RANK:
+            return self._book(order, key, fence)
+        row: dict[str, Any] = {"payment": order.payment, "fence": fence, "exist_ok": True}
+        try:
+            self._ledger.raise_floor(key, fence)
+        except Stale as refusal:
+            return str(refusal)
+        # Without a record, `book` gets the reversal of a payment that it may not have. The checker judges when that is allowed.
+        with contextlib.suppress(NotBooked):
+            if request.outcome == REVERSED and order.action == COLLECT:
+                self._ledger.reverse_capture(key, **row)
+            elif request.outcome == REVERSED:
+                self._ledger.reverse_refund(key, **row, refund_id=order.action)
+        return BOOKED
+
+    def _list_unreported_changes(self) -> list[Order]:
+        """Return the checkouts and the orders with a changed outcome whose present status no caller has got since the last loss."""
+        checkouts, unreported = set(self._checkouts), []
+        for key, order in self.queue.orders.items():
+            has_news = order in checkouts or self.provider.has_changed_outcome(order)
+            answers = [each for each in self._events.get(key, ()) if isinstance(each, Answered)]
+            reported = {each.outcome for each in answers if each.began_at > self._last_loss_at}
+            if self._is_payment(order) and has_news and self.provider.statuses[key] not in reported:
+                unreported.append(order)
+        return unreported
+
+    def build_story(self, order: Order) -> Story:
+        """Return what has happened so far to an order of the `payment` handler."""
+        row, lifetime_ns = self._find_booking(order), compute_request_lifetime_ns(self._mix)
+        resend_for = RESEND_LIFETIMES * RESEND_TOLERANCE * lifetime_ns
+        return Story(
+            self._events.get(order.key, ()),
+            self.provider.statuses.get(order.key, ""),
+            resend_for if self.has_true_wall_clocks else math.inf,
+            UNSEEN_LIFETIMES * lifetime_ns,
+            is_reversed_in_ledger=row is not None and bool(row.reversed),
+            is_checkout=order in self._checkouts,
+            records_until=self._records_until,
+        )

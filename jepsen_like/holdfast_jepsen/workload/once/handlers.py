@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Final
 
 import holdfast
 from holdfast.fencing.idempotency import idempotency_uuid
-from holdfast_jepsen.history.payments import DECLINED, PENDING, PREFIX, Order
+from holdfast.once.function import ONCE_ATTRIBUTE
+from holdfast_jepsen.history.payments import (
+    DECLINED,
+    NOT_FOUND,
+    PENDING,
+    PREFIX,
+    REVERSED,
+    REVERSED_UNBOOKED,
+    Order,
+)
 from holdfast_jepsen.workload.once.backend import BOOKED, Request
 from holdfast_jepsen.workload.once.orders import Receipt
 from holdfast_jepsen.workload.once.provider import RATE_LIMITED, TIMEOUT
@@ -21,6 +30,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.workload.once.backend import Caller
 
     OnceHandler = Callable[[Order], Awaitable[Receipt]]
+    PaymentHandler = Callable[[Order], Awaitable[holdfast.Outcome]]
 
 KEY_TEMPLATE: Final = PREFIX + "{order.payment}/{order.action}"
 RETAIN_SECONDS: Final = 24 * 3600
@@ -37,6 +47,19 @@ class RateLimited(Exception):
 
 class HandlerError(Exception):
     """A timeout, a refused ledger write or an injected error. Money may have moved."""
+
+
+def name_outcome(outcome: holdfast.Outcome) -> str:
+    """Return the text by which the backend and the checker know an outcome of `payment`."""
+    match outcome:
+        case holdfast.Paid(reference):
+            return reference
+        case holdfast.Declined(reason):
+            return {NOT_FOUND: NOT_FOUND, REVERSED: REVERSED_UNBOOKED}.get(reason, DECLINED)
+        case holdfast.Processing():
+            return PENDING
+        case holdfast.Reversed():
+            return REVERSED
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +86,36 @@ class Handlers:
     _uncommitted: list[Request] = field(default_factory=list)
     _began_at: dict[int, int] = field(default_factory=dict)
     """By token: when the attempt first ran `recover` or the body."""
+    _found_at: dict[int, int] = field(default_factory=dict)
+    """By token: when `find` returned."""
+
+    def build_payment_handler(self, *, resend_for: float, processing_max: float) -> PaymentHandler:
+        """Return a `payment` handler that executes an order, and books each of its outcomes."""
+
+        @self.library.payment(
+            KEY_TEMPLATE,
+            find=self._find,
+            book=self._book_outcome,
+            resend_for=resend_for,
+            processing_max=processing_max,
+            lock="{order.customer}",
+            transaction=self.session or False,
+        )
+        async def handle(order: Order) -> holdfast.Outcome:
+            grant = holdfast.current_grant()
+            return self._read_outcome(
+                order, await self._request(order, grant.idempotency_key, grant.token)
+            )
+
+        # `payment` has no options for these. The checkers know a call by its context, and the pace multiplies the durations.
+        function = getattr(handle, ONCE_ATTRIBUTE)
+        build_options = function._options_for
+
+        def build_labelled_options(*args: Any, **flags: bool) -> Any:
+            return replace(build_options(*args, **flags), context=self.context, wait=self.wait)
+
+        function._options_for, function.retain_ms = build_labelled_options, RETAIN_SECONDS * 1000
+        return handle
 
     def build_once_function(self, *, is_reconciled: bool, recoverable: bool = True) -> OnceHandler:
         """Return a `once` function that executes and books an order. Only for reconciled orders does it need format level 8."""
@@ -111,29 +164,64 @@ class Handlers:
             await self._send_booking(booking)
         await self.session.commit()
 
-    async def _recover(self, order: Order) -> Receipt | holdfast.NotDone:
+    async def _find(self, order: Order) -> holdfast.Outcome | None:
+        response = await self._search(order)
+        self._found_at[holdfast.current_grant().token] = self.now()
+        return self._read_outcome(order, response) if response else None
+
+    def _read_outcome(self, order: Order, response: str) -> holdfast.Outcome:
+        if response == PENDING:
+            return holdfast.Processing(self.check_after)
+        if response == DECLINED:
+            return holdfast.Declined(DECLINED)
+        if response == REVERSED:
+            return holdfast.Reversed(REVERSED)
+        self._raise_unless_paid(order, response)
+        return holdfast.Paid(response)
+
+    async def _book_outcome(self, order: Order, outcome: holdfast.Outcome) -> None:
+        grant = holdfast.current_grant()
+        # A hold that has been lost just now was not left by the library.
+        is_held = grant.remaining() > 0 or grant._hold.find_loss() is not None
+        booking = Request(
+            "book", order, grant.token, order.customer,
+            began_at=self._began_at.get(grant.token, self.now()),
+            outcome=name_outcome(outcome),
+            is_locked=is_held and {order.key, order.customer} <= set(grant.keys),
+        )  # fmt: skip
+        await self.step("before ledger")
+        await self._send_now_or_at_commit(booking)
+
+    async def _search(self, order: Order) -> str:
         grant = holdfast.current_grant()
         self._began_at[grant.token] = self.now()
         await self.step("before search")
         doubt = grant._hold.response.recovering
         is_deferred = self.session is not None
         request = Request("search", order, grant.token, doubt=doubt, in_transaction=is_deferred)
-        reference = await self.send(request)
+        response = await self.send(request)
         await self.step("after search")
-        if not reference:
+        return response
+
+    async def _recover(self, order: Order) -> Receipt | holdfast.NotDone:
+        if not (reference := await self._search(order)):
             return holdfast.NOT_DONE
         self._raise_unless_paid(order, reference)
-        await self._book(order, order.customer, grant.fence)
+        await self._book(order, order.customer, holdfast.current_grant().fence)
         return Receipt(reference)
 
     async def _execute(self, order: Order, idempotency_key: str, token: int) -> str:
+        response = await self._request(order, idempotency_key, token)
+        self._raise_unless_paid(order, response)
+        return response
+
+    async def _request(self, order: Order, idempotency_key: str, token: int) -> str:
         began_at = self._began_at.setdefault(token, self.now())
         await self.step("before provider")
         request = Request("execute", order, token, idempotency_key, self.caller, began_at)
-        response = await self.send(request)
+        response = await self.send(replace(request, decided_at=self._found_at.get(token, 0)))
         await asyncio.sleep(self.latency)
         await self.step("after provider")
-        self._raise_unless_paid(order, response)
         return response
 
     def _raise_unless_paid(self, order: Order, response: str) -> None:
@@ -148,7 +236,9 @@ class Handlers:
 
     async def _book(self, order: Order, key: str, fence: int | None) -> None:
         assert fence is not None  # only the permits of a semaphore have no fence
-        booking = Request("book", order, fence, key)
+        await self._send_now_or_at_commit(Request("book", order, fence, key))
+
+    async def _send_now_or_at_commit(self, booking: Request) -> None:
         if self.session is None:
             await self._send_booking(booking)
         else:

@@ -25,6 +25,8 @@ EARLY_WEBHOOK_SHARE: Final = 0.15
 """The share of the reconciled orders for which a webhook comes before the provider has a payment."""
 WEBHOOK_COPIES: Final = (0, 0, 0, 1, 2)
 """The choices of how often a webhook is sent: it may be lost or repeated."""
+CHANGE_WEBHOOK_COPIES: Final = (0, 2, 3)
+"""The same for an outcome that has changed. Its copies meet lookups that lag behind the change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,9 +95,9 @@ class OrderQueue:
         customer, amount = self._rng.choice(self._customers), self._rng.between(300, 9_000)
         return self._create_order(f"p{len(self.orders) + 1}", COLLECT, customer, amount)
 
-    def follow_up(self, order: Order) -> None:
+    def follow_up(self, order: Order, *, is_refundable: bool = True) -> None:
         """Publish a finished order's follow-up messages: refunds if it was a charge, and sometimes a copy with another amount."""
-        if order.action == COLLECT:
+        if order.action == COLLECT and is_refundable:
             for action in REFUNDS:
                 refund = self._create_order(
                     order.payment, action, order.customer, order.amount // 3
@@ -117,9 +119,9 @@ class OrderQueue:
         """Publish old messages again, ahead of all others. A failed delivery of one is not repeated."""
         self._entries[:0] = [_Entry(each, is_redelivered=False) for each in messages]
 
-    def publish_webhook(self, order: Order) -> None:
-        """Lose a webhook, or publish one or two copies of it ahead of all messages, so that it races with the call."""
-        copies = self._rng.choice(WEBHOOK_COPIES)
+    def publish_webhook(self, order: Order, *, is_change: bool = False) -> None:
+        """Lose a webhook, or publish copies of it ahead of all messages, so that it races with the call."""
+        copies = self._rng.choice(CHANGE_WEBHOOK_COPIES if is_change else WEBHOOK_COPIES)
         self.counts["webhooks sent" if copies else "webhooks lost"] += copies or 1
         self._entries[:0] = [_Entry(Message(order, is_webhook=True)) for _ in range(copies)]
 

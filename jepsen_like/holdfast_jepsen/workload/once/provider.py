@@ -4,6 +4,9 @@ For a reconciled order it also queues requests, limits their rate, has outages, 
 such a request once its attempt is older than `request_lifetime_ns`, and remembers its key for at least that long. These are the
 assumptions behind `reopen_after`, and under them no second charge is excused.
 
+For the `payment` handler, outcomes also change: a decline may succeed after authentication, and a payment may be reversed. Searches
+lag behind these changes, and the requests of some orders are lost for a long time.
+
 Fencing tokens are recorded for the checker only: like a real provider, this one accepts a request from any worker.
 """
 
@@ -16,7 +19,7 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.history.payments import DECLINED, PENDING, Movement
+from holdfast_jepsen.history.payments import DECLINED, PENDING, REVERSED, Movement
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,6 +31,12 @@ TIMEOUT: Final = "timeout"
 RATE_LIMITED: Final = "rate limited"
 PENDING_LIFETIMES_MAX: Final = 2
 """The longest time for which a payment is pending, in request lifetimes."""
+CHANGE_LIFETIMES_MAX: Final = 2
+"""The longest time until a decline succeeds or a payment is reversed, in request lifetimes."""
+PROMPT_REVERSAL_SHARE: Final = 0.5
+"""The share of the reversals that follow their payment at once, so that no search sees it as paid."""
+LAG_LIFETIMES: Final = 1
+"""The age of the state that a lagging search sees, in request lifetimes."""
 SEARCH_TIMEOUT_CHANCE: Final = 0.25
 """The probability that a search times out around a loss of records, so that many lookups before a first attempt fail."""
 
@@ -56,6 +65,14 @@ class Behaviour:
     unlisted: float = 0.7
     """A search misses a pending payment that is in `Provider.may_be_unlisted`."""
     search_timeout: float = 0.0
+    authentication: float = 0.0
+    """For each decline: the payment succeeds later."""
+    reversal: float = 0.0
+    """For each payment: it is reversed later."""
+    lag: float = 0.0
+    """A search sees the state of `LAG_LIFETIMES` ago, even if an earlier one saw a newer state."""
+    unreachable: float = 0.0
+    """For each order: its requests are lost until the provider is healed."""
 
 
 class Provider:
@@ -72,7 +89,9 @@ class Provider:
     ) -> None:
         self.movements: dict[str, list[Movement]] = {}
         self.statuses: dict[str, str] = {}
-        """By reconciled order: `PENDING`, `DECLINED` or the reference of its transfer."""
+        """By reconciled order: `PENDING`, `DECLINED`, `REVERSED` or the reference of its transfer."""
+        self.reversible: set[str] = set()
+        """The orders whose reversal has been scheduled."""
         self.may_be_unlisted: set[str] = set()
         """The orders that Holdfast has stored as pending. Before that, a search that missed one would cause a second charge."""
         self.idempotency_keys: dict[str, set[str]] = {}
@@ -90,6 +109,9 @@ class Provider:
         self._unrefused: dict[str, set[int]] = {}
         """By order: the tokens of the requests that were neither declined nor rate limited."""
         self._queued: Counter[str] = Counter()
+        self._changes: dict[str, list[tuple[int, str]]] = {}
+        """By reconciled order: each status, with the time from which it held."""
+        self._is_unreachable: dict[str, bool] = {}
         self._outage_ends_at = 0
         self._timers: list[tuple[int, int, Callable[[int], object]]] = []
         self._timer_numbers = itertools.count()
@@ -101,7 +123,7 @@ class Provider:
             action(due_at)
 
     def heal(self) -> None:
-        """Answer every further request at once. Queued requests and pending payments keep their times."""
+        """Answer every further request at once. Queued requests and pending payments keep their times; no outcome changes."""
         self._outage_ends_at = 0
         self._behaviour = replace(
             self._behaviour,
@@ -112,12 +134,16 @@ class Provider:
             outage=0.0,
             search_timeout=0.0,
             pending=0.0,
+            authentication=0.0,
+            reversal=0.0,
+            lag=0.0,
+            unreachable=0.0,
         )
 
     def resume_faults(self) -> None:
-        """Undo `heal`, but let searches time out more often instead of missing a pending payment."""
+        """Undo `heal`, but let searches time out more often instead of lagging or missing a pending payment."""
         self._behaviour = replace(
-            self._faulty_behaviour, unlisted=0.0, search_timeout=SEARCH_TIMEOUT_CHANCE
+            self._faulty_behaviour, unlisted=0.0, lag=0.0, search_timeout=SEARCH_TIMEOUT_CHANCE
         )
 
     def forget_keys(self) -> None:
@@ -153,18 +179,22 @@ class Provider:
         self.counts["checkouts"] += 1
         self._decide(order, 0, now)
 
+    def knows(self, order: Order) -> bool:
+        """Return whether a request of a reconciled order has been executed, or waits in the queue."""
+        return order.key in self.statuses or self._queued[order.key] > 0
+
     def search(self, order: Order, token: int, now: int = 0) -> str:
         """Return the reference of the order's first transfer, or an empty string if nothing is found.
 
-        For a reconciled order, the result may also be `DECLINED`, `PENDING` or `TIMEOUT`.
+        For a reconciled order, the result may also be `DECLINED`, `PENDING`, `REVERSED` or `TIMEOUT`.
         """
         if not order.is_reconciled:
             movements = self.movements.get(order.key)
             found = movements[0].reference if movements else ""
-        elif self._is_down(now) or self._does_search_time_out():
+        elif self._is_down(now) or self._occurs(self._behaviour.search_timeout):
             return TIMEOUT
         else:
-            found = self.statuses.get(order.key, "")
+            found = self._read_status(order, now)
             may_miss = found == PENDING and order.key in self.may_be_unlisted
             if may_miss and self._rng.chance(self._behaviour.unlisted):
                 self.counts["searches that missed a pending payment"] += 1
@@ -174,6 +204,15 @@ class Provider:
             self._searched_by[order.key] = max(token, self._searched_by.get(order.key, 0))
         return found
 
+    def _read_status(self, order: Order, now: int) -> str:
+        status = self.statuses.get(order.key, "")
+        if not self._occurs(self._behaviour.lag):
+            return status
+        seen_at = now - LAG_LIFETIMES * self._behaviour.request_lifetime_ns
+        older = ["", *(each for at, each in self._changes.get(order.key, ()) if at <= seen_at)]
+        self.counts["searches that lagged"] += older[-1] != status
+        return older[-1]
+
     def _refuse_or_queue(
         self, order: Order, idempotency_key: str, token: int, now: int, began_at: int
     ) -> str:
@@ -181,6 +220,11 @@ class Provider:
         behaviour, rng = self._behaviour, self._rng
         expires_at = began_at + behaviour.request_lifetime_ns
         if self._is_down(now) or now >= expires_at:
+            return TIMEOUT
+        if behaviour.unreachable and self._is_unreachable.setdefault(
+            order.key, rng.chance(behaviour.unreachable)
+        ):
+            self.counts["requests of unreachable orders"] += 1
             return TIMEOUT
         is_behind = self._queued[order.key] > 0
         if rng.chance(behaviour.rate_limit_while_queued if is_behind else behaviour.rate_limit):
@@ -204,8 +248,8 @@ class Provider:
             self._outage_ends_at = now + self._rng.between(1, self._behaviour.request_lifetime_ns)
         return now < self._outage_ends_at
 
-    def _does_search_time_out(self) -> bool:
-        chance = self._behaviour.search_timeout
+    def _occurs(self, chance: float) -> bool:
+        """Draw a fault. One that is switched off draws nothing, so that it does not change the runs of other workloads."""
         return chance > 0 and self._rng.chance(chance)
 
     def _respond(self, order: Order, idempotency_key: str, token: int, now: int) -> str:
@@ -233,33 +277,63 @@ class Provider:
     def _decide(self, order: Order, token: int, now: int) -> str:
         behaviour, rng = self._behaviour, self._rng
         if rng.chance(behaviour.decline):
-            return self._set_status(order, DECLINED)
+            return self._decline(order, token, now)
         if not (order.is_reconciled and rng.chance(behaviour.pending)):
-            return self._move(order, token)
+            return self._move(order, token, now)
         delay = rng.between(1, PENDING_LIFETIMES_MAX * behaviour.request_lifetime_ns)
-        self._schedule(now + delay, lambda _: self._end_pending(order, token))
-        return self._set_status(order, PENDING)
+        self._schedule(now + delay, lambda at: self._end_pending(order, token, at))
+        return self._set_status(order, PENDING, now)
 
-    def _end_pending(self, order: Order, token: int) -> None:
+    def _end_pending(self, order: Order, token: int, now: int) -> None:
         if self._rng.chance(self._behaviour.bounce):
             self.counts["pending payments that bounced"] += 1
-            self._set_status(order, DECLINED)
+            self._decline(order, token, now)
         else:
             self.counts["pending payments that succeeded"] += 1
-            self._move(order, token)
+            self._move(order, token, now)
 
-    def _move(self, order: Order, token: int) -> str:
+    def _decline(self, order: Order, token: int, now: int) -> str:
+        def authenticate(due_at: int) -> None:
+            if self._behaviour.authentication:
+                self.counts["declines that succeeded"] += 1
+                self._move(order, token, due_at)
+
+        if order.is_reconciled and self._occurs(self._behaviour.authentication):
+            self._schedule_change(now, authenticate)
+        return self._set_status(order, DECLINED, now)
+
+    def _reverse(self, order: Order, now: int) -> None:
+        if self._behaviour.reversal:
+            self.counts["reversals"] += 1
+            self._set_status(order, REVERSED, now)
+
+    def _move(self, order: Order, token: int, now: int) -> str:
         self.counts["movements"] += 1
         late = not order.is_reconciled and token < self._searched_by.get(order.key, 0)
         movement = Movement(f"psp-{self.counts['movements']}", order.amount, token, late)
         self.movements.setdefault(order.key, []).append(movement)
-        return self._set_status(order, movement.reference)
+        if order.is_reconciled and self._occurs(self._behaviour.reversal):
+            self.reversible.add(order.key)
+            schedule = (
+                self._schedule if self._rng.chance(PROMPT_REVERSAL_SHARE) else self._schedule_change
+            )
+            schedule(now, lambda at: self._reverse(order, at))
+        return self._set_status(order, movement.reference, now)
 
-    def _set_status(self, order: Order, status: str) -> str:
+    def _set_status(self, order: Order, status: str, now: int) -> str:
         if order.is_reconciled:
             self.statuses[order.key] = status
+            self._changes.setdefault(order.key, []).append((now, status))
             self._send_webhook(order)
         return status
+
+    def has_changed_outcome(self, order: Order) -> bool:
+        """Return whether an order has had more than one outcome other than `PENDING`."""
+        return sum(each != PENDING for _, each in self._changes.get(order.key, ())) > 1
+
+    def _schedule_change(self, now: int, action: Callable[[int], object]) -> None:
+        longest = CHANGE_LIFETIMES_MAX * self._behaviour.request_lifetime_ns
+        self._schedule(now + self._rng.between(1, longest), action)
 
     def _schedule(self, due_at: int, action: Callable[[int], object]) -> None:
         heapq.heappush(self._timers, (due_at, next(self._timer_numbers), action))

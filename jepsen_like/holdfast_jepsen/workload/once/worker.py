@@ -6,19 +6,34 @@ Faults hit the steps of the handler, and the requests and responses of the clien
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
+from unittest import mock
 
 import msgspec
 
 import holdfast
-from holdfast_jepsen.checker.payments import IN_DOUBT, MISMATCH, NOT_DONE
-from holdfast_jepsen.history.payments import DECLINED, PENDING, PREFIX
+from holdfast.payments import flow as payment_flow
+from holdfast_jepsen.history.payments import DECLINED, IN_DOUBT, MISMATCH, NOT_DONE, PENDING, PREFIX
 from holdfast_jepsen.units import SECOND
 from holdfast_jepsen.workload import recorder
-from holdfast_jepsen.workload.once import CONTROL, RECONCILED, UNVERIFIED
-from holdfast_jepsen.workload.once.backend import Delivery, Request, compute_request_lifetime_ns
-from holdfast_jepsen.workload.once.handlers import Declined, HandlerError, Handlers, RateLimited
+from holdfast_jepsen.workload.once import CONTROL, PAYMENT, RECONCILED, UNVERIFIED
+from holdfast_jepsen.workload.once.backend import (
+    RESEND_LIFETIMES,
+    Delivery,
+    Request,
+    compute_request_lifetime_ns,
+)
+from holdfast_jepsen.workload.once.handlers import (
+    Declined,
+    HandlerError,
+    Handlers,
+    RateLimited,
+    name_outcome,
+)
+from holdfast_jepsen.workload.once.orders import Message
+from holdfast_jepsen.workload.once.provider import LAG_LIFETIMES
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -26,7 +41,8 @@ if TYPE_CHECKING:
     from holdfast.results.reconciliation import ReconciledKey
     from holdfast_jepsen.workload.client import Client
     from holdfast_jepsen.workload.once.backend import Caller
-    from holdfast_jepsen.workload.once.orders import Message
+    from holdfast_jepsen.workload.once.handlers import PaymentHandler
+    from holdfast_jepsen.workload.parameters import WorkloadParameters
 
 INTERRUPTIONS: Final = ("cancel", "sigterm", "kill", "stall")
 FAULTS: Final = ("raise", *INTERRUPTIONS)
@@ -62,8 +78,18 @@ OLDER_THAN_LIFETIMES: Final = 0.1
 CHECK_AFTER_LIFETIMES: Final = 0.5
 REOPEN_AFTER_LIFETIMES: Final = 1.05
 """These four are multiples of the provider's request lifetime. This one exceeds it by more than the drift of the clocks."""
+LATE_REQUEST_LIFETIMES: Final = REOPEN_AFTER_LIFETIMES * (1 + LAG_LIFETIMES)
+"""The stand-in for the hour after which `payment` declines an unfound order. By then a request has arrived, and searches see it."""
+PROCESSING_LIFETIMES_MAX: Final = 1.5
+"""The `processing_max` of the `payment` handler. Some pending payments exceed it."""
 PATIENCE_LIFETIMES: Final = 12
 """The time without a finished key after which the final reconciler gives up. A request may be queued, and then pending."""
+
+
+def shorten_late_request_time(mix: WorkloadParameters) -> contextlib.AbstractContextManager[object]:
+    """Return a context in which `payment` waits for a late request as long as the provider needs, instead of an hour."""
+    seconds = LATE_REQUEST_LIFETIMES * compute_request_lifetime_ns(mix) / SECOND
+    return mock.patch.object(payment_flow, "LATE_REQUEST_SECONDS", seconds)
 
 
 class Process(Protocol):
@@ -132,8 +158,10 @@ class Worker:
             if mix.name in RECONCILED:
                 # An acquire of a dead worker may have been in flight. Its key is listed only once that hold has ended.
                 await self._client.acquire_every_key(list(mix.keys), FINAL_TTL_MS * mix.pace)
+                if mix.name == PAYMENT:
+                    await self._settle_reopened_keys(library, messages)
                 await self._reconcile_until_finished(library)
-                done = await self._list_done_keys(library)
+                done = {each.key for each in await self._list_closures(library, "done")}
                 messages[:] = [
                     each
                     for each in messages
@@ -180,6 +208,7 @@ class Worker:
         may_roll_back = message.order.is_reconciled and self._fault_rate > 0
         in_transaction = may_roll_back and self._client.options_rng.chance(TRANSACTION_SHARE)
         run = self._run_in_transaction if in_transaction else self._run_handler
+        began_at = self._client.true_time
         try:
             with self._client.lock_context(is_one_call=not in_transaction) as context:
                 handlers = self._build_handlers(library, caller, context, latency)
@@ -187,7 +216,17 @@ class Worker:
             await self._handler_step("before acknowledgement")
         except RETRYABLE_ERRORS:
             return False
-        await self._process.send(Request("acknowledge", message.order, 0, outcome, caller))
+        await self._process.send(
+            Request(
+                "acknowledge",
+                message.order,
+                0,
+                outcome,
+                caller,
+                began_at,
+                in_transaction=in_transaction,
+            )
+        )
         return True
 
     def _build_handlers(
@@ -206,6 +245,21 @@ class Worker:
             now=lambda: client.true_time,
             verifies=client.mix.name != UNVERIFIED,
         )
+
+    def _build_payment_handler(self, handlers: Handlers) -> PaymentHandler:
+        # These times are compared with the age of the first attempt, which the library gets on its own clock.
+        lifetime = self._lifetime / self._client.mix.pace
+        return handlers.build_payment_handler(
+            resend_for=RESEND_LIFETIMES * lifetime,
+            processing_max=PROCESSING_LIFETIMES_MAX * lifetime,
+        )
+
+    async def _run_payment(self, handlers: Handlers, message: Message) -> str:
+        handle = self._build_payment_handler(handlers)
+        if not message.is_webhook:
+            return name_outcome(await handle(message.order))
+        found = await handlers.library.settle(handle, message.order)
+        return NOT_DONE if isinstance(found, holdfast.NotDone) else name_outcome(found)
 
     async def _run_in_transaction(self, handlers: Handlers, message: Message) -> str:
         """Run the handler in a transaction of the application, which then commits or rolls back."""
@@ -230,6 +284,8 @@ class Worker:
         try:
             if self._client.mix.name == CONTROL:
                 return (await handlers.with_lock_and_complete(order)).reference
+            if self._client.mix.name == PAYMENT and order.is_reconciled:
+                return await self._run_payment(handlers, message)
             handle = handlers.build_once_function(
                 is_reconciled=order.is_reconciled, recoverable=order.recoverable
             )
@@ -253,6 +309,19 @@ class Worker:
             await asyncio.sleep(self._client.rng.uniform(*PASS_PAUSE_LIFETIMES) * self._lifetime)
             await self._run_cancellable(self._reconcile(library))
 
+    async def _settle_reopened_keys(
+        self, library: holdfast.AsyncClient, messages: list[Message]
+    ) -> None:
+        """Repeat each webhook whose `settle` has left a finished key pending. `reconcile` would take it only after a minute."""
+        orders = {each.order.key: each.order for each in messages}
+        webhooks = [
+            Message(orders[each.key], is_webhook=True)
+            for each in await self._list_closures(library, "pending")
+            if each.doubt is not None and (each.doubt.check_after or 0) > self._lifetime
+        ]
+        while webhooks:
+            await self._deliver_first(library, webhooks)
+
     async def _reconcile_until_finished(self, library: holdfast.AsyncClient) -> None:
         """Repeat passes until no key with kept arguments is open. The checker reports the keys that remain after the patience."""
         client = self._client
@@ -268,13 +337,16 @@ class Worker:
 
     async def _reconcile(self, library: holdfast.AsyncClient) -> holdfast.Reconciliation | None:
         """Run one pass, and return its result, or None if the cluster did not serve it."""
+        is_payment = self._client.mix.name == PAYMENT
         caller: Caller = "reconcile with rerun" if self._reruns else "reconcile"
         with self._client.lock_context(is_one_call=False) as context:
             handlers = self._build_handlers(library, caller, context, latency=0.0)
             try:
                 # The times are compared with the ages that the cluster reports, so they are not divided by the pace.
                 return await library.reconcile(
-                    handlers.build_once_function(is_reconciled=True),
+                    self._build_payment_handler(handlers)
+                    if is_payment
+                    else handlers.build_once_function(is_reconciled=True),
                     older_than=OLDER_THAN_LIFETIMES * self._lifetime,
                     reopen_after=REOPEN_AFTER_LIFETIMES * self._lifetime,
                     rerun=self._reruns,
@@ -292,10 +364,12 @@ class Worker:
             names = tuple(f"{each.__name__}:" for each in expected)
             assert report.detail.startswith(names), f"reconcile reported {report}"
 
-    async def _list_done_keys(self, library: holdfast.AsyncClient) -> set[str]:
+    async def _list_closures(
+        self, library: holdfast.AsyncClient, by: Literal["done", "pending"]
+    ) -> list[holdfast.Closure]:
         while True:
             try:
-                return {each.key async for each in library.all_closures(PREFIX, by="done")}
+                return [each async for each in library.all_closures(PREFIX, by=by)]
             except RETRYABLE_ERRORS:
                 await asyncio.sleep(self._client.mix.think_ms[0] / 1000)
 

@@ -1,0 +1,175 @@
+"""The rules of `payment`, checked on what the provider, the books and the callers saw of one order.
+
+These rules always hold:
+
+* A request follows a lookup by the same attempt that found nothing. `settle` sends none.
+* `book` runs under the locks of the order and its customer, and a caller gets an outcome only after it has been booked.
+* At the end no key is open, and the key, the ledger and the last booking agree with the provider.
+
+These rules rest on the record of the order, so they hold until the store may have lost it:
+
+* Nothing is sent after `book` or a caller has got an outcome, or past `resend_for`.
+* An order is declined as not found only if the provider has no trace of it, and none of its requests can still appear.
+* `book` gets new outcomes in their order, and no caller gets an earlier outcome than one that was reported before its call.
+* A reversal is booked as one only if the payment was booked, and as a decline only if it was not.
+
+Cluster time stands still while there is no leader. The wall time, which replaces it then, counts from the end of the first attempt.
+So `resend_for` is measured here from the next lookup, by which that attempt has ended.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from holdfast_jepsen.history.payments import (
+    DECLINED,
+    IN_DOUBT,
+    MISMATCH,
+    NOT_DONE,
+    NOT_FOUND,
+    PENDING,
+    REVERSED,
+    REVERSED_UNBOOKED,
+    Answered,
+    Booking,
+    Lookup,
+    Send,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from holdfast_jepsen.history.payments import Event
+
+UNKNOWN_RANK, PROCESSING_RANK, DECLINED_RANK, PAID_RANK, REVERSED_RANK = range(5)
+_RANKS: Final = {
+    **dict.fromkeys(("", NOT_DONE, IN_DOUBT, MISMATCH), UNKNOWN_RANK),
+    PENDING: PROCESSING_RANK,
+    **dict.fromkeys((DECLINED, NOT_FOUND), DECLINED_RANK),
+    **dict.fromkeys((REVERSED, REVERSED_UNBOOKED), REVERSED_RANK),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Story:
+    """What happened to one order of the `payment` handler. Times are nanoseconds of the harness."""
+
+    events: Sequence[Event]
+    status: str
+    """The provider's last word: `DECLINED`, `REVERSED`, a reference, or an empty string if it has no trace of the order."""
+    resend_for: float
+    """The time in which a request may be repeated. It is infinite if a fault has changed a wall clock."""
+    unseen_for: float
+    """The time after the start of an attempt in which a search may not yet see its request."""
+    is_reversed_in_ledger: bool = False
+    is_checkout: bool = False
+    """Whether the customer paid on the provider's page, so that Holdfast may first hear of the order at its reversal."""
+    records_until: float = float("inf")
+    """The time from which the store may have lost the record of the order."""
+
+
+def rank(outcome: str) -> int:
+    """Return the place of an outcome in the order in which they advance. Any other text is the reference of a payment."""
+    return _RANKS.get(outcome, PAID_RANK)
+
+
+def check(story: Story, closed: str | None, booked: int | None) -> Iterator[str]:
+    """Yield a sentence for each broken rule. `closed` is how the cluster lists the key, and `booked` the ledger's amount."""
+    yield from check_events(story)
+    yield from _check_end(story, closed, booked)
+
+
+def check_events(story: Story) -> Iterator[str]:
+    """Yield a sentence for each broken rule that does not concern the end, and so can be checked during a run."""
+    recorded = [each for each in story.events if each.at < story.records_until]
+    yield from _check_steps(story.events)
+    yield from _check_sends(story, recorded)
+    yield from _check_bookings(story, recorded)
+    yield from _check_answers(recorded)
+
+
+def _check_steps(events: Sequence[Event]) -> Iterator[str]:
+    unfound: set[int] = set()
+    committed: list[str] = []
+    for each in events:
+        match each:
+            case Lookup(found=""):
+                unfound.add(each.token)
+            case Send(is_webhook=True):
+                yield f"token {each.token} sent it under settle"
+            case Send() if each.token not in unfound:
+                yield f"token {each.token} sent it without a lookup that found nothing"
+            case Booking():
+                if not each.is_locked:
+                    yield f"book got {each.outcome} without its locks"
+                committed += [each.outcome] if each.is_committed else []
+            case Answered() if rank(each.outcome) >= DECLINED_RANK:
+                if rank(each.outcome) not in map(rank, committed):
+                    yield f"a caller got {each.outcome} before it was booked"
+
+
+def _check_sends(story: Story, events: Sequence[Event]) -> Iterator[str]:
+    sends = [each for each in events if isinstance(each, Send)]
+    for send in sends:
+        for each in events:
+            match each:
+                case Booking() if each.token < send.token:
+                    yield f"token {send.token} sent it after book had got {each.outcome}"
+                    break
+                case Answered() if each.at < send.began_at and rank(each.outcome) > UNKNOWN_RANK:
+                    yield f"token {send.token} sent it after a caller had got {each.outcome}"
+                    break
+        lookups = [it.at for it in events if isinstance(it, Lookup) and it.token > sends[0].token]
+        if lookups and send.decided_at > lookups[0] + story.resend_for:
+            yield f"token {send.token} sent it past resend_for"
+
+
+def _check_bookings(story: Story, events: Sequence[Event]) -> Iterator[str]:
+    sends = [each for each in events if isinstance(each, Send)]
+    finished = [it for it in events if isinstance(it, Answered) and not it.in_transaction]
+    passed: list[Booking] = []
+    for each in sorted((it for it in events if isinstance(it, Booking)), key=lambda it: it.token):
+        outcome, place = each.outcome, rank(each.outcome)
+        is_new = all(outcome != it.outcome for it in passed)
+        # After a failure, `book` gets all the outcomes of an open key again, from the first.
+        later = [it.outcome for it in passed if rank(it.outcome) > place and (is_new or it.token == each.token)]  # fmt: skip
+        later += [it.outcome for it in finished if rank(it.outcome) > place and it.at < each.began_at]  # fmt: skip
+        if later:
+            yield f"book got {outcome} after {later[0]}"
+        paid = [it for it in passed if rank(it.outcome) == PAID_RANK]
+        if outcome == REVERSED and not paid and not story.is_checkout:
+            yield "book got a reversal of a payment that it never got"
+        if outcome == REVERSED_UNBOOKED and paid:
+            yield "book got a reversal as a decline, although it had got the payment"
+        if outcome == NOT_FOUND and is_new:
+            if any(each.began_at < it.began_at + story.unseen_for for it in sends):
+                yield "it was declined as not found while a request could still appear"
+            if each.is_known_to_provider:
+                yield "it was declined as not found, but the provider has it"
+        passed.append(each)
+
+
+def _check_answers(events: Sequence[Event]) -> Iterator[str]:
+    answers = [each for each in events if isinstance(each, Answered)]
+    for each in answers:
+        earlier = [it.outcome for it in answers if it.at < each.began_at]
+        if rank(furthest := max(earlier, key=rank, default="")) > rank(each.outcome):
+            yield f"a caller got {each.outcome} after another had got {furthest}"
+
+
+def _check_end(story: Story, closed: str | None, booked: int | None) -> Iterator[str]:
+    if closed in ("in_doubt", PENDING):
+        yield f"it stayed {closed.replace('_', ' ')} although the provider answers again"
+        return
+    status = story.status or (NOT_FOUND if closed else "")
+    shown = story.status or "no trace of it"
+    is_paid = rank(status) == PAID_RANK
+    if closed != ("done" if is_paid else DECLINED if status else None):
+        yield f"the provider has {shown}, but its key is {closed or 'free'}"
+    committed = [it.outcome for it in story.events if isinstance(it, Booking) and it.is_committed]
+    last = committed[-1] if committed else ""
+    if rank(last) != rank(status) or (last != status and (is_paid or not story.status)):
+        yield f"the provider has {shown}, but the last booking is {last or 'missing'}"
+    if is_paid != (booked is not None and not story.is_reversed_in_ledger):
+        yield f"the provider has {shown}, but the ledger {'lacks' if is_paid else 'has'} the money"

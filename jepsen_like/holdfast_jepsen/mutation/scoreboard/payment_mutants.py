@@ -1,0 +1,134 @@
+"""Deliberate bugs (mutants) in `payment` and in the lock table's records of payments.
+
+The audit of the provider's books must detect each, without help from the reference model of the lock table.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from holdfast.flows import Complete, Mark
+from holdfast.payments.flow import PaymentCall
+from holdfast.payments.outcomes import Paid
+from holdfast.payments.progress import Progress
+from holdfast.table import attempts, table
+from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
+from holdfast_jepsen.workload.once.handlers import HandlerError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.flows import Flow
+    from holdfast.payments.progress import Decision
+
+_DAY_MS: Final = 86_400_000
+
+_advance = Progress.advance
+_find = PaymentCall._find
+_finish = PaymentCall._finish
+_handle_unfound = PaymentCall._handle_unfound
+_take_key = PaymentCall.take_key
+_inherit_closed_key = table.inherit_closed_key  # type: ignore[attr-defined]
+
+
+def _without_marks(method: Callable[..., Flow]) -> Callable[..., Flow]:
+    """Return a method of `PaymentCall` that yields only marks, as a flow that omits them."""
+
+    def run(*args: Any) -> Flow:
+        yield from ()
+        flow = method(*args)
+        try:
+            while True:
+                assert isinstance(next(flow), Mark)
+        except StopIteration as end:
+            return end.value
+
+    return run
+
+
+def _find_only_after_attempt(call: PaymentCall) -> Flow:
+    is_first_send = call.hold.response.recovering is None and not call.options.lookup
+    return None if is_first_send else (yield from _find(call))
+
+
+def _give_up_at_once(call: PaymentCall, *args: Any) -> Flow:
+    call.hold.response = call.hold.response._replace(doubt_age_ms=_DAY_MS)
+    return _handle_unfound(call, *args)
+
+
+def _complete_and_then_book(call: PaymentCall, progress: Progress) -> Flow:
+    yield Complete(progress.encode_result(), call.function.retain_ms)
+    for each in progress.unbooked:
+        yield call.function.build_book_call(call._body.args, call._body.kwargs, each)
+    return progress.outcome
+
+
+def _finish_despite_failure(call: PaymentCall, progress: Progress) -> Flow:
+    try:
+        return (yield from _finish(call, progress))
+    except HandlerError:
+        return (yield from _finish(call, replace(progress, unbooked=())))
+
+
+def _take_key_unless_done(call: PaymentCall) -> Flow:
+    call.options = replace(call.options, reopen=False)
+    return _take_key(call)
+
+
+def _always_allow_sending(call: PaymentCall, may_send: bool, *args: Any) -> Flow:
+    return _handle_unfound(call, True, *args)
+
+
+def _follow_every_change(progress: Progress, found: Decision, **history: bool) -> Progress:
+    advanced = _advance(progress, found, **history)
+    is_ignored = advanced == progress and type(found) is not type(progress.outcome)
+    return Progress(found, (*progress.unbooked, found)) if is_ignored else advanced
+
+
+def _advance_without_history(progress: Progress, found: Decision, **_: bool) -> Progress:
+    return _advance(progress, found, has_whole_history=False)
+
+
+def _forget_unfinished_booking(progress: Progress, found: Decision, **history: bool) -> Progress:
+    is_paid_unbooked = isinstance(progress.outcome, Paid) and progress.unbooked
+    is_news = _advance(progress, found, **history) != progress
+    return _advance(Progress() if is_paid_unbooked and is_news else progress, found, **history)
+
+
+def _reopen_as_plain_doubt(state: Any, hold: Any, attempt: Any, closure: Any) -> None:
+    _inherit_closed_key(state, hold, attempt, closure)
+    if hold.reopened is not None:
+        hold.doubt.details = msgspec.structs.replace(hold.doubt.details, check_at_ms=None)
+
+
+PAYMENT_MUTANTS: Final = (
+    AttributeMutant("first-send-unchecked", "the first request is sent without a lookup",
+           PaymentCall, "_find", _find_only_after_attempt),
+    AttributeMutant("resends-for-ever", "resend_for counts from the last send",
+           attempts, "measure_first_age", lambda state, details: state.cluster_time_ms - details.body_ended_ms),
+    AttributeMutant("not-found-early", "an unfound payment is declined without the wait for a late request",
+           PaymentCall, "_handle_unfound", _give_up_at_once),
+    AttributeMutant("book-before-record", "an outcome is not recorded before book runs",
+           PaymentCall, "_record", _without_marks(PaymentCall._record)),
+    AttributeMutant("processing-unrecorded", "Processing leaves an ordinary doubt",
+           PaymentCall, "_keep_processing", _without_marks(PaymentCall._keep_processing)),
+    AttributeMutant("done-before-book", "the key is done before book runs",
+           PaymentCall, "_finish", _complete_and_then_book),
+    AttributeMutant("failed-book-ignored", "the key is done although book has failed",
+           PaymentCall, "_finish", _finish_despite_failure),
+    AttributeMutant("outcome-goes-back", "a lagging lookup replaces a later outcome",
+           Progress, "advance", _follow_every_change),
+    AttributeMutant("reverses-unbooked", "the reversal of an unbooked payment is booked as a reversal",
+           Progress, "advance", _advance_without_history),
+    AttributeMutant("declines-booked", "a reversal is booked as a decline although book may have committed the payment",
+           Progress, "advance", _forget_unfinished_booking),
+    AttributeMutant("settle-keeps-finished", "settle does not look at a finished key",
+           PaymentCall, "take_key", _take_key_unless_done),
+    AttributeMutant("settle-sends", "settle sends a payment that it does not find",
+           PaymentCall, "_handle_unfound", _always_allow_sending),
+    AttributeMutant("reopened-not-pending", "a key that settle reopens is an ordinary doubt",
+           table, "inherit_closed_key", _reopen_as_plain_doubt),
+)  # fmt: skip

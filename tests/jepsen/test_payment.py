@@ -1,0 +1,237 @@
+"""Payments through `payment` agree with a provider whose outcomes change; its mutants do not."""
+
+from __future__ import annotations
+
+import math
+import re
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from holdfast_jepsen.checker import payment_outcomes, payments
+from holdfast_jepsen.checker.payment_outcomes import Story
+from holdfast_jepsen.history.payments import (
+    COLLECT,
+    DECLINED,
+    IN_DOUBT,
+    NOT_DONE,
+    NOT_FOUND,
+    PENDING,
+    REVERSED,
+    REVERSED_UNBOOKED,
+    Answered,
+    Booking,
+    Lookup,
+    Movement,
+    Order,
+    Send,
+)
+from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
+from holdfast_jepsen.mutation.scoreboard.payment_mutants import PAYMENT_MUTANTS
+from holdfast_jepsen.rng import Rng
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.reach.payments import CHANGING_PAYMENTS, SCENARIOS
+from holdfast_jepsen.sim.run import run
+from holdfast_jepsen.units import SECOND
+from holdfast_jepsen.workload.once.backend import LOSSES
+from holdfast_jepsen.workload.once.provider import TIMEOUT, Behaviour, Provider
+
+if TYPE_CHECKING:
+    from holdfast_jepsen.history.payments import Event
+    from holdfast_jepsen.sim.cluster import Cluster
+
+pytestmark = pytest.mark.timeout(300)
+LIFETIME, RESEND_FOR = 100, 150
+ORDER = Order("p1", COLLECT, "k0", 900, recoverable=True, is_reconciled=True)
+PAID = "psp-1"
+RELIABLE = Behaviour(
+    (0,), 0.0, 0.0, 0.0, LIFETIME, queued=0.0, rate_limit=0.0, outage=0.0, pending=0.0
+)
+
+
+def send(at: int) -> list[Event]:
+    """Return the lookup and the request of an attempt. In these stories, the token of an attempt is the time of its start."""
+    return [Lookup(at, at, ""), Send(at + 1, at, at, at)]
+
+
+def book(at: int, *outcomes: str, **fields: bool) -> list[Event]:
+    return [Booking(at + 1, at, at, each, **fields) for each in outcomes]
+
+
+def answer(at: int, outcome: str, *, in_transaction: bool = False) -> list[Event]:
+    return [Answered(at + 2, at, outcome, in_transaction)]
+
+
+def check(
+    events: list[Event], status: str, closed: str | None, booked: int | None, **fields: Any
+) -> list[str]:
+    story = replace(Story(events, status, RESEND_FOR, LIFETIME), **fields)
+    return list(payment_outcomes.check(story, closed, booked))
+
+
+DECLINE_THEN_PAYMENT = send(0) + book(10, DECLINED) + book(20, PAID)
+
+
+@pytest.mark.parametrize(
+    ("events", "end", "fields"),
+    [
+        (answer(0, NOT_DONE), ("", None, None), {}),
+        (send(0) + send(10) + send(160) + answer(200, IN_DOUBT) + book(260, NOT_FOUND), ("", DECLINED, None), {}),
+        (send(0) + answer(0, PENDING) + book(10, PAID) + answer(10, PAID), (PAID, "done", 900), {}),
+        (DECLINE_THEN_PAYMENT + answer(20, PAID, in_transaction=True) + book(30, DECLINED, PAID), (PAID, "done", 900), {}),
+        (DECLINE_THEN_PAYMENT + book(30, REVERSED), (REVERSED, DECLINED, 900), {"is_reversed_in_ledger": True}),
+        (send(0) + book(10, REVERSED_UNBOOKED) + answer(10, REVERSED), (REVERSED, DECLINED, None), {}),
+        (book(10, REVERSED), (REVERSED, DECLINED, None), {"is_checkout": True}),
+        (send(0) + book(200, NOT_FOUND) + send(900) + book(900, PAID), (PAID, "done", 900), {"records_until": 800}),
+    ],
+)  # fmt: skip
+def test_checker_accepts_outcomes_that_advance_and_bookings_that_repeat(
+    events: list[Event], end: tuple[str, str | None, int | None], fields: dict[str, Any]
+) -> None:
+    assert check(events, *end, **fields) == []
+
+
+@pytest.mark.parametrize(
+    ("events", "violation"),
+    [
+        ([Send(1, 0, 0, 0)], "sent it without a lookup"),
+        ([Lookup(0, 0, PENDING), Send(1, 0, 0, 0)], "sent it without a lookup"),
+        ([Lookup(0, 0, ""), Send(1, 0, 0, 0, is_webhook=True)], "sent it under settle"),
+        (send(0) + send(10) + send(161), "sent it past resend_for"),
+        (send(0) + book(0, PAID, is_committed=False) + send(10), "sent it after book had got psp-1"),
+        (send(0) + answer(0, PENDING) + send(10), "sent it after a caller had got pending"),
+        (book(0, PAID, is_locked=False), "without its locks"),
+        (book(0, PAID, is_committed=False) + answer(0, PAID), "got psp-1 before it was booked"),
+        (book(0, DECLINED) + answer(10, PAID) + book(20, PAID), "got psp-1 before it was booked"),
+        (book(0, PAID) + book(10, DECLINED), "book got declined after psp-1"),
+        (DECLINE_THEN_PAYMENT + book(30, PAID, DECLINED), "book got declined after psp-1"),
+        (DECLINE_THEN_PAYMENT + answer(20, PAID) + book(30, DECLINED), "book got declined after psp-1"),
+        (book(0, DECLINED, REVERSED), "a reversal of a payment that it never got"),
+        (book(0, PAID) + book(10, REVERSED_UNBOOKED), "as a decline, although it had got the payment"),
+        (send(0) + book(99, NOT_FOUND), "while a request could still appear"),
+        (book(0, NOT_FOUND, is_known_to_provider=True), "not found, but the provider has it"),
+        (book(0, PAID) + answer(0, PAID) + answer(10, PENDING), "got pending after another had got psp-1"),
+    ],
+)  # fmt: skip
+def test_checker_reports_each_forbidden_step(events: list[Event], violation: str) -> None:
+    story = Story(events, "", RESEND_FOR, LIFETIME)
+    assert violation in "\n".join(payment_outcomes.check_events(story))
+
+
+@pytest.mark.parametrize(
+    ("last", "end", "violation"),
+    [
+        (PAID, (PAID, "in_doubt", 900), "stayed in doubt"),
+        (PAID, (PAID, PENDING, 900), "stayed pending"),
+        (PAID, (PAID, None, 900), "but its key is free"),
+        (PAID, (PAID, "done", None), "the ledger lacks the money"),
+        (PAID, ("psp-2", "done", 900), "the last booking is psp-1"),
+        (PAID, (REVERSED, "done", 900), "but its key is done"),
+        (REVERSED, (REVERSED, DECLINED, 900), "the ledger has the money"),
+        (DECLINED, (PAID, "done", 900), "the last booking is declined"),
+        (DECLINED, ("", DECLINED, None), "no trace of it, but the last booking is declined"),
+    ],
+)
+def test_checker_reports_books_that_disagree_with_the_provider_at_the_end(
+    last: str, end: tuple[str, str | None, int | None], violation: str
+) -> None:
+    assert violation in "\n".join(check(book(0, last), *end))
+
+
+def test_audit_of_a_payment_reports_a_second_movement_and_the_rules_of_its_story() -> None:
+    story = Story(book(0, PAID, is_locked=False), PAID, RESEND_FOR, LIFETIME)
+    movements = [Movement(PAID, 900, 1), Movement("psp-2", 900, 2)]
+    evidence = payments.Evidence(ORDER, movements, {"key"}, 900, "done", [PAID], story=story)
+    assert payments.check([evidence]).violations == [
+        f"{ORDER.key}: the provider moved the money 2 times, under tokens [1, 2]",
+        f"{ORDER.key}: book got psp-1 without its locks",
+    ]
+
+
+@pytest.mark.parametrize(("is_healed", "status"), [(False, REVERSED), (True, DECLINED)])
+def test_provider_pays_a_declined_order_and_reverses_it_unless_it_is_healed(
+    is_healed: bool, status: str
+) -> None:
+    provider = Provider(replace(RELIABLE, decline=1.0, authentication=1.0, reversal=1.0), Rng(0))
+    assert provider.execute(ORDER, "key", 1, now=0) == DECLINED
+    if is_healed:
+        provider.heal()
+    provider.advance(math.inf)
+    assert provider.search(ORDER, 2) == status
+    assert bool(provider.movements) == provider.has_changed_outcome(ORDER) == (not is_healed)
+
+
+def test_lagging_search_finds_a_payment_only_after_a_request_lifetime() -> None:
+    provider = Provider(replace(RELIABLE, lag=1.0), Rng(0))
+    assert provider.execute(ORDER, "key", 1, now=0) == PAID
+    assert [provider.search(ORDER, 2, now) for now in (LIFETIME - 1, LIFETIME)] == ["", PAID]
+
+
+def test_provider_loses_the_requests_of_an_unreachable_order_until_it_is_healed() -> None:
+    provider = Provider(replace(RELIABLE, unreachable=1.0), Rng(0))
+    assert (provider.execute(ORDER, "key", 1, now=0), provider.knows(ORDER)) == (TIMEOUT, False)
+    provider.heal()
+    assert (provider.execute(ORDER, "key", 2, now=1), provider.knows(ORDER)) == (PAID, True)
+
+
+@pytest.mark.slow
+def test_payments_agree_with_the_provider_after_an_older_backup_is_restored() -> None:
+    """The default seeds run the scenario without a restore (`test_reach.py`)."""
+    run_options = replace(
+        SCENARIOS[CHANGING_PAYMENTS],
+        plan=(),
+        parameters=lambda drawn, _: replace(drawn, clients=3),
+        model_checked_share=1.0,
+        older_backup_share=1.0,
+    )
+    outcome = run(1, run_options=run_options, fault_seconds=3.0)
+    assert outcome.verdict == "valid", outcome.reasons
+    assert {LOSSES, "reversals", "declines that succeeded"} <= outcome.payments.keys()
+
+
+VIOLATIONS = {
+    "first-send-unchecked": "sent it without a lookup",
+    "resends-for-ever": "sent it past resend_for",
+    "not-found-early": "it was declined as not found",
+    "book-before-record": "after book had got|although it had got the payment",
+    "processing-unrecorded": "had got pending",
+    "done-before-book": "without its locks",
+    "failed-book-ignored": "before it was booked",
+    "outcome-goes-back": "book got (declined|psp-[0-9]+) after",
+    "reverses-unbooked": "a reversal of a payment that it never got",
+    "declines-booked": "as a decline, although it had got the payment",
+    "settle-keeps-finished": "but the last booking is",
+    "settle-sends": "sent it under settle",
+    "reopened-not-pending": "had got|a recorded outcome is not pending",
+}
+"""By mutant: a pattern for the violation that it must cause."""
+
+
+def run_mutant(name: str, seed: int, fault_seconds: float) -> list[str]:
+    """Return the violations of one run of a mutant's scenario, which ends as soon as it shows the expected one."""
+
+    def check_every_second(cluster: Cluster, rng: Rng) -> None:
+        assert cluster.payments is not None
+        backend = cluster.payments.backend
+        for order in backend.queue.orders.values():
+            for found in payment_outcomes.check_events(backend.build_story(order)):
+                assert not re.search(VIOLATIONS[name], found), found
+        cluster.world.after(SECOND * cluster.world.pace, check_every_second, cluster, rng)
+
+    scenario = replace(SCENARIOS[CHANGING_PAYMENTS], on_start=check_every_second)
+    run_options = RunOptions(around=BY_NAME[name].run_options().around).with_scenario(scenario)
+    return run(seed, run_options=run_options, fault_seconds=fault_seconds).reasons
+
+
+def test_every_mutant_of_payment_has_an_expected_violation() -> None:
+    assert VIOLATIONS.keys() == {each.name for each in PAYMENT_MUTANTS}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", VIOLATIONS)
+def test_payment_checker_detects_mutant_in_its_first_seed(name: str) -> None:
+    """There is no search for a seed, so this fails if the workload comes to expose a mutant only rarely."""
+    # Only the final audit sees a finished key that has missed an outcome.
+    reasons = run_mutant(name, 0, fault_seconds=3.0 if name == "settle-keeps-finished" else 20.0)
+    assert re.search(VIOLATIONS[name], "\n".join(reasons)), reasons
