@@ -237,6 +237,25 @@ def test_reversal_is_a_decline_only_if_the_payment_was_certainly_never_booked(
     assert (site.settle(), site.shop.booked) == (Reversed("bounced"), booked)
 
 
+def test_new_payment_after_a_reversal_is_reported_and_a_lagging_one_is_not(site):
+    site.call()
+    for status, state in ((Reversed(), "declined"), (PAID, "declined"), (Paid("ch_2"), "in_doubt")):
+        site.shop.status = status
+        assert (site.settle(), site.closed.by) == (Reversed(), state)
+    assert (site.reconcile(older_than=0), site.shop.booked) == (["review"], [PAID, Reversed()])
+
+
+def test_likely_mistakes_are_logged_or_warned_of(site, caplog):
+    site.options = {"resend_for": timedelta(23)}
+    with pytest.warns(RuntimeWarning, match="NOT_DONE is true"):
+        assert site.settle()
+    assert "sends again for 23 days" in caplog.text
+    site.call()
+    site.shop.status = Declined("failed")
+    assert site.settle() == PAID
+    assert "let find return Reversed" in caplog.text
+
+
 def test_history_shows_the_decline_and_the_payment(site):
     site.shop.responses = [Declined("authenticate")]
     site.call()

@@ -330,6 +330,7 @@ reopened | reopened after waiting | result restored | result expired while reope
 reopened key left with news | reopened key left without news | complete repeated after a reopening
 granted with a note | granted with an empty note | granted with a first age | granted a doubt in a period
 note refused | empty note removed | lookup refused a key with a note | payment outlasted an outage
+an operator's result awaits its booking
 import replaced a note | imported other_attempt | no room for arguments | limit done_max | limit in_doubt_max
 period after a restore | store attached late | restored beside a store
 """

@@ -27,6 +27,7 @@ from holdfast.errors import (
 from holdfast.flows import Acquire, Call, Complete, Mark
 from holdfast.once import commits
 from holdfast.once.serialization.results import CONVERSION_ERRORS
+from holdfast.runtime.mistakes import warn_at_caller
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -54,6 +55,12 @@ class NotDone(enum.Enum):
     """The type of `NOT_DONE`, for the return annotation of a `recover` function."""
 
     NOT_DONE = enum.auto()
+
+    def __bool__(self) -> bool:
+        warn_at_caller(
+            "NOT_DONE is true, although it means that nothing was found; write `is holdfast.NOT_DONE`"
+        )
+        return True
 
 
 NOT_DONE: Final = NotDone.NOT_DONE
@@ -244,6 +251,8 @@ class OnceCall:
             raise
         # A slow `recover` may have outlived the lease, and another worker may have run the body since.
         self.hold.raise_if_lost()
+        if found is NOT_DONE:
+            return found
         if not found and function.codec.encode_json_if_lossless(found) is None:
             raise TypeError(
                 f"recover returned {found!r}, which {function.name} cannot return, so {self.keys[0]!r} is not settled; "

@@ -253,6 +253,13 @@ class PaymentCall(OnceCall):
         advanced = progress.advance(found, has_whole_history=is_first_send or is_tracked)
         if advanced != progress:
             yield Mark("pending", 0, advanced.encode_note())
+        elif isinstance(progress.outcome, Paid) and isinstance(found, Declined):
+            log.warning(
+                "%r stays %r, although find reports %r; if the money has come back, let find return Reversed",
+                self.keys[0],
+                progress.outcome,
+                found,
+            )
         return advanced
 
     def _finish(self, progress: Progress) -> Flow:

@@ -28,6 +28,9 @@ log: Final = logging.getLogger("holdfast")
 PROCESSING_MAX_SECONDS: Final = 21 * DAY
 """Default limit on processing. A SEPA debit, the slowest usual method, is decided within 14 business days."""
 
+RESEND_FOR_PLAUSIBLE_MAX_SECONDS: Final = 7 * DAY
+"""A longer `resend_for` is logged, because it is probably in the wrong unit, like `timedelta(23)`."""
+
 _OUTCOME: Final = object()
 """Stands for the outcome among the arguments of `book`, while they are checked."""
 
@@ -80,6 +83,13 @@ class PaymentFunction(OnceFunction):
             log.warning(
                 "%s has find=None, so it never sends again, and a person settles each doubt; write resend_for=0",
                 self.name,
+            )
+        if self.resend_for > RESEND_FOR_PLAUSIBLE_MAX_SECONDS:
+            log.warning(
+                "%s sends again for %g days, which charges twice unless the provider keeps idempotency keys for that long; "
+                "most keep them for a day, as in resend_for=timedelta(hours=23)",
+                self.name,
+                self.resend_for / DAY,
             )
         self._check_callback("book", book, _OUTCOME)
         if "celery" in sys.modules:  # a task may return the outcome

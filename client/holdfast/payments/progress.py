@@ -36,13 +36,21 @@ class Progress:
         outcome: The furthest outcome, or None while the payment is unknown or processing.
         unbooked: What `book` must still get, in order.
         second_reference: Another reference that the provider has reported as paid. It keeps the key open for a person.
+        reversed_reference: The reference under which a reversed payment was paid, if that was recorded.
         foreign_result: The result with which `once` or an operator has finished the key. It may not be a reference at all.
     """
 
     outcome: Decision | None = None
     unbooked: tuple[Decision, ...] = ()
     second_reference: str | None = None
+    reversed_reference: str | None = None
     foreign_result: str | None = None
+
+    @property
+    def _reference(self) -> str | None:
+        """The provider's reference of the payment, if it is known."""
+        is_own = isinstance(self.outcome, Paid) and self.foreign_result is None
+        return cast("Paid", self.outcome).reference if is_own else self.reversed_reference
 
     def advance(self, found: Decision, *, has_whole_history: bool) -> Progress:
         """Return the state after the provider has reported `found`.
@@ -50,16 +58,14 @@ class Progress:
         Without the whole history, as after the record has expired, a payment may have been booked although this does not say so.
         """
         known = self.outcome
-        if isinstance(known, Paid) and isinstance(found, Paid):
-            is_second = found != known and self.foreign_result is None
-            second = self.second_reference or (found.reference if is_second else None)
-            return replace(self, second_reference=second)
+        if isinstance(found, Paid) and self._reference not in (None, found.reference):
+            return replace(self, second_reference=self.second_reference or found.reference)
         if known is not None and _IN_ORDER.index(type(found)) <= _IN_ORDER.index(type(known)):
             return self
         booked_as = found
         if isinstance(found, Reversed) and has_whole_history and not isinstance(known, Paid):
             booked_as = Declined(found.reason)
-        return Progress(found, (*self.unbooked, booked_as), self.second_reference)
+        return Progress(found, (*self.unbooked, booked_as), self.second_reference, self._reference)
 
     def encode_note(self) -> str:
         """Return the note that records this state in the open key."""
@@ -69,6 +75,8 @@ class Progress:
         }
         if self.second_reference is not None:
             content["second_reference"] = self.second_reference
+        if self.reversed_reference is not None:
+            content["reference"] = self.reversed_reference
         return _to_json({_TAG: [_NOTE_TAG, content]})
 
     def encode_result(self) -> str:
@@ -76,8 +84,12 @@ class Progress:
         if self.foreign_result is not None:
             return self.foreign_result
         name, text = _to_pair(cast("Decision", self.outcome))
-        is_paid = isinstance(self.outcome, Paid)
-        return _to_json({_TAG: text if is_paid else ["$error", name, {"message": text}]})
+        if isinstance(self.outcome, Paid):
+            return _to_json({_TAG: text})
+        details = {"message": text}
+        if self.reversed_reference is not None:
+            details["reference"] = self.reversed_reference
+        return _to_json({_TAG: ["$error", name, details]})
 
 
 def decode_note(note: str | None) -> Progress:
@@ -97,25 +109,24 @@ def decode_note(note: str | None) -> Progress:
         outcome, *unbooked = (
             _BY_NAME[name](text) for name, text in (content["outcome"], *content["unbooked"])
         )
-        return Progress(outcome, tuple(unbooked), content.get("second_reference"))
+        references = content.get("second_reference"), content.get("reference")
+        return Progress(outcome, tuple(unbooked), *references)
     except (LookupError, TypeError) as error:
         raise ValueError(f"{type(error).__name__}: {error}") from error
 
 
 def _decode_finished(result: str) -> Progress:
     progress = Progress(decode_result(result))
+    match _parse_result(result):
+        case ["$error", "Reversed", {"reference": str(reference)}]:
+            progress = replace(progress, reversed_reference=reference)
     is_own = progress.encode_result() == result
     return progress if is_own else replace(progress, foreign_result=result)
 
 
 def decode_result(result: str) -> Decision:
     """Return the outcome of a finished key. Any result of `once` or an operator is paid, and any final error is declined."""
-    try:
-        value: Any = json.loads(result)
-    except (ValueError, RecursionError):  # an operator may store any text
-        value = result
-    if isinstance(value, dict) and value.keys() == {_TAG}:
-        value = value[_TAG]
+    value = _parse_result(result)
     if (name := wire.stored_error_name(result)) is not None:
         kind = Reversed if name == Reversed.__name__ else Declined
         match value:
@@ -125,6 +136,14 @@ def decode_result(result: str) -> Decision:
     with contextlib.suppress(ValueError):
         return Paid(value if isinstance(value, str) else result)
     return Paid(_NO_REFERENCE)
+
+
+def _parse_result(result: str) -> Any:
+    try:
+        value = json.loads(result)
+    except (ValueError, RecursionError):  # an operator may store any text
+        return result
+    return value[_TAG] if isinstance(value, dict) and value.keys() == {_TAG} else value
 
 
 def _to_pair(outcome: Decision) -> tuple[str, str]:

@@ -112,7 +112,7 @@ def measure_first_age(state: Moment, details: DoubtDetails) -> int | None:
     """
     if details.ended_wall_ms is None:
         return None
-    wall_age_ms = (state.wall_ms or 0) - details.ended_wall_ms
+    wall_age_ms = (state.wall_ms or 0) - details.ended_wall_ms + details.held_ms
     return max(0, state.cluster_time_ms - read_first_time(details), wall_age_ms)
 
 
@@ -176,8 +176,9 @@ def describe_hold_end(state: Moment, hold: Hold) -> DoubtDetails | None:
         return details
     # Cluster time stands still during an outage, and an attempt that is running then ends only afterwards.
     wall_held_ms = (state.wall_ms or 0) - (hold.granted_wall_ms or 0)
-    began_ms = min(hold.granted_ms, state.cluster_time_ms - wall_held_ms)
-    return replace(details, began_ms=began_ms, note=hold.note or "")
+    held_ms = max(state.cluster_time_ms - hold.granted_ms, wall_held_ms)
+    began_ms = state.cluster_time_ms - held_ms
+    return replace(details, began_ms=began_ms, note=hold.note or "", held_ms=held_ms)
 
 
 def _add_later_attempt(

@@ -76,6 +76,7 @@ class DoubtDetails(ImmutableRecord, frozen=True, gc=False):
 
     `is_imported`: the doubt came from another store, and in this one no body has run for its key and no note was left.
     `began_ms`: the grant of the payment's attempt that began the doubt, moved back by any outage during that attempt.
+    `held_ms`: the time from then to `ended_wall_ms`.
     """
 
     body_ended_ms: int
@@ -92,6 +93,7 @@ class DoubtDetails(ImmutableRecord, frozen=True, gc=False):
     is_imported: bool = False
     began_ms: int | None = None
     note: str | None = None
+    held_ms: int = 0
 
 
 class VerificationPeriod(ImmutableRecord, frozen=True, gc=False):

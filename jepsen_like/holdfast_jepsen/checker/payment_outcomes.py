@@ -12,9 +12,6 @@ These rules rest on the record of the order, so they hold until the store may ha
 * An order is declined as not found only if the provider has no trace of it, and none of its requests can still appear.
 * `book` gets new outcomes in their order, and no caller gets an earlier outcome than one that was reported before its call.
 * A reversal is booked as one only if the payment was booked, and as a decline only if it was not.
-
-Cluster time stands still while there is no leader. The wall time, which replaces it then, counts from the end of the first attempt.
-So `resend_for` is measured here from the next lookup, by which that attempt has ended.
 """
 
 from __future__ import annotations
@@ -120,8 +117,7 @@ def _check_sends(story: Story, events: Sequence[Event]) -> Iterator[str]:
                 case Answered() if each.at < send.began_at and rank(each.outcome) > UNKNOWN_RANK:
                     yield f"token {send.token} sent it after a caller had got {each.outcome}"
                     break
-        lookups = [it.at for it in events if isinstance(it, Lookup) and it.token > sends[0].token]
-        if lookups and send.decided_at > lookups[0] + story.resend_for:
+        if send.decided_at > sends[0].at + story.resend_for:
             yield f"token {send.token} sent it past resend_for"
 
 

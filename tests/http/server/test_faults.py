@@ -11,6 +11,7 @@ import pytest
 import structlog.testing
 import yaml
 
+from holdfast.once.heartbeat import Heartbeat, ReconcilerSummary
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import Metrics, read_openapi_document, start_http
 
@@ -113,6 +114,8 @@ async def test_documented_metrics_match_exported_metrics(serve, node):
     text = (await caller.get("/metrics")).raw.decode()
     shown = set(re.findall(r"^# TYPE holdfast_(\w+) (?!unknown)", text, re.MULTILINE))
     shown = {name for name in shown if not name.endswith("_created")}
+    gauges = ReconcilerSummary([Heartbeat("{}", 0)]).list_gauges()  # one needs a heartbeat
+    shown |= {name.removeprefix("holdfast_") for name, _, _ in gauges}
     described = yaml.safe_load(read_openapi_document())["paths"]["/metrics"]["get"]["description"]
     [page] = re.findall(r"docs/\S+\.md", described)
     listed = (

@@ -38,7 +38,7 @@ _TRANSIENT_ERRORS: Final = (
 
 
 @click.command(
-    short_help="Finish the keys in doubt of `once` functions.",
+    short_help="Finish the keys in doubt of `payment` and `once`.",
     context_settings={"show_default": True},
 )
 @click.argument("targets", metavar="MODULE[:NAME]...", nargs=-1, required=True)
@@ -86,7 +86,7 @@ _TRANSIENT_ERRORS: Final = (
 def reconcile(
     targets: tuple[str, ...], is_single: bool, every: float, as_json: bool, **options: Any
 ) -> None:
-    """Run `recover` for the keys in doubt of the `once` functions and Celery tasks in each MODULE, until stopped.
+    """Finish the open keys of the `payment` handlers, `once` functions and Celery tasks in each MODULE, until stopped.
 
     Modules are imported from the current directory, and each function uses its own client. For Django, set
     DJANGO_SETTINGS_MODULE. SIGTERM or Ctrl-C lets the running lookups finish.

@@ -125,6 +125,9 @@ def resolve(
         --result '{"charge": "ch_1"}'
       holdfast resolve --from doubt.xlsx --reason outage --operator ops
 
+    For a `payment`, the result is the provider's reference (with --from, pass --text), and the handler then books it. A key that
+    already has a recorded outcome is closed without `book`, so correct your books first.
+
     In the list of --from, the column `decision` is done, declined, reopen, reopen-new-key or empty. `result` has the result or the
     error class, and `note` is added to the reason. The command checks every row, shows a preview, and needs a confirmation or
     --yes. It skips keys that have changed since the export, never replaces a result, and is safe to repeat.

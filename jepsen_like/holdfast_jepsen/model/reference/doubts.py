@@ -43,7 +43,7 @@ def measure_first_age(closure: ModelClosure, now: int, wall: int) -> int | None:
     first = closure.ends[0]
     if first.wall is None:
         return None
-    return max(0, now - find_first_time(closure, now), wall - first.wall)
+    return max(0, now - find_first_time(closure, now), wall - first.wall + first.held)
 
 
 def find_first_time(closure: ModelClosure, now: int) -> int:

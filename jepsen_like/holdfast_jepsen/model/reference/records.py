@@ -100,6 +100,7 @@ class ModelHoldEnd(NamedTuple):
     is_imported: bool = False
     is_payment: bool = False
     began: int | None = None
+    held: int = 0
     note: str | None = None
 
 

@@ -637,6 +637,7 @@ class Table:
             check_at=hold.check_at,
             is_payment=doubts.is_payment(hold),
             began=self.now - held_ms if doubts.is_payment(hold) else None,
+            held=held_ms if doubts.is_payment(hold) else 0,
             note=hold.note,
         )
 
