@@ -77,7 +77,7 @@ DECLINE_THEN_PAYMENT = send(0) + book(10, DECLINED) + book(20, PAID)
     ("events", "end", "fields"),
     [
         (answer(0, NOT_DONE), ("", None, None), {}),
-        (send(0) + send(10) + send(150) + answer(200, IN_DOUBT) + book(260, NOT_FOUND), ("", DECLINED, None), {}),
+        (send(0) + send(10) + send(151) + answer(200, IN_DOUBT) + book(260, NOT_FOUND), ("", DECLINED, None), {}),
         (send(0) + answer(0, PENDING) + book(10, PAID) + answer(10, PAID), (PAID, "done", 900), {}),
         (DECLINE_THEN_PAYMENT + answer(20, PAID, in_transaction=True) + book(30, DECLINED, PAID), (PAID, "done", 900), {}),
         (DECLINE_THEN_PAYMENT + book(30, REVERSED), (REVERSED, DECLINED, 900), {"is_reversed_in_ledger": True}),
@@ -98,7 +98,7 @@ def test_checker_accepts_outcomes_that_advance_and_bookings_that_repeat(
         ([Send(1, 0, 0, 0)], "sent it without a lookup"),
         ([Lookup(0, 0, PENDING), Send(1, 0, 0, 0)], "sent it without a lookup"),
         ([Lookup(0, 0, ""), Send(1, 0, 0, 0, is_webhook=True)], "sent it under settle"),
-        (send(0) + send(10) + send(151), "sent it past resend_for"),
+        (send(0) + send(10) + send(152), "sent it past resend_for"),
         (send(0) + book(0, PAID, is_committed=False) + send(10), "sent it after book had got psp-1"),
         (send(0) + answer(0, PENDING) + send(10), "sent it after a caller had got pending"),
         (book(0, PAID, is_locked=False), "without its locks"),

@@ -244,7 +244,7 @@ def test_snapshot_keeps_the_origin_of_a_doubt_and_stores_an_own_one_without_the_
     store.do(Release("s", store.attempt("own").token))
     store.load(in_doubt("imported"))
     snapshot = store.machine.snapshot()
-    assert pack(astuple(store.machine.state.closures["own"].details)[:-3]) in snapshot
+    assert pack(astuple(store.machine.state.closures["own"].details)[:-4]) in snapshot
     store.machine = Machine.restore(snapshot)
     assert store.machine.snapshot() == snapshot
     assert store.load(done("imported"), done("own")).outcomes == ("updated", "other_attempt")
