@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from holdfast.flows import Call, Flow
     from holdfast.once.flow import Outcome as ResultSource
+    from holdfast.options import AttemptOptions
     from holdfast.payments.progress import Decision
     from holdfast.results.reconciliation import KeyOutcome
 
@@ -60,6 +61,9 @@ class PaymentCall(OnceCall):
     __slots__ = ("_open_report",)
 
     function: PaymentDefinition
+    options: AttemptOptions
+    has_run_body: bool
+    user_error: Exception | None
 
     _open_report: tuple[KeyOutcome, str]
     """Why the key stays open, if the flow ends without an exception and without finishing it."""

@@ -7,7 +7,7 @@ import inspect
 import logging
 import math
 import sys
-from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict, Unpack, cast
 
 from holdfast.flows import Call
 from holdfast.once.function import DAY, OnceFunction
@@ -20,6 +20,7 @@ from holdfast.runtime.functions import is_coroutine_or_generator, signature_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    from holdfast.once.flow import OnceCall
     from holdfast.options import CallbackWrapper
     from holdfast.payments.progress import Decision
 
@@ -48,7 +49,7 @@ class PaymentKeywords(TypedDict, total=False):
 class PaymentFunction(OnceFunction):
     """A function with the checked options of `payment`, independent of a client."""
 
-    call_type = PaymentCall
+    call_type: ClassVar[type[OnceCall]] = PaymentCall
 
     def __init__(
         self,

@@ -115,13 +115,13 @@ class Story:
         self._error: Exception | None = None
         self.charges: list[object] = []
         self.bookings: list[object] = []
-        self.charge_count = 0
-        self.move_count = 0
+        self.charge_count: int = 0
+        self.move_count: int = 0
         self.sends: list[Point] = []
         """The body's calls of the provider that were really made."""
         self.late_request: Callable[[], Any] | None = None
         self.key_state: str | None = None
-        self.delivery = Delivery(None, self)
+        self.delivery: Delivery = Delivery(None, self)
 
     async def begin(self) -> None:
         """Empty the cluster, the provider and the books."""
