@@ -166,7 +166,7 @@ def test_simulation_with_hedged_requests_finds_no_violation_and_is_deterministic
     ("mutant", "fault_seconds", "violation"),
     [
         ("hopeful-renewals", 2, "longer than its acknowledged requests justify"),
-        ("unknown-is-refused", 4, "but raised Unreachable"),
+        ("unknown-is-refused", 4, "settled while its outcome was unknown"),
         ("direct-attempt-forgotten", 1, "stranded (repeat it with `python -m"),
         ("direct-lease-from-receipt", 1, "is trusted for"),
     ],

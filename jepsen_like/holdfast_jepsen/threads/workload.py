@@ -14,6 +14,7 @@ A "body" is the application code that runs under a lock, or under `once`, the cl
 from __future__ import annotations
 
 import contextvars
+import dis
 import functools
 import gc
 import logging
@@ -132,6 +133,11 @@ def check_seeds(seeds: Iterable[int]) -> list[str]:
         finally:
             gc.collect()
     return []
+
+
+def _is_closing_generator(frame: FrameType) -> bool:
+    """Return whether an exception is being thrown into a suspended generator. The profiler reports a call, but no handler runs."""
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]] == "YIELD_VALUE"
 
 
 @functools.cache
@@ -278,7 +284,7 @@ class _Run:
             is_skipped = is_at_wait or (is_unguarded and caller == __file__)
             if (is_place and not is_skipped) or is_wait:
                 left -= 1
-                if left < 0:
+                if left < 0 and not _is_closing_generator(frame):
                     sys.setprofile(None)
                     self.handle_signal(signal)
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
@@ -49,6 +50,8 @@ DRIFT_MARGIN: Final = 0.008
 TOLERANCE: Final = 0.03
 NO_EFFECT_CODES: Final = frozenset({Code.NO_LEADER, Code.OVERLOADED, Code.LIMIT_REACHED})
 """The refusals that say nothing about the other attempts of a request."""
+HEARTBEAT_SESSION: Final = re.compile("[0-9a-f]{64}")
+"""The id of a reconciler's heartbeat, a session that holds no lock and whose lease no client relies on."""
 LEASE_REQUESTS: Final[dict[type, type]] = {
     operations.OpenSession: OPEN,
     operations.RenewSession: RENEW,
@@ -217,7 +220,8 @@ class ClientRequestChecker:
             call = self._acquires.get(request.session, {}).get(request.request_id)
         if call is not None and attempt.may_have_applied and outcome.code != Code.UNKNOWN_OUTCOME:
             call.is_decided = True
-        if outcome.code is None and type(request) in LEASE_REQUESTS.values():
+        grants_lease = outcome.code is None and type(request) in LEASE_REQUESTS.values()
+        if grants_lease and not HEARTBEAT_SESSION.fullmatch(request.session):
             self._record_lease(request, outcome)
 
     def _record_lease(self, request: Any, response: Response) -> None:
