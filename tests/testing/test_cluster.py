@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import subprocess
 import sys
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
@@ -345,3 +347,12 @@ def test_pytest_plugin_imports_nothing_heavy_until_used() -> None:
         [sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=30
     )
     assert told.stdout.strip() == "[]"
+
+
+def test_closed_blocking_client_is_collected_although_its_cluster_refers_to_it() -> None:
+    with Cluster().connect_sync() as client:
+        assert client.acquire_lock("k")
+    reference = weakref.ref(client)
+    del client
+    gc.collect()
+    assert reference() is None

@@ -134,6 +134,7 @@ class Client(BlockingClusterCalls):
         self._is_closed = False
         self._is_child = False
         self._thread: LoopThread | None = None
+        self._cancel_finalizer: Callable[[], object] = lambda: None
         # Reentrant: a signal handler may need it while it is held.
         self._starting = threading.RLock()
         self._local = threading.local()
@@ -425,6 +426,8 @@ class Client(BlockingClusterCalls):
         if thread is not None:
             thread.core.sessions.closing_caller = self._find_caller()
             thread.stop()
+            # The finalizer refers to the callbacks, and would keep a client alive that one of them refers to.
+            self._cancel_finalizer()
 
     def __repr__(self) -> str:
         # Endpoints may carry credentials, and keys personal data: neither is shown.
@@ -441,11 +444,13 @@ class Client(BlockingClusterCalls):
             if self._loop_thread_if_running() is None and not self._is_closed:
                 thread = LoopThread(self._settings, self._ports())
                 # If the client is dropped without `close`, its locks must not be renewed for ever.
-                weakref.finalize(self, _stop_after_gc, thread).atexit = False
+                finalizer = weakref.finalize(self, _stop_after_gc, thread)
+                finalizer.atexit = False
                 # A signal handler may have started a thread or closed the client in the meantime.
                 if self._loop_thread_if_running() is None and not self._is_closed:
                     # Only now: gunicorn patches with gevent after the client was created.
                     self._local = new_caller_local()
+                    self._cancel_finalizer = finalizer.detach
                     self._thread = thread
                 else:
                     thread.begin_stop()
