@@ -146,6 +146,37 @@ def test_uncontended_acquire_and_release_bypass_the_event_loop(hf, loop_calls):
     assert loop_calls == ["acquire"]
 
 
+@pytest.mark.parametrize(
+    ("lost_exchange", "on_event_loop"),
+    [(None, []), (1, ["acquire"]), (2, ["mark"]), (3, ["complete"])],
+)
+@pytest.mark.parametrize("has_arrived", [True, False])
+def test_payment_is_recorded_before_it_is_booked_and_uses_the_event_loop_only_for_a_retry(
+    cluster, hf, loop_calls, monkeypatch, lost_exchange, on_event_loop, has_arrived
+):
+    exchange, numbers, sent, booked = DirectStream.exchange, itertools.count(1), [], []
+
+    def lose_one(stream, entry):
+        is_lost = next(numbers) == lost_exchange
+        response = exchange(stream, entry) if has_arrived or not is_lost else None
+        return None if is_lost else response
+
+    def book(outcome):
+        holds = cluster.nodes[LEADER].machine.state.holds.values()
+        booked.append((outcome, ["ch_1" in each.note for each in holds]))
+
+    @hf.payment("k", find=lambda: None, book=book, resend_for=3600)
+    def collect() -> holdfast.Outcome:
+        sent.append("k")
+        return holdfast.Paid("ch_1")
+
+    monkeypatch.setattr(DirectStream, "exchange", lose_one)
+    assert collect() == holdfast.Paid("ch_1")
+    assert loop_calls == on_event_loop
+    assert collect() == holdfast.Paid("ch_1")
+    assert (sent, booked) == (["k"], [(holdfast.Paid("ch_1"), [True])])
+
+
 def test_calls_give_the_same_results_on_a_per_thread_connection_and_via_the_event_loop(
     cluster, hf, other
 ):

@@ -1,4 +1,4 @@
-"""The blocking driver: acquires, releases and completes on the calling thread, and leaves everything else to the event loop.
+"""The blocking driver: acquires, releases, completions and notes on the calling thread, and everything else on the event loop.
 
 It has no rules of its own: it calls the same steps of `Acquirer`, `Session` and `Hold` as the asynchronous client. It makes the
 first attempt on the thread's direct stream. A refusal, a slow response or a session that is not healthy goes to the event loop,
@@ -22,6 +22,7 @@ from holdfast.connection.stream_frames import (
     decode_acquire_outcome,
     decode_outcome,
     is_acknowledgement,
+    mark_entry,
     release_entry,
 )
 from holdfast.connection.transport import UnansweredAttempt
@@ -215,7 +216,13 @@ class BlockingDriver:
     ) -> None:
         """Report the progress of an attempt."""
         hold.require_held()
-        self._thread.run_coroutine(hold.session.mark(hold, mark, check_after_ms, note))
+        session, sent = hold.session, None
+        if note is not None:
+            entry = mark_entry(session.id, hold.token, mark, check_after_ms, note)
+            sent = self._exchange(entry, self._now())
+            if sent is not None and is_acknowledgement(sent[0], entry):
+                return
+        self._thread.run_coroutine(session.mark(hold, mark, check_after_ms, note, _decode(sent)))
 
     def close(self) -> None:
         """Close the direct streams."""

@@ -14,7 +14,7 @@ import msgspec
 from holdfast.connection.http import response_from_http
 from holdfast.connection.transport import FailedAttempt, NoResponse, Response
 from holdfast.protocol import stream_entries as entries
-from holdfast.protocol.bodies import AcquireBody
+from holdfast.protocol.bodies import AcquireBody, MarkBody
 from holdfast.protocol.requests import Request, request_fields
 from holdfast.protocol.stream_entries import Entry as Entry
 from holdfast.protocol.stream_entries import (
@@ -27,6 +27,8 @@ from holdfast.results.granted import GrantBody, GrantResponse, build_grant_respo
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from holdfast.wire import AttemptMark
 
 # Requests. Entries are built with the call number 0, which the connection replaces.
 
@@ -45,6 +47,8 @@ def encode_request(request: Request) -> Entry | None:
         if request.request_id is None or (request.key is None) == (request.keys is None):
             return None
         given["names"] = given.pop("keys" if request.key is None else "key")
+    elif isinstance(request, MarkBody) and request.note is None:
+        return None  # only a note proves format level 9, and thus a node that knows the entry
     if given.get("session") is not None:
         for entry_type, names in layouts:
             if names.issuperset(given):
@@ -98,6 +102,13 @@ def complete_entry(session: str, token: int, result: str, retain_ms: int) -> Ent
     return ShortCompleteEntry(0, session, token, result, retain_ms)
 
 
+def mark_entry(
+    session: str, token: int, mark: AttemptMark, check_after_ms: int | None, note: str
+) -> Entry:
+    """Build the entry of a mark with a note, for the fast path."""
+    return entries.MarkEntry(0, session, token, mark, check_after_ms, note)
+
+
 # Responses
 
 
@@ -141,11 +152,12 @@ def _decode_entry(raw: msgspec.Raw) -> Entry:
 _ACKNOWLEDGEMENTS: Final[dict[type[Entry], type[Entry]]] = {
     ShortReleaseEntry: entries.ReleasedEntry,
     ShortCompleteEntry: entries.CompletedEntry,
+    entries.MarkEntry: entries.MarkedEntry,
 }
 
 
 def is_acknowledgement(response: object, request: Entry) -> bool:
-    """Return whether the outcome of a release or completion on the fast path reports its success."""
+    """Return whether the outcome of a release, completion or mark on the fast path reports its success."""
     return type(response) is _ACKNOWLEDGEMENTS[type(request)]
 
 
@@ -165,6 +177,7 @@ _BODY_BUILDERS: Final[dict[type[Entry], Callable[[Any, Any], Any]]] = {
         "remaining_ms": entry.remaining_ms,
     },
     entries.CheckpointedEntry: lambda entry, _: {"written": True},
+    entries.MarkedEntry: lambda entry, _: {"marked": True},
     entries.RenewedEntry: lambda entry, _: {
         "remaining_ms": entry.remaining_ms,
         "forced": list(entry.forced),

@@ -89,7 +89,7 @@ class MarkBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     token: int
     mark: AttemptMark
     check_after_ms: int | None = None
-    note: str | msgspec.UnsetType = msgspec.UNSET  # an older node refuses even a null
+    note: str | None = None
 
 
 class CompleteBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

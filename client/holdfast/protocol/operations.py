@@ -224,7 +224,7 @@ def parse_mark_request(body: bodies.MarkBody) -> operations.MarkAttempt:
     delay_ms = body.check_after_ms or 0
     fields.validate_range("check_after_ms", delay_ms, 0, wire.CHECK_AFTER_MS_MAX)
     session, token = fields.validate_session_id(body.session), fields.validate_token(body.token)
-    if not isinstance(body.note, str):
+    if body.note is None:
         return operations.MarkAttempt(session, token, body.mark, delay_ms)
     if body.mark != "pending":
         raise bad_request("note", "requires mark=pending")

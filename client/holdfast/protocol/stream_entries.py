@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Final, Literal
 from msgspec import Struct
 
 from holdfast.protocol import bodies, requests, stream_wire
-from holdfast.wire import ReleaseOutcome
+from holdfast.wire import AttemptMark, ReleaseOutcome
 
 
 class Entry(Struct, array_like=True, gc=False):
@@ -140,6 +140,16 @@ class CheckpointEntry(RequestEntry, tag=stream_wire.CHECKPOINT):
     number: int | None = None
 
 
+class MarkEntry(RequestEntry, tag=stream_wire.MARK):
+    """A request to report the progress of an attempt. Nodes that lack format level 9 refuse it."""
+
+    session: str
+    token: int
+    mark: AttemptMark
+    check_after_ms: int | None = None
+    note: str | None = None
+
+
 class WatchControlEntry(RequestEntry):
     """The base class of requests that control the event watch numbered `call`."""
 
@@ -171,6 +181,7 @@ ENTRY_TYPES: Final[dict[type[requests.Request], type[RequestEntry]]] = {
     bodies.CancelBody: CancelEntry,
     bodies.CompleteBody: CompleteEntry,
     bodies.CheckpointBody: CheckpointEntry,
+    bodies.MarkBody: MarkEntry,
 }
 """The longest entry of each request type that the stream carries."""
 
@@ -183,6 +194,7 @@ AnyOperationEntry = (
     | CancelEntry
     | CompleteEntry
     | CheckpointEntry
+    | MarkEntry
 )
 AnyWatchEntry = WatchEntry | WatchCreditEntry | UnwatchEntry
 AnyRequestEntry = AnyOperationEntry | AnyWatchEntry
@@ -303,6 +315,10 @@ class CheckpointedEntry(Entry, tag=stream_wire.CHECKPOINT):
     """The response to storing a checkpoint."""
 
 
+class MarkedEntry(Entry, tag=stream_wire.MARK):
+    """The response to a mark."""
+
+
 class ProblemEntry(Entry, tag=stream_wire.REFUSED):
     """The response to a call that failed or has an unknown outcome: status and body of the HTTP response."""
 
@@ -376,6 +392,6 @@ class MembersEntry(Entry, tag=stream_wire.MEMBERS):
 
 AnyNodeEntry = (
     SessionOpenedEntry | RenewedEntry | SessionClosedEntry | GrantEntry | ReleasedEntry | CancelledEntry
-    | CompletedEntry | CheckpointedEntry | ProblemEntry | WatchStartedEntry | EventsEntry | WatchEndedEntry
-    | HelloEntry | SessionEndedEntry | HoldsForcedEntry | LeaderEntry | MembersEntry
+    | CompletedEntry | CheckpointedEntry | MarkedEntry | ProblemEntry | WatchStartedEntry | EventsEntry
+    | WatchEndedEntry | HelloEntry | SessionEndedEntry | HoldsForcedEntry | LeaderEntry | MembersEntry
 )  # fmt: skip

@@ -29,6 +29,7 @@ EVENTS: Final = 13
 UNWATCH: Final = 14
 LEADER: Final = 15
 MEMBERS: Final = 16
+MARK: Final = 17
 
 EVENTS_WINDOW_MAX: Final = 1_024
 """The maximum number of in-flight events per watch. Later events wait in the event log."""

@@ -111,7 +111,12 @@ class HoldSession(Protocol):
         """Store a checkpoint."""
 
     async def mark(
-        self, hold: Hold, mark: AttemptMark, check_after_ms: int | None, note: str | None
+        self,
+        hold: Hold,
+        mark: AttemptMark,
+        check_after_ms: int | None,
+        note: str | None,
+        first: FirstAttempt | None = None,
     ) -> None:
         """Report the progress of an attempt."""
 

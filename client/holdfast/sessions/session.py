@@ -18,8 +18,6 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from msgspec import UNSET
-
 from holdfast import wire
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.hedging import HEDGED_ATTEMPT_SECONDS
@@ -453,15 +451,18 @@ class Session:
         await self._request_for_hold(hold, request)
 
     async def mark(
-        self, hold: Hold, mark: wire.AttemptMark, check_after_ms: int | None, note: str | None
+        self,
+        hold: Hold,
+        mark: wire.AttemptMark,
+        check_after_ms: int | None,
+        note: str | None,
+        first: FirstAttempt | None = None,
     ) -> None:
-        """Report the progress of an attempt. It is safe to repeat."""
+        """Report the progress of an attempt. It is safe to repeat. `first` is an attempt of the blocking driver."""
         hold.require_held()
         self._requester.bind_loop()
-        text = UNSET if note is None else note
-        await self._request_for_hold(
-            hold, bodies.MarkBody(self.id, hold.token, mark, check_after_ms, text)
-        )
+        request = bodies.MarkBody(self.id, hold.token, mark, check_after_ms, note)
+        await self._request_for_hold(hold, request, first)
 
     async def complete(
         self,

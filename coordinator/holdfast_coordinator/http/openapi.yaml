@@ -1652,10 +1652,10 @@ components:
         token: {$ref: "#/components/schemas/Token"}
         mark: {type: string, enum: [lookup, body, pending, not_done]}
         check_after_ms: {type: [integer, "null"], minimum: 0, maximum: 31622400000, description: "Required with `pending`, and only then."}
-        note: {type: string, minLength: 1, maxLength: 4096, description: "With `pending` in a payment's attempt: replaces the note of the key. At most 4096 bytes of UTF-8."}
+        note: {type: [string, "null"], minLength: 1, maxLength: 4096, description: "With `pending` in a payment's attempt: replaces the note of the key. At most 4096 bytes of UTF-8."}
       allOf:
         - anyOf:
-            - {properties: {mark: {enum: [lookup, body, not_done]}, check_after_ms: {type: "null"}}, not: {required: [note]}}
+            - {properties: {mark: {enum: [lookup, body, not_done]}, check_after_ms: {type: "null"}, note: {type: "null"}}}
             - {required: [check_after_ms], properties: {mark: {const: pending}, check_after_ms: {type: integer}}}
     CompleteRequest:
       type: object

@@ -61,10 +61,15 @@ def receive(*entries):
         (bodies.ReleaseBody(7, "s", "failed"), [5, 0, "s", 7, "failed"]),
         (bodies.CompleteBody("s", 7, "", 9), [7, 0, "s", 7, "", 9]),
         (bodies.CompleteBody("s", 7, "", 9, []), [7, 0, "s", 7, "", 9, []]),
+        (bodies.MarkBody("s", 7, "pending", 0, "n"), [17, 0, "s", 7, "pending", 0, "n"]),
     ],
 )
 def test_encoded_request_includes_optional_fields_only_if_they_are_set(body, expected):
     assert on_the_wire(stream_frames.encode_request(body)) == expected
+
+
+def test_mark_without_a_note_goes_over_http_because_older_nodes_have_no_entry_for_it():
+    assert stream_frames.encode_request(bodies.MarkBody("s", 7, "pending", 0)) is None
 
 
 @pytest.mark.parametrize(("hold", "item"), PREVIOUS_ITEMS.items())

@@ -164,6 +164,9 @@ BAD = [
     ("/v1/locks/release", {"session": SESSION, "token": 999}),
     ("/v1/locks/complete", {"session": SESSION, "token": 1, "result": "x", "retain_ms": 1}),
     ("/v1/locks/checkpoint", {"session": SESSION, "token": 1, "value": "x" * 4_097}),
+    ("/v1/locks/mark", {"session": SESSION, "token": 1, "mark": "body", "note": "x"}),
+    ("/v1/locks/mark", {"session": SESSION, "token": 1, "mark": "pending", "check_after_ms": 0, "note": "x"}),
+    ("/v1/locks/mark", {"session": SESSION, "token": 9, "mark": "pending", "check_after_ms": 0, "note": "x"}),
     ("/v1/locks/cancel", {"session": SESSION, "request_id": ""}),
 ]  # fmt: skip
 

@@ -81,7 +81,7 @@ def test_protocol_docs_list_every_message_type_and_field():
 
 KINDS = {
     "HELLO", "OPEN", "RENEW", "CLOSE", "ACQUIRE", "RELEASE", "CANCEL", "COMPLETE", "CHECKPOINT", "REFUSED", "ENDED", "FORCED",
-    "WATCH", "EVENTS", "UNWATCH", "LEADER", "MEMBERS",
+    "WATCH", "EVENTS", "UNWATCH", "LEADER", "MEMBERS", "MARK",
 }  # fmt: skip
 
 

@@ -102,7 +102,8 @@ def test_payment_gets_its_first_age_and_its_note_on_both_paths(
         with pytest.raises(error):
             collect()
     assert collect() == holdfast.Paid("ch_1")
-    assert (book.call_count, "GrantEntry" in responses) == (2, is_direct)
+    assert book.call_count == 2
+    assert ({"GrantEntry", "MarkedEntry"} <= set(responses)) == is_direct
 
 
 def test_fast_path_gives_the_results_of_the_general_path(hf, responses, monkeypatch):

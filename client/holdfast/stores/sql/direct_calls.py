@@ -43,7 +43,7 @@ _read_grant_fields: Final = attrgetter(*entries.DetailedGrantEntry.__struct_fiel
 
 
 class DirectCalls:
-    """Runs the first attempts of acquires, releases and completions for calling threads."""
+    """Runs the first attempts of acquires, releases, completions and marks for calling threads."""
 
     def __init__(
         self,
@@ -91,6 +91,9 @@ class DirectCalls:
             if request is None:
                 return None
             return partial(self._acquire, request)
+        if kind is entries.MarkEntry:
+            mark = operations.parse_mark_request(entry)
+            return partial(self._transact, endings.mark_attempt, mark)
         if kind is entries.ShortCompleteEntry:
             whole = entries.CompleteEntry(*astuple(entry))
             operations.parse_complete_request(whole)
@@ -116,6 +119,8 @@ class DirectCalls:
             return entries.CompletedEntry(0, outcome)
         if type(entry) is entries.ShortReleaseEntry:
             return entries.ReleasedEntry(0)
+        if type(entry) is entries.MarkEntry:
+            return entries.MarkedEntry(0)
         if type(outcome) is not Granted:
             return None  # it waits in a queue
         self._granted.add(entry.session, entry.request_id, outcome)

@@ -36,6 +36,7 @@ from holdfast.table.outcomes import (
     Closed,
     Completed,
     Granted,
+    Marked,
     Released,
     Renewed,
     SessionOpened,
@@ -213,6 +214,7 @@ _RESPONSE_BUILDERS: Final[dict[type, Callable[[int, Any], Entry]]] = {
     Cancelled: lambda call, done: entries.CancelledEntry(call, done.released),
     Completed: lambda call, done: entries.CompletedEntry(call, done.remaining_ms),
     Checkpointed: lambda call, _: entries.CheckpointedEntry(call),
+    Marked: lambda call, _: entries.MarkedEntry(call),
 }
 SUCCESS_OUTCOME_TYPES: Final = frozenset({Granted, Released, *_RESPONSE_BUILDERS})
 
