@@ -71,6 +71,7 @@ def test_null_optional_field_in_stream_entry_is_treated_as_absent(
     """Where a field is told by its place, null is the way to leave one out before another that is given."""
     kind, fields = entry.__struct_config__.tag, msgspec.structs.fields(entry)
     values = {"call": 7, "ttl_ms": 2000, "token": 1, "retain_ms": 1000, "request_id": 1, "count": 1}
+    values["mark"] = "body"
     given = [kind, *(values.get(each.name, "x") for each in fields if each.required)]
     nulls = [None for each in fields if not each.required]
     absent, null, wrong = frames.decode_frame(
