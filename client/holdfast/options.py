@@ -175,6 +175,8 @@ class AttemptOptions(LockOptions):
     reopen: bool = False
     is_rebuilt: bool = False
     """Whether `reconcile` has rebuilt the arguments, so that only their own digest confirms them."""
+    enters_kept_hold: bool = False
+    """Whether the attempt continues under the first of `kept_holds`, which has its own key."""
     kept_holds: tuple[Hold, ...] = ()
     """The holds that the call's transactions keep, whose further keys it borrows even on another task or thread."""
 

@@ -394,3 +394,61 @@ def book_lazily(payment, amount, outcome):
 def test_unusable_option_is_refused_at_decoration(hf, options, error, message):
     with pytest.raises(error, match=message):
         hf.payment("{payment}", **Shop().options | options)(send)
+
+
+def test_book_may_name_its_variadic_parameter_like_one_of_the_handler(site):
+    site.options = {"book": lambda *amount: site.shop.book(*amount)}  # noqa: PLW0108 - the name is the point
+    assert [site.call()] == site.shop.booked == [PAID]
+
+
+@pytest.mark.parametrize("outcome", [PAID, Declined("x"), Processing(), Reversed()], ids=repr)
+def test_outcome_compares_by_class_and_value_and_never_with_a_class(outcome):
+    assert {outcome, pickle.loads(pickle.dumps(outcome))} == {outcome}  # noqa: S301 - our own bytes
+    assert outcome not in (Paid("x"), Declined("reversed"), Processing(1), "x", None)
+    with pytest.raises(TypeError, match="isinstance"):
+        _ = outcome == Paid
+    with pytest.raises(TypeError, match="isinstance"):
+        _ = outcome in (Declined, Reversed)
+
+
+class HttpError(Exception):
+    def __init__(self, status_code):
+        self.status_code = status_code
+
+
+def decline_every_error(function):
+    def run(payment, amount):
+        try:
+            return function(payment, amount)
+        except Exception as error:  # noqa: BLE001 - the mistake
+            return Declined(type(error).__name__)
+
+    return run
+
+
+@pytest.mark.parametrize("step", ["find", "response"])
+@pytest.mark.parametrize(
+    "error", [TimeoutError(), ConnectionResetError(), HttpError(502)], ids=repr
+)
+def test_decline_in_place_of_an_undecided_error_is_not_recorded(site, step, error):
+    shop = site.shop
+    shop.find, shop.send = decline_every_error(shop.find), decline_every_error(shop.send)
+    shop.fail(step, error)
+    with pytest.raises(holdfast.InDoubt, match="catch only") as raised:
+        site.call()
+    assert raised.value.__cause__ is error
+    assert (site.call(), shop.booked, len(shop.sent)) == (PAID, [PAID], 1)
+
+
+@pytest.mark.parametrize("is_raised", [False, True])
+def test_decline_is_recorded_while_the_caller_handles_an_earlier_timeout(site, is_raised):
+    shop = site.shop
+    shop.send = decline_every_error(shop.send)
+    if is_raised:
+        shop.fail("request", HttpError(400))
+    else:
+        shop.send = lambda payment, amount: Declined("HttpError")
+    try:
+        raise TimeoutError
+    except TimeoutError:
+        assert [site.call()] == shop.booked == [Declined("HttpError")]

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import contextvars
 from contextlib import suppress
 
 import pytest
+from sqlalchemy import text
+from sqlalchemy.orm import Session
 
-from holdfast import Declined, Processing, Reversed
+from holdfast import Declined, InDoubt, Processing, Reversed
+from holdfast.testing import Cluster
 from kit import payments
 from kit.payments import PAID
 from kit.waiting import block_until
@@ -117,3 +121,90 @@ def test_reconcile_reports_a_failed_booking_and_commits_none_of_it(shop, provide
     (report,) = shop.hf.reconcile(collect, older_than=0).keys
     assert (report.outcome, read_rows(shop)) == ("failed", [])
     block_until(lambda: shop.state() == "in_doubt")
+
+
+@both
+def test_settle_in_the_transaction_of_the_call_looks_and_books_nothing_twice(
+    shop, provider, collect
+):
+    with shop.database.begin():
+        assert collect("o") == shop.hf.settle(collect, "o") == shop.hf.settle(collect, "o") == PAID
+        provider.fail("find")
+        with pytest.raises(TimeoutError):
+            shop.hf.settle(collect, "o")
+        assert shop.state() == "held"
+    assert (provider.lookups, provider.booked, shop.state()) == (4, [PAID], "done")
+
+
+@both
+@pytest.mark.parametrize(("first", "later"), [(Declined("x"), PAID), (PAID, Reversed())], ids=repr)
+def test_advance_in_the_transaction_of_the_call_keeps_the_key_open(
+    shop, provider, collect, first, later
+):
+    provider.responses = [first]
+    with shop.database.begin():
+        collect("o")
+        provider.status = later
+        with pytest.raises(InDoubt, match="call settle again"):
+            shop.hf.settle(collect, "o")
+        assert shop.state() == "held"
+    shop.hf.reconcile(collect, older_than=0)
+    assert read_rows(shop) == [type(first).__name__, type(later).__name__]
+
+
+def define_without_session(shop, provider, book, **options):
+    options |= {"book": lambda *_: book()}
+    return shop.hf.payment("orders/{payment}/collect", **provider.options | options)(provider.send)
+
+
+@only_alchemy
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_book_that_leaves_an_unnamed_session_uncommitted_keeps_the_key_open(
+    shop, provider, has_begun
+):
+    session = shop.database.session
+
+    def book():
+        session.execute(text(INSERT.format("o")))
+
+    collect = define_without_session(shop, provider, book)
+    if has_begun:
+        session.connection()
+    with pytest.raises(TypeError, match="transaction="):
+        collect("o", 5)
+    session.remove()
+    corrected = define_without_session(shop, provider, book, transaction=session)
+    shop.hf.reconcile(corrected, older_than=0)
+    assert (read_rows(shop), shop.state(), len(provider.sent)) == (["o"], "done", 1)
+
+
+@only_alchemy
+def test_book_that_commits_and_then_reads_an_unnamed_session_finishes_the_key(shop, provider):
+    def book():
+        shop.database.execute(INSERT.format("o"))
+        shop.database.session.execute(text("SELECT * FROM orders"))
+
+    define_without_session(shop, provider, book)("o", 5)
+    assert shop.state() == "done"
+
+
+@only_alchemy
+def test_writes_of_another_request_that_began_on_this_thread_do_not_fail_a_booking(shop, provider):
+    with Session(shop.database.engine) as other:
+        collect = define_without_session(
+            shop, provider, lambda: other.execute(text(INSERT.format("x")))
+        )
+        contextvars.Context().run(other.connection)
+        assert contextvars.Context().run(collect, "o", 5) == PAID
+
+
+@only_alchemy
+def test_forgotten_commit_is_logged_once(shop, provider, caplog):
+    with Cluster() as cluster, cluster.connect_sync() as hf, shop.database.begin():
+        hf.payment("p/{payment}", **provider.options, **shop.database.options)(provider.send)(
+            "o", 5
+        )
+        cluster.advance_sync(25)
+        assert "commit the transaction" not in caplog.text
+        cluster.advance_sync(60)
+        assert caplog.text.count("commit the transaction") == 1

@@ -39,7 +39,8 @@ def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> error
     if code == wire.Code.PAYLOAD_MISMATCH:
         message = (
             f"{describe_keys(keys[:1])} was first used with different arguments, and its work may have happened. If a deploy has "
-            "changed the parameters, give once their earlier names in renamed=, or leave the new ones out of payload="
+            "changed the parameters, give their earlier names in renamed=, or leave the new ones out of payload=. "
+            "Types count too: a provider's metadata has '5' where the call had 5"
         )
         return errors.PayloadMismatch(message, **common)
     if status in (401, 403):

@@ -5,12 +5,15 @@ from __future__ import annotations
 import functools
 import operator
 import sys
+import threading
 import weakref
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransactionOrigin, sessionmaker
 
+from holdfast.blocking.calling_task import find_running_task
 from holdfast.contrib._sqlalchemy_connections import ConnectionWatch, has_unseen_write
 from holdfast.contrib._statement_watch import BEFORE_ALL, StatementWatch, next_position
 
@@ -36,6 +39,11 @@ _statements: Final[weakref.WeakKeyDictionary[Connection, StatementWatch]] = (
 )
 """The statements of the current transaction of each of those connections."""
 
+_begun: Final[ContextVar[tuple[object, weakref.WeakSet[SessionTransaction]]]] = ContextVar(
+    "holdfast_begun_transactions"
+)
+"""A task or thread, and the outermost transactions that it has begun in this context. A pool's thread serves many contexts."""
+
 
 @functools.cache
 def track_connections() -> None:
@@ -47,6 +55,21 @@ def track_connections() -> None:
 def _note_transaction(_: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
         _tracked.add(transaction)
+        _find_own_transactions().add(transaction)
+
+
+def _find_own_transactions() -> weakref.WeakSet[SessionTransaction]:
+    caller = weakref.ref(find_running_task() or threading.current_thread())
+    if (found := _begun.get(None)) is None or found[0] != caller:
+        _begun.set(found := (caller, weakref.WeakSet()))
+    return found[1]
+
+
+def list_own_sessions() -> list[Session]:
+    """Return the sessions whose open transaction the calling task or thread has begun since `track_connections`."""
+    track_connections()
+    begun = _find_own_transactions()
+    return [each.session for each in begun if each.session.get_transaction() is each]
 
 
 def _note_connection(session: Session, _: SessionTransaction, connection: Connection) -> None:
@@ -103,6 +126,21 @@ def watch_writes(session: Session) -> Callable[[], bool]:
         return _find_last_write(session) > position or bool(after and not is_same)
 
     return has_written
+
+
+def watch_other_sessions(named: Session | None) -> Callable[[], bool]:
+    """Return a function that tells whether a session of the caller other than `named` has new uncommitted changes."""
+    checks = {each: watch_writes(each) for each in list_own_sessions()}
+
+    def has_written(session: Session) -> bool:
+        # The connection of a test fixture keeps its writes after the session's commit.
+        if session is named or isinstance(session.bind, Connection):
+            return False
+        if session in checks:
+            return checks[session]()
+        return bool(_find_last_write(session) or _list_unflushed(session))
+
+    return lambda: any(map(has_written, list_own_sessions()))
 
 
 def is_free_to_commit(session: Session) -> bool:

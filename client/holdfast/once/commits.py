@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from holdfast import wire
 from holdfast.errors import AlreadyDone, InDoubt, LossCode, PayloadMismatch
-from holdfast.flows import Complete, Mark, Release
+from holdfast.flows import Acquire, Complete, Mark, Release
 from holdfast.sessions.hold import TransactionUse
 
 if TYPE_CHECKING:
@@ -237,6 +237,16 @@ def find_uncommitted_result(call: CallState) -> str | None:
     raise PayloadMismatch(
         f"{key!r} {detail}", code=wire.Code.PAYLOAD_MISMATCH, detail=detail, status=409
     )
+
+
+def enter_kept_attempt(call: CallState) -> Flow:
+    """Give a call the hold of the attempt whose result `find_uncommitted_result` has returned, and return that attempt."""
+    kept = cast("KeptAttempt", _find_kept(call, _list_owners(call), call.keys[0]))
+    options = replace(call.options, kept_holds=(kept.hold,), enters_kept_hold=True)
+    call.hold = yield Acquire(call.keys[:1], options)
+    if call.hold is not kept.hold:  # the kept hold is lost
+        call.hold.outcome = "unused"
+    return kept
 
 
 def prepare_acquire(call: CallState) -> Flow:

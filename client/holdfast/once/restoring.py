@@ -133,7 +133,7 @@ def _build_calls(
     if not calls:
         missing = f"the argument {absent[0].name!r}" if absent else "an argument"
         is_session = [each.name for each in absent] == [session]
-        remedy = _SESSION_REMEDY if is_session else "set keep=True for later attempts"
+        remedy = _SESSION_REMEDY if is_session else "set keep=True if it is a `once` function"
         raise ArgumentsUnavailable(
             f"{missing} of {function.name} was not kept; {remedy}, "
             "and deliver this message again or resolve the key"

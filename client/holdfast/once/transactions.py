@@ -144,6 +144,14 @@ class TransactionOption:
                 checks.append(watch_writes(session))
             yield lambda: any(each() for each in checks)
 
+    def watch_unnamed_sessions(self, session: Any) -> Callable[[], bool]:
+        """Return a function that tells whether the caller has new uncommitted changes in another SQLAlchemy session."""
+        if self._given is False or "sqlalchemy.orm" not in sys.modules:
+            return bool
+        from holdfast.contrib._sqlalchemy_transactions import watch_other_sessions
+
+        return watch_other_sessions(session)
+
     def list_open(self, session: Any) -> list[Transaction]:
         """Return the open transactions of Django in the calling thread, and that of `session`."""
         found: list[Transaction] = []

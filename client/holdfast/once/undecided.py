@@ -96,6 +96,13 @@ def find_undecided_error(
     return None
 
 
+def find_swallowed_undecided_error(handled: Exception) -> BaseException | None:
+    """Return the undecided error or cause in what a function has handled before it returned. Its caller's error does not count."""
+    if _is_handled_by_caller(handled):
+        return None
+    return find_undecided_error(handled, Exception, is_final=True)
+
+
 def _iterate_wrapped(error: BaseException) -> Iterator[object]:
     """Yield the values in which libraries keep the errors that they wrap."""
     if isinstance(error, BaseExceptionGroup):

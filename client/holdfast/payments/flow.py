@@ -18,7 +18,8 @@ from holdfast.errors import AlreadyDone, InDoubt, Pending, Refused, Unsuitable
 from holdfast.flows import Complete, Mark
 from holdfast.once import commits
 from holdfast.once.flow import NOT_DONE, OnceCall, OnceDefinition
-from holdfast.payments.outcomes import Declined, Outcome, Paid, Processing
+from holdfast.once.undecided import find_swallowed_undecided_error
+from holdfast.payments.outcomes import Declined, Outcome, Paid, Processing, take_handled_error
 from holdfast.payments.progress import Progress, decode_note, decode_result
 from holdfast.runtime.durations import Seconds, to_seconds
 from holdfast.wire import MS_PER_SECOND
@@ -115,6 +116,8 @@ class PaymentCall(OnceCall):
                 if done.closed.key != self.keys[0]:
                     raise
                 text = done.result
+        elif not may_send:
+            yield from self._confirm_uncommitted(decode_note(text))
         if text is not None:
             report("already_done")
             return decode_result(text)
@@ -126,6 +129,20 @@ class PaymentCall(OnceCall):
                 "executed" if self.has_run_body else "not_done" if outcome is None else "recovered"
             )
         return outcome
+
+    def _confirm_uncommitted(self, progress: Progress) -> Flow:
+        """Look up a payment whose booking awaits the caller's commit. If it has advanced, keep its key from finishing."""
+        kept = yield from commits.enter_kept_attempt(self)
+        found = yield from self._find()
+        if found is None or isinstance(found, Processing):
+            return
+        if progress.advance(found, has_whole_history=True) != progress:
+            kept.text = None
+            raise InDoubt(
+                f"{self.keys[0]!r} has become {found!r} since this transaction booked {progress.outcome!r}; "
+                "end the transaction, and call settle again",
+                keys=self.keys,
+            )
 
     def _continue(self, *, may_send: bool, has_all_arguments: bool = True) -> Flow:
         """Return the outcome of the payment whose key is held, or None if it is unknown."""
@@ -229,6 +246,14 @@ class PaymentCall(OnceCall):
                 f"{source} returned {shown}, so {self.keys[0]!r} has no outcome; "
                 f"return holdfast.Paid(...), Declined(...), Processing() or Reversed(), {otherwise}"
             )
+        handled = take_handled_error(value)
+        if handled is not None and (cause := find_swallowed_undecided_error(handled)) is not None:
+            self.hold.error_name = type(cause).__name__
+            raise InDoubt(
+                f"{source} returned {value!r} while it handled {type(cause).__name__}, after which money may have moved, "
+                f"so {self.keys[0]!r} has no outcome; catch only the provider's definite refusal, and let other errors pass",
+                keys=self.keys,
+            ) from handled
 
     def _measure_first_age(self) -> float | None:
         """Return the seconds since the first attempt began, or None if the store does not know them."""
@@ -272,9 +297,15 @@ class PaymentCall(OnceCall):
         if progress.unbooked:
             self.hold.outcome = None
         for each in progress.unbooked:
+            has_uncommitted = function.transaction.watch_unnamed_sessions(self.session)
             yield from self._call_user(
                 function.build_book_call(self._body.args, self._body.kwargs, each)
             )
+            if has_uncommitted():
+                raise TypeError(
+                    f"book has left uncommitted changes in a SQLAlchemy session that {function.name} does not know, "
+                    f"so {key!r} stays open; commit them in book, or pass the session to payment as transaction="
+                )
         self.hold.raise_if_lost()
         if progress.second_reference is not None:
             detail = f"it is {progress.outcome!r}, but the provider also reports {progress.second_reference!r} as paid; "

@@ -7,6 +7,7 @@ import inspect
 import logging
 import math
 import sys
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict, Unpack, cast
 
 from holdfast.flows import Call
@@ -93,6 +94,9 @@ class PaymentFunction(OnceFunction):
                 self.resend_for / DAY,
             )
         self._check_callback("book", book, _OUTCOME)
+        self.transaction.watch_unnamed_sessions(
+            None
+        )  # a transaction may begin before the first call
         if "celery" in sys.modules:  # a task may return the outcome
             from holdfast.contrib._celery_outcomes import register_outcomes
 
@@ -161,7 +165,9 @@ class PaymentFunction(OnceFunction):
             signature.bind(*call.args, **call.kwargs)
         except TypeError as error:
             raise TypeError(f"{option} must accept {wanted}: {error}") from None
-        for name, other, _ in zip(own.parameters, signature.parameters, call.args, strict=False):
+        single = takewhile(lambda it: it.kind != it.VAR_POSITIONAL, signature.parameters.values())
+        others = [each.name for each in single]
+        for name, other, _ in zip(own.parameters, others, call.args, strict=False):
             if name != other and (other in own.parameters or other == "outcome"):
                 raise TypeError(f"{option} would get {name!r} as {other!r}; give it {wanted}")
 

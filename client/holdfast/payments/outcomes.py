@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass
-from typing import Final, NoReturn, TypeAlias, final
+from typing import Any, Final, NoReturn, TypeAlias, final
 
 from holdfast.errors import CHECK_AFTER_SECONDS
 from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
@@ -16,8 +17,22 @@ REASON_BYTES_MAX: Final = 200
 _CONTROLS_TO_SPACES: Final = dict.fromkeys(range(ord(" ")), " ")
 
 
-class _WithoutTruth:
-    __slots__ = ()
+class _Guarded:
+    """The base of the outcomes, which refuses the tests that would silently take a wrong branch."""
+
+    __slots__ = ("_handled_error",)
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, type) and issubclass(other, _Guarded):
+            raise TypeError(
+                f"an outcome never equals the class {other.__name__}; write `isinstance(outcome, holdfast.{other.__name__})`"
+            )
+        if type(other) is not type(self):
+            return NotImplemented
+        return _read_field(self) == _read_field(other)
+
+    def __hash__(self) -> int:
+        return hash(_read_field(self))
 
     def __bool__(self) -> NoReturn:
         raise TypeError(
@@ -27,8 +42,8 @@ class _WithoutTruth:
 
 
 @final
-@dataclass(frozen=True, slots=True)
-class Paid(_WithoutTruth):
+@dataclass(frozen=True, slots=True, eq=False)
+class Paid(_Guarded):
     """The provider has moved the money.
 
     Attributes:
@@ -52,8 +67,8 @@ class Paid(_WithoutTruth):
 
 
 @final
-@dataclass(frozen=True, slots=True)
-class Declined(_WithoutTruth):
+@dataclass(frozen=True, slots=True, eq=False)
+class Declined(_Guarded):
     """The provider has refused the payment. It is not sent again, but may still become `Paid`, as after authentication.
 
     Attributes:
@@ -67,11 +82,12 @@ class Declined(_WithoutTruth):
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "reason", _shorten_reason("Declined", self.reason))
+        object.__setattr__(self, "_handled_error", sys.exception())
 
 
 @final
-@dataclass(frozen=True, slots=True)
-class Processing(_WithoutTruth):
+@dataclass(frozen=True, slots=True, eq=False)
+class Processing(_Guarded):
     """The provider has accepted the payment, and will decide later. It is not sent again.
 
     Attributes:
@@ -96,8 +112,8 @@ class Processing(_WithoutTruth):
 
 
 @final
-@dataclass(frozen=True, slots=True)
-class Reversed(_WithoutTruth):
+@dataclass(frozen=True, slots=True, eq=False)
+class Reversed(_Guarded):
     """The money has moved and has been taken back, as when a debit bounces. No outcome follows it.
 
     Attributes:
@@ -115,6 +131,18 @@ class Reversed(_WithoutTruth):
 
 Outcome: TypeAlias = Paid | Declined | Processing | Reversed
 """What a provider says of a payment. Outcomes only advance: `Processing`, `Declined`, `Paid`, `Reversed`."""
+
+
+def take_handled_error(outcome: Outcome) -> Exception | None:
+    """Return the error in whose `except` block a `Declined` was made, and drop the reference to it."""
+    error = getattr(outcome, "_handled_error", None)
+    object.__setattr__(outcome, "_handled_error", None)
+    return error if isinstance(error, Exception) else None
+
+
+def _read_field(outcome: Any) -> object:
+    (name,) = outcome.__match_args__
+    return getattr(outcome, name)
 
 
 def _require_text(outcome: str, wanted: str, given: object) -> str:

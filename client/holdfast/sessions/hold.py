@@ -66,6 +66,8 @@ class TransactionUse:
     completion: tuple[str, int] | None = None
     """After the commit, the result and its retention in milliseconds, which the end of the hold stores."""
     was_seen_ended: bool = False
+    warn_at: float | None = None
+    """The time from which the open transaction is logged. The first renewal sets it."""
 
 
 class HoldSession(Protocol):

@@ -303,12 +303,18 @@ class HoldRegistry:
     def find_lenders(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
     ) -> dict[str, Hold]:
-        """Return, by key, the holds that a transaction of the caller keeps, and that have one of `keys` as a further key."""
+        """Return, by key, the holds that a transaction of the caller keeps, and that have one of `keys` as a further key.
+
+        An attempt borrows its own key only with `enters_kept_hold`.
+        """
         if not self._by_key:
             return {}
         own: tuple[Hold, ...] = ()
         if isinstance(options, AttemptOptions):
-            keys, own = keys[1:], options.kept_holds
+            own = options.kept_holds
+            if options.enters_kept_hold and own[0].remaining() > 0.0:
+                return {keys[0]: own[0]}
+            keys = keys[1:]
         return {
             key: hold
             for key in keys

@@ -34,6 +34,8 @@ RENEW_ATTEMPT_SECONDS_MAX: Final = 5.0
 """The longest wait for one renewal attempt, however long the TTL is."""
 RETRY_FRACTION: Final = 1 / 20
 """The backoff after a temporary refusal, as a fraction of the TTL."""
+LONG_TRANSACTION_SECONDS: Final = 30.0
+"""The time for which a transaction keeps a key before a forgotten commit is suspected. Duplicates wait for this long."""
 
 
 class SessionProtocol(Protocol):
@@ -126,7 +128,7 @@ class LeaseKeeper:
             holds = self._session.active_holds()
             if any(each.find_exceeded_limit(clock.now()) for each in holds):
                 return  # the loop stalled past a time limit, and its monitor has not run yet
-            _release_after_unreported_ends(holds)
+            _check_kept_holds(holds, clock.now())
             try:
                 final = await self._requester.send_and_retry(
                     request,
@@ -209,10 +211,20 @@ async def fail_over_and_back_off(requester: Requester, response: Response, ttl: 
     await requester.clock.sleep_until(requester.clock.now() + ttl * RETRY_FRACTION)
 
 
-def _release_after_unreported_ends(holds: list[Hold]) -> None:
-    """Release the holds whose transaction was over at the last renewal already, although its framework has not reported that."""
+def _check_kept_holds(holds: list[Hold], now: float) -> None:
+    """Release the holds whose transaction has ended unreported before the last renewal, and log those that it keeps for long."""
     for hold in holds:
         if (use := hold.kept) is not None:
             if use.was_seen_ended:
                 hold.session.leave_in_background(hold, use)
             use.was_seen_ended = use.has_ended()
+            if use.warn_at is None:
+                use.warn_at = now + LONG_TRANSACTION_SECONDS
+            elif now >= use.warn_at and not use.was_seen_ended:
+                use.warn_at = math.inf
+                log.warning(
+                    "%r is not finished and stays held, because the transaction of its call has been open for over %g s; "
+                    "commit the transaction, or roll it back",
+                    hold.response.keys[0],
+                    LONG_TRANSACTION_SECONDS,
+                )
