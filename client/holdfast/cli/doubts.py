@@ -28,7 +28,7 @@ LISTING_SECONDS_MAX: Final = 3.0
 """The time for listing keys: enough for tens of thousands, and short enough not to look hung."""
 
 ADVICE: Final = (
-    "run `holdfast reconcile MODULE` with the module of the once functions; "
+    "run `holdfast reconcile MODULE` with the module of the handlers; "
     "to decide by hand with `holdfast resolve`, list the keys: holdfast closed --by in_doubt"
 )
 

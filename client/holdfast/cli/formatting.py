@@ -114,6 +114,8 @@ def format_closed_key_reason(closed: holdfast.Closure) -> str:
     since = ""
     if closed.ended_at is not None:
         since = f"; left by {format_holder(closed.owner, closed.context)} at {format_time(closed.ended_at)}"
+    if closed.doubt is not None and closed.doubt.note is not None:
+        return f"open with a recorded outcome (token {closed.token}), which a call or `holdfast reconcile` books{since}"
     if describe_state(closed) == "overdue":
         return f"in doubt: pending at the provider (token {closed.token}), and overdue{since}"
     if closed.by == "pending":

@@ -17,6 +17,7 @@ from holdfast.cli import exit_codes
 from holdfast.cli.output import fail, print_notice
 from holdfast.once.function import CLIENT_ATTRIBUTE, ONCE_ATTRIBUTE, OnceFunction, unwrap_once
 from holdfast.once.restoring import ArgumentsUnavailable, restore_calls
+from holdfast.payments.function import PaymentFunction
 from holdfast.runtime.functions import signature_of
 
 if TYPE_CHECKING:
@@ -80,6 +81,7 @@ def find_functions_by_client(targets: Sequence[str]) -> dict[Any, list[FoundFunc
             _refuse(f"{each.name} has no client: {error}")
         by_client.setdefault(client, []).append(each)
         _warn_if_calls_cannot_be_rebuilt(each)
+        _warn_if_instances_share_keys(each)
     return by_client
 
 
@@ -163,6 +165,17 @@ def _find_reason_to_skip(found: FoundFunction) -> str | None:
     if found.needs_instance:
         return "is a method; name it through an instance, as in MODULE:service.collect"
     return None
+
+
+def _warn_if_instances_share_keys(found: FoundFunction) -> None:
+    once = found.once
+    is_told_apart = "{self" in once.key_template or once.is_compared("self")
+    is_method = "self" in signature_of(once.body).parameters
+    if isinstance(once, PaymentFunction) and is_method and not is_told_apart:
+        print_notice(
+            f"{found.name} also gets the keys of other instances, and would charge again if their provider account "
+            "differs; in that case name the account in the key, as in {self.account}"
+        )
 
 
 def _warn_if_calls_cannot_be_rebuilt(found: FoundFunction) -> None:

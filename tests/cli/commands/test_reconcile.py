@@ -312,3 +312,21 @@ def test_failing_recover_prints_one_escaped_traceback_in_all_passes(project, pau
     result = project.run()
     assert (project.module.asked.count("1"), result.stderr.count("Traceback")) == (len(pauses), 1)
     assert r"OSError: \x1b[2J" in result.stderr
+
+
+@pytest.mark.parametrize(("prefix", "warns"), [("all", True), ("{self.account}", False)])
+def test_method_whose_key_does_not_name_its_instance_is_warned_of(project, prefix, warns):
+    project.write(f"""
+        import holdfast
+        hf = holdfast.connect_sync(ADDRESS)
+
+        class Shop:
+            account = "eu"
+
+            @hf.payment("{prefix}/{{order}}", find=None, book=lambda *_: None, resend_for=0)
+            def collect(self, order): ...
+
+        shop = Shop()
+    """)
+    result = project.run("--once")
+    assert (result.exit_code, "other instances" in result.stderr) == (0, warns)

@@ -7,6 +7,7 @@ from click.testing import CliRunner
 
 import holdfast
 from holdfast.cli.app import command
+from holdfast.cli.formatting import format_closed_key_reason
 from kit.payments import PAID, Shop
 
 KEY = "payments/p"
@@ -17,8 +18,8 @@ def site(tmp_path):
     """A payment in doubt, its shop, and a function that runs `resolve` on its store."""
     address, shop = f"sqlite:///{tmp_path / 'locks.db'}", Shop()
 
-    def resolve(*arguments):
-        common = ["--reason", "checked", "--operator", "ops", "--yes", "--endpoints", address]
+    def resolve(*arguments, flags=("--yes",)):
+        common = ["--reason", "checked", "--operator", "ops", *flags, "--endpoints", address]
         return CliRunner().invoke(command, ["resolve", *map(str, arguments), *common])
 
     with holdfast.connect_sync(address) as hf:
@@ -53,3 +54,17 @@ def test_list_can_be_repeated_and_never_closes_a_key_that_awaits_its_booking(sit
     skipped = resolve("--from", file, "--text")
     assert (skipped.exit_code, "recorded outcome" in skipped.output) == (1, True)
     assert [collect("p", 5)] == shop.booked == [PAID]
+
+
+def test_second_resolve_without_a_terminal_drops_the_booking_only_with_yes(site):
+    hf, _, _, resolve = site
+
+    def decide(*flags):
+        return resolve(
+            KEY, "--token", hf.read_lock(KEY).closed.token, "--result", "ch_1", flags=flags
+        )
+
+    first, second = decide(), decide()
+    assert (first.exit_code, second.exit_code, "--yes" in second.stderr) == (0, 1, True)
+    assert "`holdfast reconcile` books" in format_closed_key_reason(hf.read_lock(KEY).closed)
+    assert (decide("--yes").exit_code, hf.read_lock(KEY).closed.by) == (0, "done")

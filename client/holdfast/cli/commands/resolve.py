@@ -126,7 +126,7 @@ def resolve(
       holdfast resolve --from doubt.xlsx --reason outage --operator ops
 
     For a `payment`, the result is the provider's reference (with --from, pass --text), and the handler then books it. A key that
-    already has a recorded outcome is closed without `book`, so correct your books first.
+    already has a recorded outcome is closed without `book`, so correct your books first; this needs a confirmation or --yes.
 
     In the list of --from, the column `decision` is done, declined, reopen, reopen-new-key or empty. `result` has the result or the
     error class, and `note` is added to the reason. The command checks every row, shows a preview, and needs a confirmation or
@@ -166,6 +166,14 @@ def resolve(
         lock = call_client_or_exit(endpoints, lambda client: client.read_lock(key))
         if lock.closed is not None and lock.closed.token == token:
             _confirm_or_exit(lock.closed, result, is_renewed=new_idempotency_key)
+    elif not yes:
+        closed = call_client_or_exit(endpoints, lambda client: _read_if_allowed(client, key))
+        if closed and closed.token == token and closed.doubt and closed.doubt.note is not None:
+            fail(
+                f"{key!r} has a recorded outcome, which `holdfast reconcile` books; nothing was changed. "
+                "To drop the outcome without `book`, correct your books and pass --yes",
+                exit_codes.FAILED,
+            )
     renewal = {"new_idempotency_key": True} if new_idempotency_key else {}
     resolved = call_client_or_exit(
         endpoints,
@@ -203,6 +211,13 @@ def resolve(
             "the result is not JSON: a `once` function can read it only if it returns str; "
             "to correct it, resolve the key again with its new token from `holdfast show`"
         )
+
+
+async def _read_if_allowed(client: holdfast.AsyncClient, key: str) -> holdfast.Closure | None:
+    try:
+        return (await client.read_lock(key)).closed
+    except holdfast.NotAllowed:  # the right to resolve is checked separately
+        return None
 
 
 async def _is_unbooked(client: holdfast.AsyncClient, key: str, result: str) -> bool:
