@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import importlib
 import logging
 import sqlite3
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 from types import ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from unittest import mock
@@ -83,12 +84,15 @@ def test_failure_lists_the_shortest_story_and_restores_every_patch(hf: holdfast.
         "  1. The handler is called.",
         "  2. find returns None.",
         "  3. provider.charge in the body moves money.",
-        "  4. The bookings become [1999].",
-        "  5. The worker is killed after book.",
-        "  6. 2 minutes later, the handler is called again.",
-        "  7. find returns Paid(reference='ch_0').",
-        "  8. The bookings become [1999, 1999].",
-        "  9. The call returns Paid(reference='ch_0').",
+        "  4. The body returns Paid(reference='ch_0').",
+        "  5. book gets Paid(reference='ch_0').",
+        "  6. The bookings become [1999].",
+        "  7. The worker is killed after book.",
+        "  8. 2 minutes later, the handler is called again.",
+        "  9. find returns Paid(reference='ch_0').",
+        "  10. book gets Paid(reference='ch_0').",
+        "  11. The bookings become [1999, 1999].",
+        "  12. The call returns Paid(reference='ch_0').",
     ]
     assert vars(hf) is state
     assert dict(vars(Provider)) == methods
@@ -263,7 +267,34 @@ def test_given_error_is_injected(hf: holdfast.Client) -> None:
         Declining().check(hf, errors=[Hiccup()])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("package", "base"), [("requests", "Timeout"), ("aiohttp", "ClientError")])
+def test_errors_of_an_imported_http_client_are_injected(hf, monkeypatch, package, base):
+    monkeypatch.setitem(globals(), package, module := importlib.import_module(package))
+
+    class Declining(PaymentShop):
+        def collect(self, order, amount):
+            with suppress(getattr(module, base)):
+                return super().collect(order, amount)
+            return Declined("error")
+
+    with pytest.raises(UnsafeHandler, match="a decline, although money has moved"):
+        Declining().check(hf)
+
+
 # -- books
+
+
+def test_booking_in_a_task_that_is_not_awaited_is_found(production):
+    class Hurried(PaymentShop):
+        async def collect(self, order, amount):
+            return super().collect(order, amount)
+
+        async def book(self, order, amount, outcome):
+            asyncio.get_running_loop().call_soon(super().book, order, amount, outcome)
+
+    with pytest.raises(UnsafeHandler, match="does not await"):
+        Hurried().check(holdfast.connect(production))
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import time
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -70,6 +71,21 @@ class NoKey(Shop):
 class RandomKey(Shop):
     def send(self, order: str, amount: int) -> Charge:
         return self.provider.charge(order, amount, f"key-{next(numbers)}")
+
+
+@wrong(TWICE, PaymentShop, OnceShop)
+class MinuteInKey(Shop):
+    def send(self, order: str, amount: int) -> Charge:
+        return self.provider.charge(order, amount, f"{order}-{time.time() // 60}")
+
+
+@wrong(f"while it is processing|{TWICE}", PaymentShop, OnceShop)
+class LookupFindsOnlyPaidCharges(Shop):
+    statuses = ("processing", "paid")
+
+    def look(self, order: str) -> Charge | None:
+        charge = super().look(order)
+        return charge if charge and charge.status == "paid" else None
 
 
 @wrong(TWICE, PaymentShop, OnceShop)
@@ -420,6 +436,7 @@ class RetriesUnderOneKey(PaymentShop):
     def send(self, order: str, amount: int) -> Charge:
         with contextlib.suppress(TimeoutError, GatewayTimeout, RateLimited):
             return super().send(order, amount)
+        time.sleep(3600)  # the check must skip a pause before a retry
         return super().send(order, amount)
 
 

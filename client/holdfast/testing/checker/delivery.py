@@ -11,10 +11,12 @@ import inspect
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TypeAlias
 
+from holdfast.testing.checker.databases import use_profile
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
-Role: TypeAlias = Literal["provider", "books", "handler"]
+Role: TypeAlias = Literal["provider", "books", "ledger", "database", "handler"]
 
 OUTAGE_CALLS_MAX: Final = 10
 """The calls that an outage fails: more than a usual retry loop makes, and few enough to end one that has no limit."""
@@ -25,13 +27,15 @@ class Killed(BaseException):
 
 
 class Point(NamedTuple):
-    """One call in a run: of a fake, or of the handler's own body, lookup or `book`."""
+    """One call in a run: of a fake or a database, or of the handler's own body, lookup or `book`."""
 
     role: Role
     name: str
     inside: str | None
     """The function of the handler that makes the call."""
     number: int
+    error_class: type[Exception] | None = None
+    """The error with which a database fails."""
 
     def __str__(self) -> str:
         repeat = f" (call {self.number})" if self.number > 1 else ""
@@ -67,6 +71,9 @@ class Observer(Protocol):
 
     def note_effects(self, point: Point | None) -> None:
         """Record what a call of a fake has changed; without a point, what has changed before one."""
+
+    def note_booking(self, outcome: object) -> None:
+        """Record that `book` begins."""
 
     async def note_return(self, point: Point, result: object) -> None:
         """Record that a function of the handler has returned."""
@@ -108,16 +115,29 @@ class Delivery:
         """Make a call of a fake. If it returns a coroutine, the call ends with that."""
         point, result = self._enter(role, name, request), None
         try:
-            with self.unwatched():
+            # The statements of other books may fail one by one, but a call of the ledger is atomic.
+            with self._open_call() if role == "books" else self.unwatched():
                 result = request()
         finally:
             if not inspect.iscoroutine(result):
                 self._leave(point)
         return self._await_call(point, result) if inspect.iscoroutine(result) else result
 
+    def begin_statement(self, name: str, error_class: type[Exception]) -> None:
+        """Raise the fault that precedes a statement. The books are not read, because their connection is in use."""
+        # A dead worker still rolls back, and an asynchronous provider may have a database of its own.
+        is_in_provider = self.open_calls and self.points[-1].role == "provider"
+        if not (self.is_dead or is_in_provider):
+            self._inject(self._add_point("database", name, error_class), None, "before")
+
     @contextlib.contextmanager
     def unwatched(self) -> Iterator[None]:
-        """Let calls pass that a fake makes itself, or a reader."""
+        """Let the calls and statements pass that a fake makes itself, or a reader. The block must not suspend."""
+        with self._open_call(), use_profile(None):
+            yield
+
+    @contextlib.contextmanager
+    def _open_call(self) -> Iterator[None]:
         self.open_calls += 1
         try:
             yield
@@ -126,14 +146,20 @@ class Delivery:
 
     async def _await_call(self, point: Point, result: Awaitable[Any]) -> Any:
         try:
-            with self.unwatched():
+            with self._open_call():
                 return await result
         finally:
             self._leave(point)
 
-    def _enter(self, role: Role, name: str, request: Callable[[], Any] | None) -> Point:
+    def _add_point(
+        self, role: Role, name: str, error_class: type[Exception] | None = None
+    ) -> Point:
         earlier = sum(each[:3] == (role, name, self.callback) for each in self.points)
-        self.points.append(point := Point(role, name, self.callback, earlier + 1))
+        self.points.append(point := Point(role, name, self.callback, earlier + 1, error_class))
+        return point
+
+    def _enter(self, role: Role, name: str, request: Callable[[], Any] | None) -> Point:
+        point = self._add_point(role, name)
         with self.unwatched():
             self.observer.note_effects(None)
         if self.fault is not None and self.has_injected and role == "provider":
@@ -153,8 +179,7 @@ class Delivery:
         fault = self.fault
         if fault is not None and fault.point == point and fault.when in moments:
             self.has_injected = True
-            with self.unwatched():
-                self.observer.note_fault(fault, request)
+            self.observer.note_fault(fault, request)
             if fault.error is not None:
                 raise _copy_error(fault.error)
             self.is_dead = True

@@ -30,7 +30,7 @@ from holdfast.testing.checker.worker import BODY, Worker, resolve, run_blocking
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator, Sequence
 
-    from holdfast.testing.checker.delivery import Point
+    from holdfast.testing.checker.delivery import Point, Role
     from holdfast.testing.checker.worker import Action
 
 _ACTIONS: Final[tuple[Action, ...]] = ("call", "settle", "reconcile")
@@ -68,8 +68,8 @@ def check_handler(
         charges: Returns one entry, such as the amount, for each payment whose money the fake has now. A payment that is declined,
             processing or reversed has none.
         bookings: Returns an equal entry for each payment that the books count as paid now.
-        books: The object through which the handler books, such as a `Ledger`. Its methods are made to fail too, and its
-            `rollback` is called after a kill. Without it, a booking is not interrupted halfway.
+        books: The object through which the handler books, such as a repository. Its methods are made to fail too, and its
+            `rollback` is called after a kill. SQL statements fail even without it.
         later: What the fake does after some days: it decides or reverses a payment, or forgets its idempotency keys. Each function
             of a list runs once in a story, in order, and only after the body has called the provider.
         pays: False if no money ever moves, because the fake declines this call.
@@ -84,15 +84,20 @@ def check_handler(
     __tracebackhide__ = True
     if not all(isinstance(each, Exception) for each in errors):
         raise TypeError(f'errors takes instances, as in [ProviderDown("503")], not {errors!r}')
+    books_role: Role = (
+        "ledger" if type(books).__module__.startswith("holdfast_ledger.") else "books"
+    )
     with contextlib.ExitStack() as patches:
         worker = Worker(handler, call, patches)
         watch_provider, watch_books = (
             Watcher(patches, functools.partial(worker.intercept, role)).watch
-            for role in ("provider", "books")
+            for role in ("provider", books_role)
         )
 
         async def reset_and_watch() -> None:
-            await resolve(reset())
+            with worker.databases.watch_reset():
+                await resolve(reset())
+            await worker.end_transactions(commits=True)
             watch_books(books, "books")
             watch_provider(provider, "provider")
 
@@ -216,6 +221,8 @@ class _Search:
             for move in moves:
                 await story.play(move)
                 if move.fault is not None and not story.delivery.has_injected:
+                    if move.fault.point.role == "database":  # as for the setup of a connection
+                        return None
                     raise ValueError(
                         f"the handler reaches {move.fault.point} in one run, but not in an equal one; "
                         "reset must undo all of a run, and the fake must not act at random"
@@ -242,8 +249,11 @@ class _Search:
 
     def _list_faults(self, state: _State) -> Iterator[Fault]:
         for point in state.points:
-            errors = {"provider": self._unknown, "books": self._unknown[:1], "handler": []}
-            for error in (*errors[point.role], None):
+            if point.error_class is not None:
+                yield Fault(point, "before", point.error_class("injected by check_handler"))
+                continue
+            errors = {"provider": self._unknown, "handler": []}
+            for error in (*errors.get(point.role, self._unknown[:1]), None):
                 yield Fault(point, "before", error)
                 yield Fault(point, "after", error)
             if point in state.sends:
@@ -282,6 +292,8 @@ class _Search:
             elif point.role == "provider":  # a lookup has no effect
                 is_wanted = fault.when == "before" and fault.error is not None
                 is_wanted &= is_last_look
+            elif point.role == "database":
+                is_wanted = is_advance
             else:
                 is_wanted = fault.when == "after" and fault.error is None
                 is_wanted &= is_retry or is_advance

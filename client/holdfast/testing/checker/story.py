@@ -82,6 +82,8 @@ class Shop:
     roll_back: Callable[[], object]
     returns_declines: bool | None = None
     """Whether a `once` handler returns its declines. The first story decides."""
+    is_deciding: bool | None = None
+    """Whether the provider decides the payment only later. The first story shows it."""
     endings: set[object] = field(default_factory=set)
     """The settled states from which a story has been played to its end. Others that reach one stop there."""
     has_watched_lookup: bool = False
@@ -108,6 +110,8 @@ class Story:
         self._misuse: str | None = None
         self._is_lost = False
         self._was_unbooked = False
+        self._is_unfound = False  # hours after the latest request
+        self._problem: str | None = None  # seen during a move
         # Whether the provider has changed the charges, and no `settle` has asked since.
         self._has_news = False
         self._booked_at_kill: list[object] = []
@@ -126,6 +130,7 @@ class Story:
     async def begin(self) -> None:
         """Empty the cluster, the provider and the books."""
         self._worker.lose_records()
+        self._worker.elapsed = 0.0
         await resolve(self._shop.reset())
         for name in ("charges", "bookings"):
             if entries := self._shop.read(name):
@@ -148,7 +153,7 @@ class Story:
             if shop.read("bookings") not in (before, self._booked_at_kill):
                 raise ImpossibleStory
             await resolve(shop.roll_back())
-        self.note_effects(None)
+        await self._end_run()
         if self._misuse is not None:
             raise ValueError(self._misuse)
         if not self.delivery.is_dead:
@@ -201,6 +206,8 @@ class Story:
             self._read_charges()
             self._has_news |= before != self.charges
             self._tell(f"`later` changes the provider, whose charges are then {self.charges}.")
+            if self._shop.is_deciding and self._is_unfound and len(self.charges) > len(before):
+                self.fail("does not find a payment while it is processing")
         if move.loses_records:
             worker.lose_records()
             self._is_lost = True
@@ -230,9 +237,23 @@ class Story:
             raise TimeoutError(f"the handler has not ended within {MOVE_SECONDS_MAX:g} s")
         return answer
 
+    async def _end_run(self) -> None:
+        """Drop what the handler has not committed, as the end of its process would, and read the books."""
+        worker, shop, before = self._worker, self._shop, self.bookings
+        if shop.is_deciding is None:
+            shop.is_deciding = isinstance(self._error or self._answer, Pending | Processing)
+        await worker.end_transactions(commits=False)
+        after = shop.read("bookings")
+        if after != before and not (worker.has_session or self.delivery.has_injected):
+            self._problem = (
+                "changes the books without a commit, or in a task that it does not await"
+            )
+        self.note_effects(None)
+
     async def _deliver_late_request(self) -> None:
         request, self.late_request = self.late_request, None
         if request is not None:
+            self._is_unfound = False
             try:
                 await resolve(request())
             except Exception as error:  # noqa: BLE001 - its sender has given up, so only the story tells it
@@ -258,7 +279,8 @@ class Story:
         if has_charged and not is_provider:
             self._misuse = (
                 "charges has changed outside any call of provider; pass the object or module through which the handler "
-                "calls the fake (for an HTTP mock, the SDK's client), and let charges read the fake"
+                "calls the fake (for an HTTP mock, the SDK's client), and let charges read the fake. The handler must call "
+                "provider.charge(...), not a function that it has imported or saved"
             )
         elif has_charged and has_booked:
             self._misuse = (
@@ -270,14 +292,24 @@ class Story:
             self._tell(f"the bookings become {self.bookings}.")
         if point is not None and is_provider and not has_booked:
             self.sends += [point] if point.inside == BODY else []
+            self._is_unfound &= point.inside != BODY
             self._shop.has_watched_lookup |= point.inside == self._worker.lookup_name
+
+    def note_booking(self, outcome: object) -> None:
+        """Record that `book` begins."""
+        self.steps.append(f"book gets {_describe(outcome)}.")
 
     async def note_return(self, point: Point, result: object) -> None:
         """Record that a function of the handler has returned."""
+        if point.name != BOOK:
+            self._tell(f"{point} returns {_describe(result)}.")
+        # The flow refuses such a decline only if it recognizes the error.
+        if isinstance(result, Declined) and self.charges and self.delivery.has_injected:
+            self._problem = "returns a decline, although money has moved"
         if point.name == self._worker.lookup_name:
             is_found = result is not None and result is not NOT_DONE
             self._shop.has_unwatched_lookup |= is_found and self._was_unbooked
-            self.steps.append(f"{point} returns {_describe(result)}.")
+            self._is_unfound = not is_found and self._move.wait >= HOURS
             if self._move.late_arrives == "after_lookup":
                 await self._deliver_late_request()
 
@@ -287,7 +319,7 @@ class Story:
         return len(self.charges) > len(before)
 
     def _tell(self, sentence: str) -> None:
-        is_name = sentence.startswith(("settle", "reconcile"))
+        is_name = sentence.startswith(("settle", "reconcile", "find", "recover"))
         self.steps.append(sentence if is_name else sentence[0].upper() + sentence[1:])
 
     def _tell_answer(self, answer: Any) -> None:
@@ -311,6 +343,8 @@ class Story:
             self.fail(f"raises {type(self._error).__name__}, which no retry cures")
         if isinstance(self._error, PayloadMismatch):
             self.fail("refuses a duplicate; leave what differs between deliveries out of payload")
+        if self._problem is not None:
+            self.fail(self._problem)
         if self._has_news:
             return
         if self._move.action != "reconcile" and answer is not NOT_DONE:

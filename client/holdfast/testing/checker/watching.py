@@ -32,6 +32,9 @@ _REFUSAL_NAME: Final = re.compile(
 )
 """The names of errors that may prove that one request had no effect. They say nothing about an earlier one."""
 
+_HTTP_CLIENTS: Final = ("requests", "httpx", "aiohttp")
+"""The packages whose errors a module may catch if it imports them, although a fake stands in for the connection."""
+
 _DATA_CLASSES: Final = (BaseException, enum.Enum)
 
 
@@ -149,6 +152,8 @@ def find_errors(subjects: Iterable[object]) -> tuple[list[Exception], list[Excep
     """Return the errors for an unknown outcome, and those for a refused request, from the modules and packages of `subjects`."""
     modules = [inspect.getmodule(it) or inspect.getmodule(type(it)) for it in subjects]
     modules += [sys.modules.get(_package_of(each)) for each in modules if each is not None]
+    modules += [vars(each).get(it) for each in modules if each is not None for it in _HTTP_CLIENTS]
+    modules = [each for each in modules if isinstance(each, ModuleType)]
     classes: dict[type[Exception], None] = {}
     waiting = [Exception]
     while waiting:  # `vars` of a module would miss what it exports lazily, as stripe does

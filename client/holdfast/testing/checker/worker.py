@@ -5,10 +5,12 @@ Blocking and asynchronous handlers share this code. For a blocking one no `await
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
 import logging
 import threading
+import time
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 from unittest import mock
 
@@ -18,7 +20,8 @@ from holdfast.errors import ClientClosed
 from holdfast.grant import running_grant
 from holdfast.once.function import CLIENT_ATTRIBUTE, ONCE_ATTRIBUTE, OnceFunction, unwrap_once
 from holdfast.payments.function import PaymentFunction
-from holdfast.testing.checker.delivery import Killed
+from holdfast.testing.checker.databases import Databases
+from holdfast.testing.checker.delivery import OUTAGE_CALLS_MAX, Killed
 from holdfast.testing.cluster import Cluster
 
 if TYPE_CHECKING:
@@ -86,6 +89,11 @@ class Worker:
         self.lookup_name: str = "find" if self.is_payment else "recover"
         self.cluster: _SuccessorCluster = _SuccessorCluster()
         self.delivery: Delivery | None = None
+        self.databases: Databases = Databases()
+        self.has_session: bool = False
+        """Whether the handler names a SQLAlchemy session, which `act` commits."""
+        self.elapsed: float = 0.0
+        """The virtual seconds of the current story, which `time.time` shows inside the handler."""
         self._leading = (inner.__self__,) if inspect.ismethod(inner) else ()
         self._client: Any = None
         self._own_client = getattr(inner, CLIENT_ATTRIBUTE)
@@ -98,10 +106,33 @@ class Worker:
             replacements["build_book_call"] = self._wrap_builder(function.build_book_call, BOOK)
         for name, value in replacements.items():
             patches.enter_context(mock.patch.object(function, name, value))
+        self._patch_time(patches)
         # Its warnings would be about injected faults.
         patches.enter_context(
             mock.patch.object(logging.getLogger("holdfast"), "disabled", new=True)
         )
+
+    def _patch_time(self, patches: ExitStack) -> None:
+        """Let the handler see the time of the story, and skip its pauses before a retry."""
+        read_time, sleep, sleep_async = time.time, time.sleep, asyncio.sleep  # noqa: TID251 - the user's clock
+
+        def shorten(seconds: float) -> float:
+            run = None if running_grant.get(None) is None else self.delivery
+            is_retry = run and run.has_injected and run.calls_after_fault <= OUTAGE_CALLS_MAX
+            return 0 if is_retry else seconds
+
+        replacements: dict[str, Callable[..., object]] = {
+            "time.time": lambda: read_time() + self.elapsed * (running_grant.get(None) is not None),
+            "time.sleep": lambda seconds: sleep(shorten(seconds)),
+            "asyncio.sleep": lambda delay, result=None: sleep_async(shorten(delay), result),
+        }
+        for name, value in replacements.items():
+            patches.enter_context(mock.patch(name, value))
+
+    async def end_transactions(self, *, commits: bool) -> None:
+        """Commit or roll back what the user's code has left open."""
+        for each in self.databases.end_transactions(commits=commits):
+            await resolve(each)
 
     # -- the cluster
 
@@ -111,6 +142,7 @@ class Worker:
 
     async def wait(self, seconds: float) -> None:
         """Let virtual time pass. No client is open, so no lease is renewed meanwhile."""
+        self.elapsed += seconds
         if self.is_async:
             await self.cluster.advance(seconds)
         else:
@@ -156,6 +188,7 @@ class Worker:
         session = function.transaction.find_session(
             function.bind_arguments((*self._leading, *args), kwargs)
         )
+        self.has_session = session is not None
         try:
             if action == "settle":
                 result = await resolve(client.settle(self._handler, *args, **kwargs))
@@ -184,28 +217,42 @@ class Worker:
     ) -> Callable[..., flows.Call]:
         def build_wrapped(*given: Any) -> flows.Call:
             call = build(*given)
-            return flows.Call(self._wrap(call.function, name), call.args, call.kwargs)
+            outcome = given[-1] if name == BOOK else None
+            return flows.Call(self._wrap(call.function, name, outcome), call.args, call.kwargs)
 
         return build_wrapped
 
-    def _wrap(self, function: Callable[..., Any], name: str) -> Callable[..., Any]:
+    def _wrap(
+        self, function: Callable[..., Any], name: str, outcome: object = None
+    ) -> Callable[..., Any]:
         @functools.wraps(function)
         async def run_async(*args: Any, **kwargs: Any) -> Any:
-            return await self._run_callback(name, lambda: resolve(function(*args, **kwargs)))
+            return await self._run_callback(
+                name, outcome, lambda: resolve(function(*args, **kwargs))
+            )
 
         @functools.wraps(function)
         def run(*args: Any, **kwargs: Any) -> Any:
             async def call() -> Any:
                 return function(*args, **kwargs)
 
-            return run_blocking(self._run_callback(name, call))
+            return run_blocking(self._run_callback(name, outcome, call))
 
         return run_async if self.is_async else run
 
-    async def _run_callback(self, name: str, call: Callable[[], Awaitable[Any]]) -> Any:
+    async def _run_callback(
+        self, name: str, outcome: object, call: Callable[[], Awaitable[Any]]
+    ) -> Any:
         """Run the body, the lookup or `book`. Every commit of the key's record lies between two of these, or after the last."""
         delivery, grant = self.delivery, running_grant.get(None)
         if delivery is None or grant is None:
             raise Killed
         delivery.end_session = functools.partial(self.cluster.expire, grant)
-        return await delivery.run_callback(name, call)
+
+        async def call_watched() -> Any:
+            if outcome is not None:
+                delivery.observer.note_booking(outcome)
+            with self.databases.watch(delivery.begin_statement):
+                return await call()
+
+        return await delivery.run_callback(name, call_watched)

@@ -1,0 +1,85 @@
+"""The databases of a handler: each statement is a point of failure, and what a run leaves uncommitted is lost.
+
+The methods of a driver in C, such as `sqlite3`, cannot be replaced. A profile function sees their calls, and its exception takes
+the place of the call. Django and SQLAlchemy then treat that error as one of the driver.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import sys
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from types import FrameType
+
+_METHODS: Final = frozenset(("execute", "executemany", "executescript", "commit"))
+_PYTHON_DRIVERS: Final = ("psycopg",)
+_FRAMEWORKS: Final = ("django", "sqlalchemy", "holdfast", "holdfast_ledger")
+"""They end the transactions of their connections themselves."""
+
+
+class Databases:
+    """Finds the DB-API connections and SQLAlchemy sessions that the calling thread uses."""
+
+    def __init__(self) -> None:
+        self._connections: set[Any] = set()
+        self._has_direct_use = self._has_been_reset = False
+
+    def watch_reset(self) -> contextlib.AbstractContextManager[None]:
+        """Find the connections that a `reset` uses directly. That slows it, so it is repeated only if there are any."""
+        is_needed, self._has_been_reset = self._has_direct_use or not self._has_been_reset, True
+        return self.watch(lambda *_: None) if is_needed else contextlib.nullcontext()
+
+    @contextlib.contextmanager
+    def watch(self, before_statement: Callable[[str, type[Exception]], object]) -> Iterator[None]:
+        """Report each statement of a block, with the driver's class for a lost connection. An exception ends the reports."""
+
+        def profile(frame: FrameType, event: str, called: Any) -> None:
+            code, caller = frame.f_code, None
+            if event == "c_call" and called.__name__ in _METHODS:
+                name, owner, caller = called.__name__, called.__self__, _package_of(frame)
+            elif event == "call" and code.co_name in _METHODS and frame.f_back is not None:
+                is_blocking = not code.co_flags & (inspect.CO_COROUTINE | inspect.CO_GENERATOR)
+                if is_blocking and _package_of(frame) in _PYTHON_DRIVERS:
+                    name, owner = code.co_name, frame.f_locals.get("self")
+                    caller = _package_of(frame.f_back)
+            if caller is None or caller in _PYTHON_DRIVERS:
+                return
+            connection = getattr(owner, "connection", owner)
+            if (error_class := getattr(connection, "OperationalError", None)) is not None:
+                if caller not in _FRAMEWORKS:
+                    self._connections.add(connection)
+                    self._has_direct_use = True
+                before_statement(f"database.{name}", error_class)
+
+        with use_profile(profile):
+            yield
+
+    def end_transactions(self, *, commits: bool) -> Iterator[object]:
+        """Commit or roll back what has been begun since the last call. Yield the results, which may have to be awaited."""
+        if "sqlalchemy.orm" in sys.modules:
+            from holdfast.contrib._sqlalchemy_transactions import end_transaction, list_own_sessions
+
+            yield from (end_transaction(each, commits=commits) for each in list_own_sessions())
+        while self._connections:
+            connection = self._connections.pop()
+            with contextlib.suppress(connection.Error):  # its owner has closed it
+                (connection.commit if commits else connection.rollback)()
+
+
+@contextlib.contextmanager
+def use_profile(profile: Callable[[FrameType, str, Any], None] | None) -> Iterator[None]:
+    """Set the calling thread's profile function for a block."""
+    outer = sys.getprofile()
+    sys.setprofile(profile)
+    try:
+        yield
+    finally:
+        sys.setprofile(outer if callable(outer) else None)  # that of cProfile cannot be restored
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
