@@ -434,9 +434,9 @@ def test_decline_in_place_of_an_undecided_error_is_not_recorded(site, step, erro
     shop = site.shop
     shop.find, shop.send = decline_every_error(shop.find), decline_every_error(shop.send)
     shop.fail(step, error)
-    with pytest.raises(holdfast.InDoubt, match="catch only") as raised:
+    with pytest.raises(type(error), match="catch only") as raised:
         site.call()
-    assert raised.value.__cause__ is error
+    assert raised.value is error
     assert (site.call(), shop.booked, len(shop.sent)) == (PAID, [PAID], 1)
 
 

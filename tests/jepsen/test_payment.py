@@ -203,6 +203,7 @@ VIOLATIONS = {
     "declines-booked": "as a decline, although it had got the payment",
     "settle-keeps-finished": "but the last booking is",
     "settle-sends": "sent it under settle",
+    "timeout-declines": "but the last booking is declined",
     "reopened-not-pending": "had got|a recorded outcome is not pending",
 }
 """By mutant: a pattern for the violation that it must cause."""
@@ -233,5 +234,5 @@ def test_every_mutant_of_payment_has_an_expected_violation() -> None:
 def test_payment_checker_detects_mutant_in_its_first_seed(name: str) -> None:
     """There is no search for a seed, so this fails if the workload comes to expose a mutant only rarely."""
     # Only the final audit sees a finished key that has missed an outcome.
-    reasons = run_mutant(name, 0, fault_seconds=3.0 if name == "settle-keeps-finished" else 20.0)
+    reasons = run_mutant(name, 0, fault_seconds=3.0 if "last booking" in VIOLATIONS[name] else 20.0)
     assert re.search(VIOLATIONS[name], "\n".join(reasons)), reasons

@@ -248,12 +248,12 @@ class PaymentCall(OnceCall):
             )
         handled = take_handled_error(value)
         if handled is not None and (cause := find_swallowed_undecided_error(handled)) is not None:
-            self.hold.error_name = type(cause).__name__
-            raise InDoubt(
+            self.user_error, self.hold.error_name = handled, type(handled).__name__
+            handled.add_note(
                 f"{source} returned {value!r} while it handled {type(cause).__name__}, after which money may have moved, "
-                f"so {self.keys[0]!r} has no outcome; catch only the provider's definite refusal, and let other errors pass",
-                keys=self.keys,
-            ) from handled
+                f"so {self.keys[0]!r} has no outcome; catch only the provider's definite refusal, and let other errors pass"
+            )
+            raise handled
 
     def _measure_first_age(self) -> float | None:
         """Return the seconds since the first attempt began, or None if the store does not know them."""

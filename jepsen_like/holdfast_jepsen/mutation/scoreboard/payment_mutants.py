@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from holdfast.flows import Complete, Mark
+from holdfast.payments import flow as payment_flow
 from holdfast.payments.flow import PaymentCall
 from holdfast.payments.outcomes import Paid
 from holdfast.payments.progress import Progress
@@ -111,6 +112,8 @@ PAYMENT_MUTANTS: Final = (
            attempts, "measure_first_age", lambda state, details: state.cluster_time_ms - details.body_ended_ms),
     AttributeMutant("not-found-early", "an unfound payment is declined without the wait for a late request",
            PaymentCall, "_handle_unfound", _give_up_at_once),
+    AttributeMutant("timeout-declines", "a decline that the handler makes of a timeout is recorded",
+           payment_flow, "take_handled_error", lambda _: None),
     AttributeMutant("book-before-record", "an outcome is not recorded before book runs",
            PaymentCall, "_record", _without_marks(PaymentCall._record)),
     AttributeMutant("processing-unrecorded", "Processing leaves an ordinary doubt",

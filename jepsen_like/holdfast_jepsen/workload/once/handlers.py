@@ -103,9 +103,13 @@ class Handlers:
         )
         async def handle(order: Order) -> holdfast.Outcome:
             grant = holdfast.current_grant()
-            return self._read_outcome(
-                order, await self._request(order, grant.idempotency_key, grant.token)
-            )
+            response = await self._request(order, grant.idempotency_key, grant.token)
+            try:
+                return self._read_outcome(order, response)
+            except HandlerError:  # a timeout
+                if grant.token % 2:
+                    raise
+                return holdfast.Declined(DECLINED)  # a mistake, which `payment` must refuse
 
         # `payment` has no options for these. The checkers know a call by its context, and the pace multiplies the durations.
         function = getattr(handle, ONCE_ATTRIBUTE)
@@ -232,7 +236,7 @@ class Handlers:
         if response == DECLINED:
             raise Declined(order.key)
         if response == TIMEOUT:
-            raise HandlerError(f"the provider timed out on {order.key}")
+            raise HandlerError(f"the provider timed out on {order.key}") from TimeoutError()
 
     async def _book(self, order: Order, key: str, fence: int | None) -> None:
         assert fence is not None  # only the permits of a semaphore have no fence
