@@ -309,7 +309,7 @@ class Story:
         if point.name == self._worker.lookup_name:
             is_found = result is not None and result is not NOT_DONE
             self._shop.has_unwatched_lookup |= is_found and self._was_unbooked
-            self._is_unfound = not is_found and self._move.wait >= HOURS
+            self._is_unfound = not is_found and (self._is_unfound or self._move.wait >= HOURS)
             if self._move.late_arrives == "after_lookup":
                 await self._deliver_late_request()
 

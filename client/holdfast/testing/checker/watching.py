@@ -181,4 +181,6 @@ def _build_error(kind: type[Exception]) -> Exception:
     try:
         return kind("injected by check_handler")
     except (TypeError, AttributeError):  # its constructor needs more than a message
-        return kind.__new__(kind)
+        plain = {"__str__": Exception.__str__, "__repr__": Exception.__repr__}
+        printable: type[Exception] = type(kind.__name__, (kind,), plain)
+        return printable.__new__(printable)
