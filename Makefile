@@ -16,9 +16,9 @@ ARGS ?=
 # itself, for a debugger and for `-s`.
 WORKERS ?= 3
 PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal
-# The client's tests for `make newest`, without those that only read the source.
+# The client's tests for `make newest`, without those that only read the source or judge the checker's rules.
 NEWEST_TESTS := tests/client tests/interruption tests/testing \
-  --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py
+  --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py --ignore tests/testing/test_checker_verdicts.py
 # The frameworks' tests, without those that start brokers, clusters or web servers.
 NEWEST_CONTRIB_TESTS := tests/contrib \
   $(foreach name,celery_brokers celery_prefork examples forking_servers,--ignore tests/contrib/test_$(name).py)

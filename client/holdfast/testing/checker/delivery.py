@@ -69,7 +69,7 @@ class Observer(Protocol):
     def note_fault(self, fault: Fault, request: Callable[[], Any] | None) -> None:
         """Record that a fault happens now, in place of `request` or after it."""
 
-    def note_effects(self, point: Point | None) -> None:
+    def note_effects(self, point: Point | None, *, reads_books: bool) -> None:
         """Record what a call of a fake has changed; without a point, what has changed before one."""
 
     def note_booking(self, outcome: object) -> None:
@@ -161,7 +161,7 @@ class Delivery:
     def _enter(self, role: Role, name: str, request: Callable[[], Any] | None) -> Point:
         point = self._add_point(role, name)
         with self.unwatched():
-            self.observer.note_effects(None)
+            self.observer.note_effects(None, reads_books=self._needs_books(point))
         if self.fault is not None and self.has_injected and role == "provider":
             self.calls_after_fault += 1
             if self.fault.outage is not None and self.calls_after_fault <= OUTAGE_CALLS_MAX:
@@ -171,9 +171,15 @@ class Delivery:
 
     def _leave(self, point: Point) -> None:
         """Raise the fault that follows a call, in place of its result or its own error."""
+        reads_books = point.role == "handler" or self._needs_books(point)
         with self.unwatched():
-            self.observer.note_effects(point)
+            self.observer.note_effects(point, reads_books=reads_books)
         self._inject(point, None, "after")
+
+    def _needs_books(self, point: Point) -> bool:
+        """Return whether the books must be read around a call. Reading a database at every call would take most of the time."""
+        is_faulty = self.fault is not None and self.fault.point == point
+        return is_faulty or (point.role == "provider" and point.inside != "find")
 
     def _inject(self, point: Point, request: Callable[[], Any] | None, *moments: str) -> None:
         fault = self.fault

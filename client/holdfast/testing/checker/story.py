@@ -243,12 +243,11 @@ class Story:
         if shop.is_deciding is None:
             shop.is_deciding = isinstance(self._error or self._answer, Pending | Processing)
         await worker.end_transactions(commits=False)
-        after = shop.read("bookings")
-        if after != before and not (worker.has_session or self.delivery.has_injected):
+        self.note_effects(None, reads_books=True)
+        if self.bookings != before and not (worker.has_session or self.delivery.has_injected):
             self._problem = (
                 "changes the books without a commit, or in a task that it does not await"
             )
-        self.note_effects(None)
 
     async def _deliver_late_request(self) -> None:
         request, self.late_request = self.late_request, None
@@ -271,10 +270,12 @@ class Story:
         if fault.when == "late":
             self.late_request = request
 
-    def note_effects(self, point: Point | None) -> None:
+    def note_effects(self, point: Point | None, *, reads_books: bool) -> None:
         """Record what a call of a fake has changed; without a point, what has changed before one."""
         is_provider = point is not None and point.role == "provider"
-        before, self.bookings = self.bookings, self._shop.read("bookings")
+        before = self.bookings
+        if reads_books:
+            self.bookings = self._shop.read("bookings")
         has_charged, has_booked = self._read_charges(), before != self.bookings
         if has_charged and not is_provider:
             self._misuse = (
