@@ -165,13 +165,15 @@ def test_book_that_leaves_an_unnamed_session_uncommitted_keeps_the_key_open(
     session = shop.database.session
 
     def book():
-        session.execute(text(INSERT.format("o")))
+        if not session.execute(text("SELECT * FROM orders")).all():
+            session.execute(text(INSERT.format("o")))
 
     collect = define_without_session(shop, provider, book)
     if has_begun:
         session.connection()
-    with pytest.raises(TypeError, match="transaction="):
-        collect("o", 5)
+    for _ in range(2):  # the retry sees the uncommitted row
+        with pytest.raises(TypeError, match="transaction="):
+            collect("o", 5)
     session.remove()
     corrected = define_without_session(shop, provider, book, transaction=session)
     shop.hf.reconcile(corrected, older_than=0)

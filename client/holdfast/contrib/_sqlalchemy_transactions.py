@@ -44,6 +44,9 @@ _begun: Final[ContextVar[tuple[object, weakref.WeakSet[SessionTransaction]]]] = 
 )
 """A task or thread, and the outermost transactions that it has begun in this context. A pool's thread serves many contexts."""
 
+_reported: Final[weakref.WeakSet[SessionTransaction]] = weakref.WeakSet()
+"""The transactions in which `watch_other_sessions` has found changes. An idempotent retry sees those, and changes nothing."""
+
 
 @functools.cache
 def track_connections() -> None:
@@ -136,11 +139,18 @@ def watch_other_sessions(named: Session | None) -> Callable[[], bool]:
         # The connection of a test fixture keeps its writes after the session's commit.
         if session is named or isinstance(session.bind, Connection):
             return False
+        if session.get_transaction() in _reported:
+            return True
         if session in checks:
             return checks[session]()
         return bool(_find_last_write(session) or _list_unflushed(session))
 
-    return lambda: any(map(has_written, list_own_sessions()))
+    def has_any_written() -> bool:
+        found = [each.get_transaction() for each in list_own_sessions() if has_written(each)]
+        _reported.update(filter(None, found))
+        return bool(found)
+
+    return has_any_written
 
 
 def is_free_to_commit(session: Session) -> bool:
