@@ -128,7 +128,6 @@ def render_payments(part: Part) -> str:
     rows = [
         [title, format_rate_and_cpu(row[name]), format_ratio(row[name], row["dbos"])]
         for name, title in PAYMENTS.items()
-        if name in row
     ]
     peer = "a DBOS {DBOS} workflow with one step, on the same PostgreSQL {PostgreSQL}"
     rows.append([peer.format_map(part["versions"]), format_rate_and_cpu(row["dbos"]), ""])
