@@ -8,7 +8,7 @@ import logging
 import math
 import sys
 from itertools import takewhile
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict, Unpack, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict, Unpack
 
 from holdfast.flows import Call
 from holdfast.once.function import DAY, OnceFunction
@@ -77,10 +77,9 @@ class PaymentFunction(OnceFunction):
         self.keeper.infers_classes = True
         self._options_for = functools.partial(self._build_options, self._options_for)
         self.can_find: bool = find is not None
-        self.find: Callable[..., Any] | None = find
-        self.book: Callable[..., Any] = book
+        self._signature = signature_of(function)
         if find is not None:
-            self._check_callback("find", find)
+            self._build_find = self._prepare_callback("find", find)
         elif self.resend_for:
             log.warning(
                 "%s has find=None, so it never sends again, and a person settles each doubt; write resend_for=0",
@@ -93,10 +92,9 @@ class PaymentFunction(OnceFunction):
                 self.name,
                 self.resend_for / DAY,
             )
-        self._check_callback("book", book, _OUTCOME)
-        self.transaction.watch_unnamed_sessions(
-            None
-        )  # a transaction may begin before the first call
+        self._build_book = self._prepare_callback("book", book, _OUTCOME)
+        # Sessions are tracked from here on, because a transaction may begin before the first call.
+        self.transaction.watch_unnamed_sessions(None)
         if "celery" in sys.modules:  # a task may return the outcome
             from holdfast.contrib._celery_outcomes import register_outcomes
 
@@ -129,21 +127,23 @@ class PaymentFunction(OnceFunction):
 
     def build_recover_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
         """Return the call of `find` with the arguments that the handler would get, including its defaults."""
-        return _build_call(cast("Callable[..., Any]", self.find), self._bind(args, kwargs))
+        return self._build_find(self._bind(args, kwargs))
 
     def build_book_call(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], outcome: Decision
     ) -> Call:
         """Return the call of `book` with those arguments and an outcome."""
-        return _build_call(self.book, self._bind(args, kwargs), outcome)
+        return self._build_book(self._bind(args, kwargs), outcome)
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> inspect.BoundArguments:
-        bound = signature_of(self.body).bind(*args, **kwargs)
+        bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         return bound
 
-    def _check_callback(self, option: str, callback: Callable[..., Any], *outcome: object) -> None:
-        """Reject an unusable `find` or `book` at decoration, instead of after money has moved."""
+    def _prepare_callback(
+        self, option: str, callback: Callable[..., Any], *outcome: object
+    ) -> Callable[..., Call]:
+        """Return the builder of the calls of `find` or `book`. Reject an unusable one now, instead of after money has moved."""
         if not callable(callback):
             raise TypeError(f"{option} must be a function, not {callback!r}")
         if is_coroutine_or_generator(callback):
@@ -155,11 +155,12 @@ class PaymentFunction(OnceFunction):
                 raise TypeError(
                     f"{self.name} is a blocking function, so its {option} must be one too"
                 )
-        own, signature = signature_of(self.body), signature_of(callback)
+        own, signature = self._signature, signature_of(callback)
         bound = own.bind_partial()
         bound.apply_defaults()
         bound.arguments = {each: bound.arguments.get(each, each) for each in own.parameters}
-        call = _build_call(callback, bound, *outcome)
+        build = functools.partial(_build_call, callback, _match_names(signature, own))
+        call = build(bound, *outcome)
         wanted = f"the arguments of {self.name}{own}" + ", and then the outcome" * len(outcome)
         try:
             signature.bind(*call.args, **call.kwargs)
@@ -170,6 +171,7 @@ class PaymentFunction(OnceFunction):
         for name, other, _ in zip(own.parameters, others, call.args, strict=False):
             if name != other and (other in own.parameters or other == "outcome"):
                 raise TypeError(f"{option} would get {name!r} as {other!r}; give it {wanted}")
+        return build
 
 
 def _parse_duration(option: str, given: Duration) -> float:
@@ -182,10 +184,12 @@ def _parse_duration(option: str, given: Duration) -> float:
 
 
 def _build_call(
-    callback: Callable[..., Any], bound: inspect.BoundArguments, *outcome: object
+    callback: Callable[..., Any],
+    names: list[str] | None,
+    bound: inspect.BoundArguments,
+    *outcome: object,
 ) -> Call:
-    """Pass arguments by name where the callback allows it, so that the order of its parameters cannot swap two of them."""
-    names = _match_names(signature_of(callback), bound.signature)
+    """Pass arguments by name where `_match_names` allows it, so that the order of parameters cannot swap two of them."""
     if names is not None and len(names) == len(outcome):
         return Call(callback, (), {**bound.arguments, **dict(zip(names, outcome, strict=True))})
     return Call(callback, (*bound.args, *outcome), bound.kwargs)

@@ -11,6 +11,8 @@ import inspect
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.runtime.functions import package_of
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from types import FrameType
@@ -40,12 +42,12 @@ class Databases:
         def profile(frame: FrameType, event: str, called: Any) -> None:
             code, caller = frame.f_code, None
             if event == "c_call" and called.__name__ in _METHODS:
-                name, owner, caller = called.__name__, called.__self__, _package_of(frame)
+                name, owner, caller = called.__name__, called.__self__, package_of(frame)
             elif event == "call" and code.co_name in _METHODS and frame.f_back is not None:
                 is_blocking = not code.co_flags & (inspect.CO_COROUTINE | inspect.CO_GENERATOR)
-                if is_blocking and _package_of(frame) in _PYTHON_DRIVERS:
+                if is_blocking and package_of(frame) in _PYTHON_DRIVERS:
                     name, owner = code.co_name, frame.f_locals.get("self")
-                    caller = _package_of(frame.f_back)
+                    caller = package_of(frame.f_back)
             if caller is None or caller in _PYTHON_DRIVERS:
                 return
             connection = getattr(owner, "connection", owner)
@@ -79,7 +81,3 @@ def use_profile(profile: Callable[[FrameType, str, Any], None] | None) -> Iterat
         yield
     finally:
         sys.setprofile(outer if callable(outer) else None)  # that of cProfile cannot be restored
-
-
-def _package_of(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
