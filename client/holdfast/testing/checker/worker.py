@@ -126,8 +126,10 @@ class Worker:
             "time.sleep": lambda seconds: sleep(shorten(seconds)),
             "asyncio.sleep": lambda delay, result=None: sleep_async(shorten(delay), result),
         }
+        # A module that is imported meanwhile may keep a replacement, even in a class.
+        patches.callback(setattr, self, "elapsed", 0.0)
         for name, value in replacements.items():
-            patches.enter_context(mock.patch(name, value))
+            patches.enter_context(mock.patch(name, staticmethod(value)))
 
     async def end_transactions(self, *, commits: bool) -> None:
         """Commit or roll back what the user's code has left open."""
