@@ -176,7 +176,7 @@ class AttemptOptions(LockOptions):
     is_rebuilt: bool = False
     """Whether `reconcile` has rebuilt the arguments, so that only their own digest confirms them."""
     enters_kept_hold: bool = False
-    """Whether the attempt continues under the first of `kept_holds`, which has its own key."""
+    """Whether the call re-enters the first of `kept_holds`, which already holds the call's key, instead of acquiring that key."""
     kept_holds: tuple[Hold, ...] = ()
     """The holds that the call's transactions keep, whose further keys it borrows even on another task or thread."""
 

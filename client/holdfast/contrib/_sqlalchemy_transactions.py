@@ -45,7 +45,10 @@ _begun: Final[ContextVar[tuple[object, weakref.WeakSet[SessionTransaction]]]] = 
 """A task or thread, and the outermost transactions that it has begun in this context. A pool's thread serves many contexts."""
 
 _reported: Final[weakref.WeakSet[SessionTransaction]] = weakref.WeakSet()
-"""The transactions in which `watch_other_sessions` has found changes. An idempotent retry sees those, and changes nothing."""
+"""The transactions in which `watch_other_sessions` has found changes.
+
+They are remembered because a repeated `book` finds its own uncommitted rows, and makes no new change that could be detected.
+"""
 
 
 @functools.cache

@@ -97,7 +97,10 @@ def find_undecided_error(
 
 
 def find_swallowed_undecided_error(handled: Exception) -> BaseException | None:
-    """Return the undecided error or cause in what a function has handled before it returned. Its caller's error does not count."""
+    """Return the timeout, connection error or server fault behind an exception that a handler has caught, if any.
+
+    An exception that the handler's caller has caught is older than the attempt, and does not count.
+    """
     if _is_handled_by_caller(handled):
         return None
     return find_undecided_error(handled, Exception, is_final=True)

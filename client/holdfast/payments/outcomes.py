@@ -18,7 +18,7 @@ _CONTROLS_TO_SPACES: Final = dict.fromkeys(range(ord(" ")), " ")
 
 
 class _Guarded:
-    """The base of the outcomes, which refuses the tests that would silently take a wrong branch."""
+    """The base class of the outcomes. It makes `if outcome` and `outcome == Paid` raise `TypeError`."""
 
     __slots__ = ("_handled_error",)
 

@@ -212,7 +212,10 @@ async def fail_over_and_back_off(requester: Requester, response: Response, ttl: 
 
 
 def _check_kept_holds(holds: list[Hold], now: float) -> None:
-    """Release the holds whose transaction has ended unreported before the last renewal, and log those that it keeps for long."""
+    """Release the holds of ended transactions, and warn of transactions that stay open for long.
+
+    A framework has until the next renewal to report the end of a transaction itself.
+    """
     for hold in holds:
         if (use := hold.kept) is not None:
             if use.was_seen_ended:

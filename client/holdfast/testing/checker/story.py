@@ -83,7 +83,7 @@ class Shop:
     returns_declines: bool | None = None
     """Whether a `once` handler returns its declines. The first story decides."""
     is_deciding: bool | None = None
-    """Whether the provider decides the payment only later. The first story shows it."""
+    """Whether the payment is still processing after a first call without faults."""
     endings: set[object] = field(default_factory=set)
     """The settled states from which a story has been played to its end. Others that reach one stop there."""
     has_watched_lookup: bool = False

@@ -33,7 +33,7 @@ _REFUSAL_NAME: Final = re.compile(
 """The names of errors that may prove that one request had no effect. They say nothing about an earlier one."""
 
 _HTTP_CLIENTS: Final = ("requests", "httpx", "aiohttp")
-"""The packages whose errors a module may catch if it imports them, although a fake stands in for the connection."""
+"""The HTTP libraries whose errors are injected too, if the module of the handler or of the provider imports the library."""
 
 _DATA_CLASSES: Final = (BaseException, enum.Enum)
 
