@@ -19,10 +19,11 @@ from holdfast_coordinator.raft.membership.directory_gate import DirectoryIdPeerP
 from holdfast_coordinator.raft.membership.limits_agreement import LimitsAgreement
 from holdfast_coordinator.raft.membership.rollback import RollbackGuard
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
-from holdfast_coordinator.raft.snapshot.scrub import RewritableState, Scrubber
+from holdfast_coordinator.raft.snapshot.scrub import FileOwner, RewritableState, Scrubber
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.storage.last_check import rewrite_damaged_files
 from holdfast_coordinator.raft.storage.run_history import RUN_ID_BYTES
 from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
@@ -61,6 +62,8 @@ class EngineResources:
         self.network: PeerNetwork | None = None
         self.compactor: Compactor | None = None
         self.scrubber: Scrubber | None = None
+        self._file_owners: list[FileOwner] = []
+        """The owners of the small files, from a successful start until `close`."""
         self.healthy_kernel: Kernel | None = None
         """The kernel, or None once the engine has failed and must process no more messages."""
 
@@ -132,6 +135,8 @@ class EngineResources:
         except BaseException:
             await self.close()
             raise
+        owners = (directory, self.journal, self.book, self.guard, self.limits)
+        self._file_owners = [each for each in owners if each is not None]
         if config.compaction is not None:
             self.compactor = Compactor(
                 config.compaction,
@@ -143,7 +148,6 @@ class EngineResources:
                 fail=self._fail,
             )
             stats.snapshots = self.compactor.stats
-            owners = (directory, self.journal, self.book, self.guard, self.limits)
             self.scrubber = Scrubber(
                 self.snapshots,
                 self.kernel,
@@ -153,7 +157,7 @@ class EngineResources:
                 rewritable=RewritableState(
                     directory.path,
                     self.journal,
-                    [each for each in owners if each is not None],
+                    self._file_owners,
                     lambda: stats.snapshots.failed,
                 ),
             )
@@ -176,6 +180,7 @@ class EngineResources:
         guard, self.guard = self.guard, None
         if guard is not None and self.healthy_kernel is not None:
             guard.close()
+        self._rewrite_damaged_files()
         if self.kernel is not None:
             self.kernel.close()
         journal, self.journal = self.journal, None
@@ -186,6 +191,15 @@ class EngineResources:
         directory, self.directory = self.directory, None
         if directory is not None:
             directory.close()
+
+    def _rewrite_damaged_files(self) -> None:
+        """Leave files from which the node can start, unless it has failed, so that its memory is not to be trusted."""
+        owners, self._file_owners = self._file_owners, []
+        directory, journal = self.directory, self.journal
+        if not owners or directory is None or journal is None or self.healthy_kernel is None:
+            return
+        small_files = [file for owner in owners for file in owner.list_rewritable_files()]
+        rewrite_damaged_files(directory.files, journal, small_files, self._clock)
 
     def _disconnect_all(self) -> None:
         if self.network is not None:

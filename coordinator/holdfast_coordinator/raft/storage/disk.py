@@ -157,9 +157,11 @@ def commit_temporary_file(directory: Directory, name: str) -> None:
     directory.sync()
 
 
-def read_file(directory: Directory, name: str) -> bytes:
-    """Read a whole file into memory."""
+def read_file(directory: Directory, name: str, *, bypasses_cache: bool = False) -> bytes:
+    """Read a whole file into memory; with `bypasses_cache`, from the disk rather than the page cache."""
     with closing(directory.open(name)) as file:
+        if bypasses_cache and isinstance(file, OsFile):
+            file.drop_cached_pages()
         return file.read(0, file.size())
 
 
@@ -281,6 +283,11 @@ class OsFile:
             offset += len(piece)
             length -= len(piece)
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+    def drop_cached_pages(self) -> None:
+        """Make the next read come from the disk."""
+        if hasattr(os, "posix_fadvise"):  # not on macOS
+            os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def write(self, offset: int, data: bytes) -> None:
         """Write all of `data` at `offset`, continuing after short writes."""

@@ -18,6 +18,7 @@ Startup discards a torn tail: a group whose sync never returned. To distinguish 
 stopping node seals the last group by appending an empty one. Damage before a complete group is never a torn tail.
 
 A running node has the whole log in memory. If its scrub finds a segment damaged, `rewrite` replaces all segments by one copy.
+After a crash, startup uses that copy if it is complete, even under its temporary name, and never reads the segments before it.
 """
 
 from __future__ import annotations
@@ -479,7 +480,11 @@ class Journal(list[Entry]):
             with closing(file):
                 written, next_group, chain = self._write_copy(file, header)
         except OSError:
-            self._files.remove(temporary)
+            try:  # a start must not find this copy once the journal has moved on
+                self._files.remove(temporary)
+                self._files.sync()
+            except OSError as error:
+                self._record_failure(error)
             raise
         try:
             commit_temporary_file(self._files, name)
@@ -547,6 +552,11 @@ class Journal(list[Entry]):
             self._vote_file.term,
             self._vote_file.voted_for,
         )
+        if self._commit_finished_copy(names, numbers):
+            names = self._files.list_files()
+            numbers.append(self._vote_file.last_segment + 1)
+        count = self._count_superseded_segments(numbers)
+        superseded, numbers = numbers[:count], numbers[count:]
         first, last = (numbers[0], numbers[-1]) if numbers else (1, 0)
         expected = list(range(first, max(last, self._opened_vote_file.last_segment) + 1))
         if missing := sorted(set(expected) - set(numbers)):
@@ -572,6 +582,62 @@ class Journal(list[Entry]):
         self._written_bytes = self._reserved_bytes
         self._current_segment_file.sync()
         self._files.sync()
+        if self._vote_file.last_segment < self._segment_number:
+            self._write_vote()
+        for number in superseded:
+            self._files.remove(_segment_name(number))
+            self._files.sync()
+
+    def _commit_finished_copy(self, names: list[str], numbers: list[int]) -> bool:
+        """Give its name to a complete copy that an interrupted `rewrite` has left, and return whether there was one."""
+        vote = self._opened_vote_file
+        name = _segment_name(vote.last_segment + 1)
+        temporary = name + TEMPORARY_SUFFIX
+        if temporary not in names or max(numbers, default=0) > vote.last_segment:
+            return False
+        copy = self._read_independent_segment(temporary)
+        if copy is None or copy.damage is not None or not segments.is_complete_copy(copy):
+            return False
+        # Release 0.2.0 could go on after a failed rewrite whose removal was not durable. Such a copy lacks the later groups.
+        copied_group, older = copy.groups[0][0].sequence - 1, b""
+        with suppress(OSError):  # this may be the damage for which the copy was made
+            older = read_file(self._files, _segment_name(vote.last_segment))
+        later = segments.find_next_group(older, 0, copied_group, self._directory_id)
+        if later is not None or vote.last_group > copied_group:
+            return False
+        with closing(self._files.open(temporary)) as file:
+            if file.size() % self._reserve_bytes:
+                return False
+            file.write(0, file.read(0, copy.end))  # it may exist only in the page cache
+            file.sync()
+        commit_temporary_file(self._files, name)
+        return True
+
+    def _count_superseded_segments(self, numbers: list[int]) -> int:
+        """Return how many segments precede the newest one that needs no earlier segment."""
+        for position, number in reversed(list(enumerate(numbers))):
+            # Only a copy has groups before the vote file records it. From then on, that file reveals lost groups.
+            name, is_recorded = _segment_name(number), number <= self._opened_vote_file.last_segment
+            if (position or not is_recorded) and (found := self._read_independent_segment(name)):
+                if not is_recorded and not segments.is_complete_copy(found):
+                    self._raise_corruption(
+                        name, found.end, "this copy of the journal is incomplete"
+                    )
+                return position
+        return 0
+
+    def _read_independent_segment(self, name: str) -> segments.Segment | None:
+        """Decode a segment whose first group is intact and deletes all earlier entries; return None for any other."""
+        with closing(self._files.open(name)) as file:
+            start = file.read(0, segments.GROUPS_OFFSET + segments.GROUP_HEADER_BYTES)
+        if not segments.begins_with_reset(start, self._directory_id):
+            return None
+        try:
+            header = segments.decode_segment_header(start, self._directory_id)
+        except segments.SegmentError:
+            return None  # the replay reports it, if the segment is needed
+        contents = segments.decode_segment(read_file(self._files, name), header, self._directory_id)
+        return contents if contents.groups else None
 
     def _replay(self, numbers: list[int]) -> None:
         replay = LogReplay()

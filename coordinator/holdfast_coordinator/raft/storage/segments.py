@@ -194,7 +194,8 @@ def encode_log_copy(
 ) -> Iterator[tuple[bytes, int]]:
     """Encode a whole log, which begins at `header.first_index`, as groups; yield what `encode_group` returns for each.
 
-    The first group deletes all earlier entries, so the segment must get its name only after the last one is durable.
+    The first group deletes all earlier entries, so the segment must get its name only after the last one is durable. Only the
+    last group is smaller than `COPY_GROUP_BYTES`, by which `is_complete_copy` recognizes it.
     """
     sequence, chain, first = header.first_group, header.chain, header.first_index
     ends, size = [], 0
@@ -209,6 +210,20 @@ def encode_log_copy(
         data, chain = encode_group(group, entries[start:end], chain, directory_id)
         yield data, chain
         sequence += 1
+
+
+def begins_with_reset(start: bytes, directory_id: bytes) -> bool:
+    """Return whether a segment's first group, if it is intact, deletes all earlier entries; its header suffices for this."""
+    fields = _parse_group_header(start, GROUPS_OFFSET, directory_id)
+    return fields is not None and fields[1] == _FLAG_RESET
+
+
+def is_complete_copy(segment: Segment) -> bool:
+    """Return whether a segment that `encode_log_copy` began has all groups of the copy."""
+    return any(
+        sum(RECORD_HEADER_BYTES + len(command) for command, _, _ in entries) < COPY_GROUP_BYTES
+        for _, entries in segment.groups
+    )
 
 
 def decode_segment(data: bytes, header: SegmentHeader, directory_id: bytes) -> Segment:

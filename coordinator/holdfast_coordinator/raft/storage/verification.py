@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.errors import JournalError
 from holdfast_coordinator.raft.storage import datadir
+from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX
 from holdfast_coordinator.raft.storage.journal import Journal, parse_segment_number
 from holdfast_coordinator.raft.storage.vote import VOTE_FILE
 
@@ -65,13 +66,14 @@ def read_verified_journal(path: Path, *, reads_boot_counter: bool = True) -> Jou
         ) from error
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise JournalError(f"{path} cannot be read: {error}") from error
-    segment_names = [name for name in files.list_files() if parse_segment_number(name)]
-    if not segment_names:
+    written = {
+        name: len(file.read(0, file.size()).rstrip(b"\0")) for name, file in files.files.items()
+    }
+    if not written.keys() - {VOTE_FILE}:
         raise JournalError(f"data directory {path} holds no journal; check the path")
-    newest = files.files[segment_names[-1]]
-    written = len(newest.read(0, newest.size()).rstrip(b"\0"))
     journal = Journal(datadir.DataDirectory(files, cluster, node, directory_id, boots))
     entries = tuple(journal[:])
+    *_, newest = journal.describe_segments().values()
     return JournalContents(
         cluster=cluster,
         node=node,
@@ -79,11 +81,11 @@ def read_verified_journal(path: Path, *, reads_boot_counter: bool = True) -> Jou
         boots=boots,
         term=journal.getCurrentTerm(),
         vote=journal.getVotedForNodeId(),
-        segments=len(segment_names),
+        segments=journal.segment_count,
         first_index=entries[0][1] if entries else 0,
         last_index=entries[-1][1] if entries else 0,
         commit_index=journal.getRaftCommitIndex(),
-        torn_bytes=max(written - journal._offset, 0) if journal._is_torn else 0,
+        torn_bytes=max(written[newest.path.name] - newest.end, 0) if journal._is_torn else 0,
         entries=entries,
     )
 
@@ -94,11 +96,17 @@ class _InMemoryDirectoryCopy:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.files: dict[str, _InMemoryFileCopy] = {}
+        self._errors: dict[str, OSError] = {}
         # Copy the vote file first: it names the newest segment, which is then certain to be copied too.
         names = sorted((each.name for each in path.iterdir()), key=lambda name: name != VOTE_FILE)
         for name in names:
-            if name == VOTE_FILE or parse_segment_number(name):
-                self.files[name] = _InMemoryFileCopy(name, (path / name).read_bytes())
+            if name == VOTE_FILE or parse_segment_number(name.removesuffix(TEMPORARY_SUFFIX)):
+                try:
+                    self.files[name] = _InMemoryFileCopy(name, (path / name).read_bytes())
+                except FileNotFoundError:
+                    continue  # a running node has renamed or removed it
+                except OSError as error:  # which matters only if the journal needs this file
+                    self.files[name], self._errors[name] = _InMemoryFileCopy(name, b""), error
 
     def list_files(self) -> list[str]:
         return sorted(self.files)
@@ -111,6 +119,8 @@ class _InMemoryDirectoryCopy:
         return self.files[name]
 
     def open(self, name: str) -> File:
+        if name in self._errors or name not in self.files:
+            raise self._errors.get(name, FileNotFoundError(name))
         return self.files[name]
 
     def rename(self, old: str, new: str) -> None:

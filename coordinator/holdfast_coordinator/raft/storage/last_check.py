@@ -1,0 +1,70 @@
+"""The check of a clean stop: the last chance to write a damaged journal, vote or other small file again from memory."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from crc32c import crc32c
+
+from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.storage.disk import Directory, RewritableFile, read_file
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from holdfast_coordinator.raft.storage.journal import Journal, WrittenSegment
+
+log = logging.getLogger("holdfast_coordinator.raft.scrub")
+
+CHECK_SECONDS_MAX: Final = 15.0
+"""The time after which no further file is read: half of what the deployments allow for a stop. A kill harms no rewrite."""
+
+
+def rewrite_damaged_files(
+    files: Directory,
+    journal: Journal,
+    small_files: Iterable[RewritableFile],
+    clock: Callable[[], float],
+) -> None:
+    """Verify the small files, among them the vote, and then the open journal, and rewrite the damaged ones.
+
+    This blocks. Failures are logged and not raised, because the stop goes on.
+    """
+    deadline = clock() + CHECK_SECONDS_MAX
+    for file in small_files:
+        _check_and_rewrite(files, file)
+    for path, segment in reversed(journal.describe_segments().items()):
+        if clock() >= deadline:
+            log.warning("scrub_failed", extra={"reason": f"the stop has no time to verify {path}"})
+            return
+        file = RewritableFile(path.name, partial(_is_segment_intact, segment), journal.rewrite)
+        if not _check_and_rewrite(files, file):
+            return  # a rewrite replaces all segments
+
+
+def _check_and_rewrite(files: Directory, file: RewritableFile) -> bool:
+    """Rewrite a file unless it is intact, and return whether it was."""
+    path, reason = files.path / file.name, "differs from what the node has written"
+    try:
+        if file.is_intact(read_file(files, file.name, bypasses_cache=True)):
+            return True
+    except OSError as error:
+        reason = f"cannot be read: {error.strerror}"
+    log.error("file_damaged", extra={"reason": f"{path} {reason}"})
+    try:
+        file.rewrite()
+    except (OSError, EngineFailure) as error:
+        log.warning("scrub_failed", extra={"reason": f"{path} cannot be rewritten: {error}"})
+    else:
+        log.info("file_rewritten", extra={"file": str(path)})
+    return False
+
+
+def _is_segment_intact(segment: WrittenSegment, data: bytes) -> bool:
+    return (
+        len(data) == segment.size
+        and crc32c(memoryview(data)[: segment.end]) == segment.checksum
+        and data.count(0, segment.end) == segment.size - segment.end
+    )
