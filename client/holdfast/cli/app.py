@@ -15,7 +15,7 @@ import click
 
 from holdfast._version import __version__
 from holdfast.cli import commands, exit_codes
-from holdfast.cli.arguments import UTF8_TEXT
+from holdfast.cli.arguments import UTF8_TEXT, PathArgument
 from holdfast.cli.errors import explain_missing_extras
 from holdfast.cli.help_format import WIDTH_MAX, HelpContext
 from holdfast.cli.output import fail, redirect_to_devnull
@@ -102,7 +102,7 @@ class _LazyCommands(Mapping[str, click.Command]):
         else:
             with explain_missing_extras("server"):
                 loaded = self._entry_points[name].load()
-        _install_help_and_utf8_checks(loaded)
+        _install_help_and_argument_checks(loaded)
         return loaded
 
     def __iter__(self) -> Iterator[str]:
@@ -167,12 +167,14 @@ def command() -> None:
     pass
 
 
-def _install_help_and_utf8_checks(each: click.Command) -> None:
-    """Give a command and its subcommands the shared help formatter and UTF-8 argument validation."""
+def _install_help_and_argument_checks(each: click.Command) -> None:
+    """Give a command and its subcommands the shared help formatter, and the checks of text and path arguments."""
     each.context_class = HelpContext
     for parameter in each.params:
         if parameter.type is click.STRING:
             parameter.type = UTF8_TEXT
+        elif type(parameter.type) is click.Path:
+            parameter.type = PathArgument(parameter.type)
     if isinstance(each, click.Group):
         for below in each.commands.values():
-            _install_help_and_utf8_checks(below)
+            _install_help_and_argument_checks(below)

@@ -1,7 +1,7 @@
 """Click types that parse and validate command-line arguments.
 
 Keys, names and addresses must be UTF-8, and durations are seconds. File names and the command that runs under a lock
-are passed on byte for byte.
+are passed on byte for byte. As a path, `-` is standard input or output, or is refused; it never names a file.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import click
 from click.types import FloatRange, StringParamType
 
 from holdfast.cli.output import print_notice
+from holdfast.cli.streams import STANDARD_INPUT, STANDARD_OUTPUT, is_standard_output
 from holdfast.reading.spelling import normalize_text
 from holdfast.runtime.durations import Seconds, describe_milliseconds, looks_like_milliseconds
 
@@ -50,9 +51,33 @@ class Utf8Text(StringParamType):
         return text
 
 
+class PathArgument(click.Path):
+    """A path for which `-` means `stream`, or is refused if there is none. `app.py` gives every plain `click.Path` this type."""
+
+    def __init__(self, checks: click.Path, stream: Path | None = None) -> None:
+        vars(self).update(vars(checks))
+        self.stream = stream
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the checked path or the stream, or raise a usage error."""
+        if value == "-" and self.stream is None:
+            kind = "file" if self.file_okay else "directory"
+            reason = f"- means standard input or output, which cannot be used here; name a {kind}"
+            self.fail(reason, param, ctx)
+        if value == "-" or (self.stream == STANDARD_OUTPUT and is_standard_output(Path(value))):
+            return self.stream
+        return super().convert(value, param, ctx)
+
+
 EXISTING_FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 FILE_PATH: Final = click.Path(dir_okay=False, path_type=Path)
 EXISTING_DIRECTORY: Final = click.Path(exists=True, file_okay=False, path_type=Path)
+INPUT_FILE: Final = PathArgument(EXISTING_FILE, STANDARD_INPUT)
+"""A file or stream, to be read with `streams.open_input` or `streams.spool_input`."""
+OUTPUT_FILE: Final = PathArgument(
+    click.Path(dir_okay=False, readable=False, path_type=Path), STANDARD_OUTPUT
+)
+"""A file or stream, to be written with `streams.stage_output`."""
 UTF8_TEXT: Final = Utf8Text()
 
 

@@ -16,8 +16,8 @@ import holdfast
 from holdfast.cli import closed_csv, exit_codes, formatting
 from holdfast.cli.errors import explain_missing_extras
 from holdfast.cli.output import fail, format_json
-from holdfast.cli.output_file import create_whole_file
 from holdfast.cli.spreadsheet import UnreadableTable
+from holdfast.cli.streams import stage_output
 from holdfast.reading.escaping import escape_unprintable
 
 PADDED_WIDTH_MAX: Final = 60
@@ -166,7 +166,7 @@ class WorkbookWriter:
     def finish(self, total: int, following: str | None) -> None:
         """Write the file, or exit with an error. An existing file may have a person's decisions, and is never replaced."""
         try:
-            with create_whole_file(self._file, may_replace=False) as stream:
+            with stage_output(self._file, may_replace=False) as (stream, _):
                 stream.write(self._build(self._rows))
         except UnreadableTable as error:
             fail(f"{self._file} was not written, because it {error}", exit_codes.FAILED)

@@ -17,6 +17,7 @@ from holdfast.cli.connection import call_client_or_exit
 from holdfast.cli.formatting import describe_state, format_count, format_result
 from holdfast.cli.output import fail, has_terminal, print_json, print_notice
 from holdfast.cli.spreadsheet import UnreadableTable
+from holdfast.cli.streams import spool_input
 from holdfast.reading.escaping import escape_unprintable
 from holdfast.reading.small_files import read_file_with_limit
 from holdfast.reading.text_encoding import NotText
@@ -86,7 +87,8 @@ def resolve_file(request: FileRequest) -> None:
 
 def _read_or_exit(request: FileRequest) -> decisions.DecisionList:
     try:
-        data = read_file_with_limit(request.file, FILE_BYTES_MAX)
+        with spool_input(request.file) as content:
+            data = read_file_with_limit(content, FILE_BYTES_MAX)
         found = decisions.read_decisions(data, request.options)
     except (NotText, UnreadableTable) as error:
         fail(f"{request.file} {error}", exit_codes.USAGE)

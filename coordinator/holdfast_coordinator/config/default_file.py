@@ -19,7 +19,7 @@ _DATA_DIR_LINE: Final = "data_dir: ./data"
 def write_default_config(path: Path) -> None:
     """Write the default configuration to a new file; raise `FileExistsError` if `path` exists."""
     with path.open("x", encoding="utf-8") as file:
-        file.write(_read_default_config())
+        file.write(read_default_config())
 
 
 def ensure_default_config(folder: Path) -> Path:
@@ -27,13 +27,14 @@ def ensure_default_config(folder: Path) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "cluster.yml"
     if not path.exists():
-        text = _read_default_config()
+        text = read_default_config()
         assert _DATA_DIR_LINE in text  # noqa: S101 - our own file
         path.write_text(text.replace(_DATA_DIR_LINE, "data_dir: ."), encoding="utf-8")
     return path
 
 
-def _read_default_config() -> str:
+def read_default_config() -> str:
+    """Return the text of the default configuration."""
     return (
         resources.files("holdfast_coordinator").joinpath("cluster.yml").read_text(encoding="utf-8")
     )

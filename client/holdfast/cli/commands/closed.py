@@ -14,7 +14,7 @@ import click
 
 import holdfast
 from holdfast import wire
-from holdfast.cli.arguments import TimestampType
+from holdfast.cli.arguments import OUTPUT_FILE, TimestampType
 from holdfast.cli.closed_writers import (
     CsvWriter,
     JsonWriter,
@@ -81,7 +81,7 @@ class _Query:
 @click.option(
     "--xlsx",
     "workbook",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=OUTPUT_FILE,
     metavar="FILE",
     help="Write a new workbook for `holdfast resolve --from`. Unlike CSV, it keeps long numbers and leading zeros.",
 )

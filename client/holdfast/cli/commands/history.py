@@ -11,7 +11,7 @@ import click
 
 from holdfast import wire
 from holdfast.cli import exit_codes
-from holdfast.cli.arguments import EXISTING_FILE, FILE_PATH, DefaultCommandGroup, TimestampType
+from holdfast.cli.arguments import INPUT_FILE, OUTPUT_FILE, DefaultCommandGroup, TimestampType
 from holdfast.cli.connection import connect, endpoints_option
 from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.formatting import format_history_event, format_late_write, format_time
@@ -24,7 +24,7 @@ from holdfast.cli.output import (
     print_notice,
     print_verified,
 )
-from holdfast.cli.output_file import create_whole_file, name_partial_file
+from holdfast.cli.streams import divert_report, spool_input, stage_output
 from holdfast.reading.small_files import open_text_file
 from holdfast.reading.text_encoding import NotText
 from holdfast.verifying import Incomplete, Tampered, verify
@@ -138,7 +138,7 @@ async def _print_overlapping_holds(
 
 
 @history.command("export", short_help="Export all retained events to a file.")
-@click.argument("file", type=FILE_PATH)
+@click.argument("file", type=OUTPUT_FILE)
 @click.option(
     "--after", type=click.IntRange(0), default=0, help="Export the events after this revision."
 )
@@ -157,13 +157,14 @@ def export(file: Path, after: int, endpoints: str, as_json: bool) -> None:
       69  no node responded, or the transfer was interrupted
     """
     try:
-        with create_whole_file(file, may_replace=True) as out:
+        with stage_output(file) as (out, staged):
             run_coroutine_or_exit(_download_history(endpoints, out, after))
             out.flush()
-            found = _verify_or_exit(name_partial_file(file))
+            found = _verify_or_exit(file, staged)
     except OSError as error:
         fail(f"{file}: {error.strerror or error}", exit_codes.FAILED)
-    _print_verification(file, found, as_json)
+    with divert_report(file):
+        _print_verification(file, found, as_json)
 
 
 async def _download_history(endpoints: str, out: IO[bytes], after: int) -> None:
@@ -173,7 +174,7 @@ async def _download_history(endpoints: str, out: IO[bytes], after: int) -> None:
 
 
 @history.command("verify", short_help="Verify that an exported file is unmodified.")
-@click.argument("file", type=EXISTING_FILE)
+@click.argument("file", type=INPUT_FILE)
 @json_option
 def verify_export(file: Path, as_json: bool) -> None:
     """Verify offline that no record of an exported history FILE was changed, removed or inserted.
@@ -187,15 +188,16 @@ def verify_export(file: Path, as_json: bool) -> None:
       1  verification failed (standard error names the line and the first untrusted revision)
       3  the records are intact, but the file marks a gap; confirm it with `holdfast doctor`
     """
-    found = _verify_or_exit(file, as_json)
+    with spool_input(file) as content:
+        found = _verify_or_exit(file, content, as_json)
     _print_verification(file, found, as_json)
     if found.gaps:
         raise SystemExit(EXIT_GAPS)
 
 
-def _verify_or_exit(file: Path, as_json: bool = False) -> Verified:
+def _verify_or_exit(file: Path, content: Path, as_json: bool = False) -> Verified:
     try:
-        with open_text_file(file) as lines:
+        with open_text_file(content) as lines:
             return verify(lines)
     except Incomplete as incomplete:
         return incomplete.found

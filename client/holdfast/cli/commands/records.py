@@ -6,7 +6,6 @@ import contextlib
 import errno
 import itertools
 import signal
-import sys
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -19,7 +18,8 @@ import msgspec
 
 import holdfast
 from holdfast import wire
-from holdfast.cli import connection, exit_codes, periods
+from holdfast.cli import connection, exit_codes, periods, streams
+from holdfast.cli.arguments import INPUT_FILE, OUTPUT_FILE
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import print_error_and_get_exit_code
 from holdfast.cli.formatting import format_count, format_duration, format_time
@@ -38,7 +38,6 @@ from holdfast.stores.address import mask_passwords
 from holdfast.table.limits import INCARNATION_BITS
 
 CONFLICTS_SHOWN_MAX: Final = 20
-STANDARD_STREAM: Final = "-"
 
 _OUTCOMES: Final[dict[ImportOutcome, str]] = {
     "added": "added",
@@ -63,12 +62,12 @@ def records() -> None:
 
 
 @records.command("export", short_help="Write the records of a store to a file.")
-@click.argument("file", type=click.Path(dir_okay=False, readable=False), default=STANDARD_STREAM)
+@click.argument("file", type=OUTPUT_FILE, default="-")
 @prefix_option
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
 @endpoints_option
 @json_option
-def export_records(file: str, prefix: str, force: bool, endpoints: str, as_json: bool) -> None:
+def export_records(file: Path, prefix: str, force: bool, endpoints: str, as_json: bool) -> None:
     """Write the results and doubts of a store to FILE, or to standard output if FILE is - or omitted.
 
     The store may be in use; a running attempt is exported as a doubt. FILE appears only when it is whole, and only its owner can
@@ -82,14 +81,14 @@ def export_records(file: str, prefix: str, force: bool, endpoints: str, as_json:
       69  the store did not respond
     """
     connection.require_existing_store(endpoints)
-    is_stdout = file in (STANDARD_STREAM, "/dev/stdout")
+    is_stdout = file == streams.STANDARD_OUTPUT
     database = connection.find_sqlite_file(endpoints)
-    if database is not None and Path(file).exists() and database.samefile(file):
+    if database is not None and file.exists() and database.samefile(file):
         fail(f"{file} is the store itself; choose another name", exit_codes.USAGE)
     try:
         with (
             _open_pool(endpoints) as pool,
-            contextlib.nullcontext(sys.stdout.buffer) if is_stdout else _create(file, force) as out,
+            _create(file, force) as out,
             periods.explain_refusal("export records", "`admin` and `read` for all keys"),
         ):
             summary = _write_export(pool, prefix, endpoints, out)
@@ -110,7 +109,7 @@ def export_records(file: str, prefix: str, force: bool, endpoints: str, as_json:
     if is_stdout:
         print_notice(text)
     elif as_json:
-        print_json({"file": file, "prefix": prefix, **summary})
+        print_json({"file": str(file), "prefix": prefix, **summary})
     else:
         print_line(f"{text} to {file}")
     if not summary["records"]:
@@ -127,11 +126,10 @@ def _is_cluster(endpoints: str) -> bool:
     return connection.find_store_kind(endpoints) is None
 
 
-def _create(file: str, force: bool) -> contextlib.AbstractContextManager[IO[bytes]]:
-    path = Path(file)
-    if path.is_fifo() or path.is_char_device():
-        return path.open("wb")
-    return create_whole_file(path, may_replace=force)
+def _create(file: Path, force: bool) -> contextlib.AbstractContextManager[IO[bytes]]:
+    if streams.is_stream(file):
+        return streams.open_output_stream(file)
+    return create_whole_file(file, may_replace=force)
 
 
 def _write_export(
@@ -156,7 +154,7 @@ def _write_export(
 
 
 @records.command("import", short_help="Add the records of an export to a store.")
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True))
+@click.argument("file", type=INPUT_FILE)
 @click.option(
     "--all-conflicts",
     is_flag=True,
@@ -166,7 +164,7 @@ def _write_export(
 @endpoints_option
 @json_option
 def import_records(
-    file: str, all_conflicts: bool, operator: str, endpoints: str, as_json: bool
+    file: Path, all_conflicts: bool, operator: str, endpoints: str, as_json: bool
 ) -> None:
     """Add the records of an export to a store, raise its fences above the source's, and start a verification period.
 
@@ -181,8 +179,8 @@ def import_records(
       2   invalid arguments or file; nothing was changed
       69  the store did not respond, or an outcome is unknown; repeat
     """
-    name = "standard input" if file == STANDARD_STREAM else file
-    with _open_pool(endpoints) as pool, click.open_file(file, "rb") as stream:
+    name = "standard input" if file == streams.STANDARD_INPUT else file
+    with _open_pool(endpoints) as pool, streams.open_input(file) as stream:
         report = _ImportReport(_is_cluster(endpoints), all_conflicts, as_json)
         try:
             _import_stream(pool, stream, operator, endpoints, report)
@@ -208,8 +206,6 @@ def import_records(
 def _import_stream(
     pool: RequestPool, stream: IO[bytes], operator: str, endpoints: str, report: _ImportReport
 ) -> None:
-    if stream.isatty():
-        raise InvalidExport("it is a terminal; give a file, or pipe an export into the command")
     progress = Progress()
     total = f" of {_check_file(stream, progress):,}" if stream.seekable() else ""
     reader = ExportReader(stream)

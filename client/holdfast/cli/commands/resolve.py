@@ -11,7 +11,7 @@ import click
 import holdfast
 from holdfast import wire
 from holdfast.cli import decisions, exit_codes
-from holdfast.cli.arguments import EXISTING_FILE, SecondsRange
+from holdfast.cli.arguments import INPUT_FILE, SecondsRange
 from holdfast.cli.batch_resolution import awaits_booking
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import format_closed_key_reason, format_result
@@ -64,7 +64,7 @@ class TokenType(click.IntRange):
 @click.option(
     "--from",
     "file",
-    type=EXISTING_FILE,
+    type=INPUT_FILE,
     help="Apply the decisions in a list from `holdfast closed --xlsx` or `--csv`, instead of resolving KEY.",
 )
 @click.option(

@@ -5,22 +5,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import signal
+import sys
+import tempfile
+import threading
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
-from holdfast.cli import admin_api, exit_codes
-from holdfast.cli.arguments import EXISTING_DIRECTORY, EXISTING_FILE, FILE_PATH, DefaultCommandGroup
+from holdfast.cli import admin_api, exit_codes, streams
+from holdfast.cli.arguments import EXISTING_DIRECTORY, INPUT_FILE, DefaultCommandGroup, PathArgument
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_notice, print_verified
-from holdfast.cli.output_file import create_whole_file, name_partial_file
 from holdfast.connection.transport import NotSent
 from holdfast.protocol.advice import LOST_QUORUM_ADVICE
 from holdfast.wire import Code
+from holdfast_coordinator.cli.backup_folder import lock_backup_folder
+from holdfast_coordinator.cli.backup_pipe import DeliveryError, deliver_backup
 from holdfast_coordinator.cli.config_loading import (
     config_option,
     exit_on_import_or_config_error,
@@ -51,6 +57,8 @@ def backup() -> None:
 
     \b
       holdfast backup FILE           (or: holdfast backup create FILE, for a file named like a command)
+      holdfast backup - | COMMAND
+      holdfast backup FOLDER --keep N [--pipe COMMAND]
       holdfast backup --data-dir DIR FILE
       holdfast backup verify FILE
       holdfast restore FILE          restores a cluster from the backup
@@ -58,7 +66,25 @@ def backup() -> None:
 
 
 @backup.command("create", short_help="Write and verify a backup.")
-@click.argument("file", type=FILE_PATH)
+@click.argument(
+    "file", type=PathArgument(click.Path(readable=False, path_type=Path), streams.STANDARD_OUTPUT)
+)
+@click.option(
+    "--keep",
+    type=click.IntRange(1),
+    metavar="N",
+    envvar="HOLDFAST_BACKUP_KEEP",
+    show_envvar=True,
+    help="FILE is a folder: add a dated backup to it, and keep the newest N of this cluster.",
+)
+@click.option(
+    "--pipe",
+    metavar="COMMAND",
+    envvar="HOLDFAST_BACKUP_PIPE",
+    show_envvar=True,
+    help="With --keep: feed the backup to this shell command, with its name in $HOLDFAST_BACKUP_NAME. The backup fails "
+    "if any part of the command does.",
+)
 @click.option(
     "--data-dir",
     metavar="DIR",
@@ -69,11 +95,17 @@ def backup() -> None:
 @endpoints_option
 @json_option
 def create(
-    file: Path, data_dir: Path | None, config_path: Path | None, endpoints: str, as_json: bool
+    file: Path,
+    keep: int | None,
+    pipe: str | None,
+    data_dir: Path | None,
+    config_path: Path | None,
+    endpoints: str,
+    as_json: bool,
 ) -> None:
-    """Write a consistent backup of the running cluster to FILE.
+    """Write a consistent backup of the running cluster to FILE, or to standard output if FILE is -.
 
-    The backup includes every change acknowledged before it started. FILE is created only after verification. It
+    The backup includes every change acknowledged before it started. Nothing is written before it is verified. FILE
     contains keys and session IDs, so only its owner can read it. A node whose backup is damaged is named and skipped.
 
     If the cluster has lost its quorum for good, stop a surviving node and pass --data-dir. The directory is only read.
@@ -82,29 +114,80 @@ def create(
     \b
     Exit codes:
       0   the backup was written and verified
-      1   the request was rejected, verification failed, or DIR is in use or damaged
+      1   the request was rejected, verification or delivery failed, or DIR is in use or damaged
+      2   invalid arguments, or the output is a terminal
       69  no node responded, there is no leader, or the transfer was interrupted
     """
-    if data_dir is None:
-        with _create_backup_file(file) as out:
-            found = asyncio.run(_download_backup(endpoints, file, out))
+    if keep is None and (pipe is not None or file.is_dir()):
+        raise click.UsageError("a folder and --pipe need --keep: holdfast backup FOLDER --keep N")
+    if keep is not None and (data_dir is not None or file.is_file() or streams.is_stream(file)):
+        raise click.UsageError(
+            "--keep (or HOLDFAST_BACKUP_KEEP) needs a folder, and cannot be combined with --data-dir"
+        )
+    with _unwind_on_termination():
+        if data_dir is not None:
+            _back_up_directory(data_dir, file, config_path, as_json=as_json)
+            return
+        if keep is None:
+            found = _back_up_cluster(endpoints, file)
+        else:
+            file, found = _back_up_into_folder(endpoints, file, keep, pipe)
+    with streams.divert_report(file):
         print_verified(file, found, as_json=as_json)
-    else:
-        _back_up_directory(data_dir, file, config_path, as_json=as_json)
 
 
 @backup.command("verify", short_help="Verify that a backup can be restored.")
-@click.argument("file", type=EXISTING_FILE)
+@click.argument("file", type=INPUT_FILE)
 @json_option
 def verify(file: Path, as_json: bool) -> None:
-    """Verify the checksum of the backup FILE, load its state, and check the state's invariants.
+    """Verify the checksum of the backup FILE (- for standard input), load its state, and check the state's invariants.
 
     \b
     Exit codes:
       0  the backup can be restored
       1  the backup is unusable (see standard error)
     """
-    print_verified(file, _inspect_backup(file), as_json=as_json)
+    with streams.spool_input(file) as content:
+        print_verified(file, _inspect_backup(file, content), as_json=as_json)
+
+
+@contextlib.contextmanager
+def _unwind_on_termination() -> Iterator[None]:
+    """Let SIGTERM and SIGHUP end the block with an exception, which removes temporary files and stops the command of --pipe."""
+    is_main = threading.current_thread() is threading.main_thread()
+    with contextlib.ExitStack() as handlers:
+        for each in (signal.SIGTERM, signal.SIGHUP):
+            if is_main and signal.getsignal(each) is signal.SIG_DFL:
+                signal.signal(each, lambda number, _: sys.exit(128 + number))
+                handlers.callback(signal.signal, each, signal.SIG_DFL)
+        yield
+
+
+def _back_up_cluster(endpoints: str, file: Path) -> dict[str, Any]:
+    with _stage_backup(file) as (out, staged):
+        return asyncio.run(_download_backup(endpoints, out, staged))
+
+
+def _back_up_into_folder(
+    endpoints: str, path: Path, keep: int, pipe: str | None
+) -> tuple[Path, dict[str, Any]]:
+    """Add a backup to a folder, deliver it, and only then remove older ones. Return its path and summary."""
+    with lock_backup_folder(path) as folder:
+        source = folder.incoming
+        found = _back_up_cluster(endpoints, source)
+        file = folder.choose_name(found["cluster"], found["index"], datetime.now(UTC))
+        if pipe is not None:
+            source = folder.keep_undelivered(file)
+            try:
+                deliver_backup(source, file.name, pipe)
+            except DeliveryError as error:
+                fail(
+                    f"the backup failed, because the command of --pipe {error}; correct it, and distrust what it has stored as "
+                    f"{file.name}. The verified backup is in {source}",
+                    exit_codes.FAILED,
+                )
+        folder.keep_newest(source, file, keep)
+    return file, found
 
 
 @exit_on_import_or_config_error()
@@ -114,48 +197,47 @@ def _back_up_directory(
     from holdfast_coordinator import backups, offline_backup
 
     limits = None if config_path is None else load_config(config_path).initial_limits
+    beside = Path(tempfile.gettempdir(), "backup") if streams.is_stream(file) else file
     with (
         exit_on_exception(backups.BackupError),
         offline_backup.replay_data_directory(
-            source, beside=file, configured_limits=limits, begin_step=begin_step
+            source, beside=beside, configured_limits=limits, begin_step=begin_step
         ) as replayed,
     ):
         on_progress = begin_step(f"writing {file}")
-        with _create_backup_file(file) as out:
+        with _stage_backup(file) as (out, staged):
             replayed.write_backup(out, on_progress)
-            found = _inspect_backup(_flush_for_verification(file, out))
-    summary = dataclasses.asdict(replayed.summary)
+            out.flush()
+            found = _inspect_backup(file, staged)
     if as_json:
-        print_verified(file, found | {"source": summary}, as_json=True)
-    else:
-        print_verified(file, found, as_json=False)
+        found["source"] = dataclasses.asdict(replayed.summary)
+    with streams.divert_report(file):
+        print_verified(file, found, as_json=as_json)
+    if not as_json:
         print_warnings(replayed.summary.warnings)
 
 
 @contextlib.contextmanager
-def _create_backup_file(file: Path) -> Iterator[IO[bytes]]:
-    """Yield a stream that becomes `file` after the block, which must verify it. Only its owner can read it."""
+def _stage_backup(file: Path) -> Iterator[tuple[IO[bytes], Path]]:
+    """Yield a private file and its path. The block must verify its content, which then reaches `file`."""
     try:
-        with create_whole_file(file, may_replace=True) as out:
-            yield out
+        with streams.stage_output(file) as staged:
+            yield staged
     except OSError as error:
         fail(f"{file}: {error.strerror or error}", exit_codes.FAILED)
 
 
-def _flush_for_verification(file: Path, out: IO[bytes]) -> Path:
-    out.flush()
-    return name_partial_file(file)
-
-
 @exit_on_import_or_config_error()
-def _inspect_backup(file: Path) -> dict[str, Any]:
+def _inspect_backup(file: Path, content: Path) -> dict[str, Any]:
     from holdfast_coordinator import backups
 
-    with exit_on_exception(backups.BackupError):
-        return backups.inspect_backup(file, ByteProgress("verifying"))
+    try:
+        return backups.inspect_backup(content, ByteProgress("verifying"))
+    except backups.BackupError as error:
+        fail(str(error).replace(str(content), str(file)), exit_codes.FAILED)
 
 
-async def _download_backup(endpoints: str, file: Path, out: IO[bytes]) -> dict[str, Any]:
+async def _download_backup(endpoints: str, out: IO[bytes], staged: Path) -> dict[str, Any]:
     """Write the first node's backup that passes verification to `out` and return its summary, or print the error and exit."""
     with exit_on_import_or_config_error():
         from holdfast_coordinator import backups
@@ -170,12 +252,12 @@ async def _download_backup(endpoints: str, file: Path, out: IO[bytes]) -> dict[s
         async for piece in response.content.iter_any():
             out.write(piece)
             progress(out.tell())
-        partial = _flush_for_verification(file, out)
+        out.flush()
         try:
-            return backups.inspect_backup(partial, ByteProgress("verifying"))
+            return backups.inspect_backup(staged, ByteProgress("verifying"))
         except backups.BackupError as error:
             damaged.add(str(response.url.origin()))
-            reason = str(error).removeprefix(f"{partial}: ")
+            reason = str(error).removeprefix(f"{staged}: ")
             raise NotSent(f"its backup is damaged: {reason}") from error
 
     def report_failure(url: str, reason: str) -> None:

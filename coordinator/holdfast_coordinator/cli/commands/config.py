@@ -8,9 +8,10 @@ from pathlib import Path
 import click
 
 from holdfast.cli import exit_codes
-from holdfast.cli.arguments import FILE_PATH
+from holdfast.cli.arguments import FILE_PATH, OUTPUT_FILE
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json
+from holdfast.cli.streams import is_stream, open_output_stream
 from holdfast_coordinator.cli.config_loading import (
     CONFIG_FILE_NAME,
     config_option,
@@ -31,7 +32,7 @@ def config() -> None:
 @click.argument(
     "file",
     default=CONFIG_FILE_NAME,
-    type=FILE_PATH,
+    type=OUTPUT_FILE,
     metavar="[FILE]",
 )
 @exit_on_import_or_config_error()
@@ -48,6 +49,10 @@ def init(file: Path) -> None:
     from holdfast_coordinator.config import default_file
 
     try:
+        if is_stream(file):
+            with open_output_stream(file) as out:
+                out.write(default_file.read_default_config().encode())
+            return
         default_file.write_default_config(file)
     except FileExistsError:
         fail(f"{file} already exists and was not overwritten", exit_codes.FAILED)

@@ -7,9 +7,10 @@ from pathlib import Path
 import click
 
 from holdfast.cli import exit_codes
-from holdfast.cli.arguments import EXISTING_FILE
+from holdfast.cli.arguments import INPUT_FILE
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_verified
+from holdfast.cli.streams import spool_input
 from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error
 
 
@@ -19,7 +20,7 @@ def snapshot() -> None:
 
 
 @snapshot.command("inspect", short_help="Verify and summarize a snapshot file.")
-@click.argument("file", type=EXISTING_FILE)
+@click.argument("file", type=INPUT_FILE)
 @json_option
 @exit_on_import_or_config_error()
 def inspect(file: Path, as_json: bool) -> None:
@@ -33,7 +34,8 @@ def inspect(file: Path, as_json: bool) -> None:
     from holdfast_coordinator.node import compaction
 
     try:
-        found = compaction.inspect_snapshot(file)
+        with spool_input(file) as content:
+            found = compaction.inspect_snapshot(content)
     except (ValueError, OSError) as error:
         fail(f"{file}: {error}", exit_codes.FAILED)
     print_verified(file, found, as_json=as_json)

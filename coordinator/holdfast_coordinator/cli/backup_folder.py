@@ -1,0 +1,102 @@
+"""A folder of dated backups, of which the newest are kept.
+
+A backup replaces only older ones of its own series: the backups of one cluster, whose log index never falls. Otherwise:
+
+    time 0  all machines are lost, and somebody founds an empty cluster under the old name
+    time 1  the schedule backs it up, hour after hour
+    time 2  the last backup with the records of the payments is removed
+
+The log index also orders a series, so a wrong clock never removes the newest backup.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import re
+from collections.abc import Iterator
+from datetime import datetime
+from pathlib import Path
+from typing import Final
+
+from holdfast.cli import exit_codes
+from holdfast.cli.output import fail, print_notice
+
+_NAME: Final = re.compile(
+    r"holdfast-[0-9]{8}T[0-9]{6}Z-(?P<series>(?P<cluster>[0-9a-f]{8})\.(?P<number>[0-9]+))"
+    r"-(?P<index>[0-9]+)(?P<undelivered>\.undelivered)?\.backup"
+)
+
+
+class BackupFolder:
+    """A folder that this process has locked. A new backup is written to `incoming`, and then given its name."""
+
+    def __init__(self, path: Path, descriptor: int) -> None:
+        self._path = path
+        self._descriptor = descriptor
+        self.incoming = path / ".holdfast-incoming"
+
+    def choose_name(self, cluster: str, index: int, now: datetime) -> Path:
+        """Return the path for a backup that ends at log entry `index`. It begins a new series if the log has gone back."""
+        digest = hashlib.sha256(cluster.encode()).hexdigest()[:8]
+        earlier = [
+            (int(each["number"]), int(each["index"]))
+            for each in self._list_backups()
+            if each["cluster"] == digest
+        ]
+        number, last_index = max(earlier, default=(1, 0))
+        series = f"{digest}.{number + (index < last_index)}"
+        if others := sum(each["series"] != series for each in self._list_backups()):
+            print_notice(
+                f"{self._path} has backups of an earlier or another cluster ({others} without {series} in the name). They "
+                "stay until you remove them"
+            )
+        return self._path / f"holdfast-{now:%Y%m%dT%H%M%SZ}-{series}-{index}.backup"
+
+    def keep_undelivered(self, file: Path) -> Path:
+        """Keep the incoming backup until it is delivered as `file`, and return its path. It replaces no delivered backup."""
+        waiting = file.with_suffix(".undelivered.backup")
+        self._rename(self.incoming, waiting)
+        self._remove([each for each in self._list_earlier(waiting) if each["undelivered"]])
+        return waiting
+
+    def keep_newest(self, source: Path, file: Path, count: int) -> None:
+        """Rename `source` to `file`, and remove all but the newest `count` backups of its series."""
+        self._rename(source, file)
+        self._remove(self._list_earlier(file)[count - 1 :])
+
+    def _rename(self, source: Path, file: Path) -> None:
+        source.replace(file)
+        os.fsync(self._descriptor)  # before any older backup is removed
+
+    def _remove(self, backups: list[re.Match[str]]) -> None:
+        for each in backups:
+            (self._path / each.string).unlink(missing_ok=True)
+
+    def _list_backups(self) -> list[re.Match[str]]:
+        files = (each for each in self._path.iterdir() if each.is_file() and not each.is_symlink())
+        return [match for each in files if (match := _NAME.fullmatch(each.name))]
+
+    def _list_earlier(self, file: Path) -> list[re.Match[str]]:
+        """Return the other backups of the series of `file`, newest first."""
+        backups = {each.string: each for each in self._list_backups()}
+        series = backups.pop(file.name)["series"]
+        earlier = [each for each in backups.values() if each["series"] == series]
+        return sorted(earlier, key=lambda each: (int(each["index"]), each.string), reverse=True)
+
+
+@contextlib.contextmanager
+def lock_backup_folder(path: Path) -> Iterator[BackupFolder]:
+    """Create the folder if it is missing, and lock it for the block. Exit if another backup has locked it."""
+    path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            fail(f"another backup is being written to {path}; wait for it", exit_codes.FAILED)
+        yield BackupFolder(path, descriptor)
+    finally:
+        os.close(descriptor)
