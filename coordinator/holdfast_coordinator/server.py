@@ -28,6 +28,7 @@ from holdfast_coordinator.http import HttpListenError, HttpServer, Metrics, star
 from holdfast_coordinator.http.server.connections import ConnectionListener
 from holdfast_coordinator.node import Node, compaction
 from holdfast_coordinator.node.allocator import tune_allocator
+from holdfast_coordinator.node.founding import FoundableNode, Founder
 from holdfast_coordinator.node.gc_tuning import GcTuner
 from holdfast_coordinator.node.initial_limits import InitialLimitsHost
 from holdfast_coordinator.node.limits_keeper import LimitsKeeper, find_outdated_limits
@@ -79,7 +80,7 @@ def run(
 
     The code is 0 after a graceful stop, 1 after a fatal error, 75 if a listen address is unavailable for now, and 2 if
     the node could not start for another reason; the reason is on standard error. With `bootstrap`, a new data directory
-    forms a new cluster with its peers instead of waiting to be admitted. `environ` is what `config` was loaded with.
+    forms a new cluster with its peers instead of waiting for an operator. `environ` is what `config` was loaded with.
     """
     logs.configure_logging(config.log, node)
     manager = SystemdNotifier.from_environment(os.environ, os.getpid())
@@ -145,6 +146,7 @@ async def _serve(
             console=config.console,
             history=config.history,
             reloader=reloader.reload,
+            founder=Founder(node, config),
         )
         reloader.result_observer = lambda why_not: setattr(signs, "reload_error", why_not)
         reloader.listeners += [
@@ -259,7 +261,7 @@ def is_node_making_progress(node: Node, engine: Engine) -> bool:
 
 def build_node(
     config: ClusterConfig, name: str, addresses: AddressBook, *, bootstrap: bool = False
-) -> tuple[Node, Engine]:
+) -> tuple[FoundableNode, Engine]:
     """Create a node and its Raft engine from the configuration, without starting them."""
     secret, secondary_secret = _reveal_secrets(config)
     highest = config.format_level_max
@@ -300,7 +302,7 @@ def build_node(
         engines.append(Engine(engine_config, node))
         return engines[0]
 
-    node = Node(
+    node = FoundableNode(
         name,
         factory,
         clock_ns=boot_time_ns,

@@ -962,6 +962,44 @@ paths:
         "503": {$ref: "#/components/responses/Unavailable"}
         "504": {$ref: "#/components/responses/UnknownOutcome"}
 
+  /v1/cluster/founding:
+    get:
+      tags: [node]
+      operationId: founding
+      summary: Ask whether this node can found a cluster.
+      responses:
+        "200":
+          description: This node's view of the founding.
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/Founding"}}
+            application/msgpack: {schema: {$ref: "#/components/schemas/Founding"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "500": {$ref: "#/components/responses/Internal"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+    post:
+      tags: [node]
+      operationId: beginFounding
+      summary: Make this empty node a founder of a new cluster.
+      description: |
+        The cluster serves once every configured node is a founder, and begins with a verification period. A repeat has no effect.
+        Check all nodes first, as `holdfast found` does.
+      responses:
+        "200":
+          description: The node is a founder.
+          content:
+            application/json: {schema: {$ref: "#/components/schemas/Founding"}}
+            application/msgpack: {schema: {$ref: "#/components/schemas/Founding"}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "401": {$ref: "#/components/responses/Unauthenticated"}
+        "403": {$ref: "#/components/responses/Forbidden"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "500": {$ref: "#/components/responses/Internal"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        "504": {$ref: "#/components/responses/UnknownOutcome"}
+
   /v1/cluster/members/add:
     post:
       tags: [node]
@@ -2181,6 +2219,16 @@ components:
       type: object
       required: [added]
       properties: {added: {type: string}}
+    Founding:
+      type: object
+      required: [cluster, node, directory, nodes, ready, obstacle]
+      properties:
+        cluster: {type: string}
+        node: {type: string}
+        directory: {type: string, description: The id of the node's data directory.}
+        nodes: {type: object, additionalProperties: {type: string}, description: The URL of each node by its name.}
+        ready: {type: boolean, description: Whether the node serves clients.}
+        obstacle: {type: [string, "null"], description: Why the node cannot found a cluster.}
     MemberRemoved:
       type: object
       required: [removed]

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from holdfast_coordinator.raft.membership.peers import explain_refusal
+from holdfast_coordinator.raft.membership.peers import NEW_DIRECTORY, explain_refusal
 from holdfast_coordinator.raft.ports import REPLAYING
 from holdfast_coordinator.raft.snapshot.repair import WAITING_FOR_COPY
 
@@ -27,6 +27,8 @@ def why_not_ready(node: NodePort) -> str | None:
     status = node.status()
     if (verdict := status.storage.refused_directories.get(status.node)) is not None:
         return explain_refusal(status.node, verdict)
+    if status.storage.is_without_cluster:
+        return explain_refusal(status.node, NEW_DIRECTORY)
     if (damage := status.storage.damage) is not None:
         fetching = status.storage.transfer or "fetching a copy from the leader"
         return f"{damage}; {WAITING_FOR_COPY if status.storage.is_waiting_for_copy else fetching}"

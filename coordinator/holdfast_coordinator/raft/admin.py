@@ -15,7 +15,7 @@ from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.membership.peers import ROLLED_BACK, explain_refusal
+from holdfast_coordinator.raft.membership.peers import ROLLED_BACK, PeerRegistry, explain_refusal
 from holdfast_coordinator.raft.resources import EngineResources
 from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.snapshot import snapshots
@@ -58,6 +58,14 @@ class AdminCommands:
         self._wait_until = scheduler.wait_until
         self._fail = fail
         self._request_number = 0
+
+    def begin_founding(self, registry: PeerRegistry) -> None:
+        """Begin the bootstrap, and end the handshakes in which this node has introduced itself as a newcomer."""
+        with self._stop_engine_on_failure():
+            registry.begin_founding()
+        if (network := self._resources.network) is not None:
+            network.disconnect_all()
+        self._scheduler.schedule_round()
 
     async def step_down(self) -> str:
         """Make the leader transfer its leadership, and return the new leader's name.

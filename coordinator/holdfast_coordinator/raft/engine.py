@@ -38,6 +38,7 @@ from holdfast_coordinator.raft.transport.peer_connection import SEND_BUFFER_HIGH
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from holdfast_coordinator.raft.membership.peers import PeerRegistry
     from holdfast_coordinator.raft.ports import Host
 
 
@@ -84,6 +85,12 @@ class Engine:
         """A number that increases with every start of this node, or 0 before `start`."""
         directory, registry = self._resources.directory, self._resources.book
         return 0 if directory is None or registry is None else registry.boot_id(directory.boot)
+
+    @property
+    def registry(self) -> PeerRegistry:
+        """The record of the members' data directories, to be read only; available after `start`."""
+        assert self._resources.book is not None  # noqa: S101
+        return self._resources.book
 
     @property
     def is_leader(self) -> bool:
@@ -194,6 +201,7 @@ class Engine:
             snapshots=self.stats.snapshots.counts_by_outcome(),
             snapshots_sent=kernel.stats.snapshots_sent,
             snapshots_installed=kernel.stats.snapshots_installed,
+            is_without_cluster=self.registry.is_without_cluster,
             damage=kernel.damage,
             is_store_removed=kernel.is_store_removed,
             is_waiting_for_copy=kernel.is_waiting_for_copy,
@@ -287,6 +295,10 @@ class Engine:
         """Replace the cluster secrets, and move the peer connections to `secret`."""
         if (network := self._resources.network) is not None:
             network.set_secrets(secret, secondary)
+
+    def begin_founding(self) -> None:
+        """Begin the bootstrap of a node that has no cluster."""
+        self._admin.begin_founding(self.registry)
 
     async def step_down(self) -> str:
         """Make the leader transfer its leadership, and return the new leader's name."""

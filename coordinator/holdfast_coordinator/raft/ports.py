@@ -59,6 +59,7 @@ class StorageStatus:
         snapshots_installed: Snapshots received from a leader since the start.
         store_bytes: Size of the newest snapshot's attachments: done records, unclean ends and history.
         refused_directories: The members whose data directory is refused, each with the handshake verdict.
+        is_without_cluster: Whether the data directory is new, and the node has seen no cluster that could admit it.
         damage: What is damaged, while the node needs a peer's snapshot; otherwise None.
         is_store_removed: Whether `damage` only means that the node has removed its outdated store to make room.
         is_waiting_for_copy: Whether the node is damaged, and no peer is sending it a snapshot.
@@ -79,6 +80,7 @@ class StorageStatus:
     snapshots_installed: int = 0
     store_bytes: int = 0
     refused_directories: Mapping[str, str] = field(default_factory=dict)
+    is_without_cluster: bool = False
     damage: str | None = None
     is_store_removed: bool = False
     is_waiting_for_copy: bool = False

@@ -94,6 +94,8 @@ WHO: dict[str, tuple[Any, dict[str, Any]]] = {
     "GET /v1/cluster": (ALL, {}),
     "POST /v1/cluster/step-down": (ADMINS, {}),
     "POST /v1/cluster/replace-node": (ADMINS, {"json": {"node": "n2"}}),
+    "GET /v1/cluster/founding": (ADMINS, {}),
+    "POST /v1/cluster/founding": (ADMINS, {}),
     "POST /v1/cluster/members/add": (
         ADMINS,
         {"json": {"node": "n4", "raft": "n4:7701", "http": "http://n4:7601"}},
@@ -197,7 +199,8 @@ async def test_each_route_refuses_callers_lacking_a_credential_permission_or_key
     for name in sorted(who):
         code = await status(guarded, call, bearer(name), **how)
         # What the first one ended, the next finds ended; the table has let both in.
-        assert code in (101, *range(200, 300)) or (code == 409 and name != min(who)), name
+        may_conflict = name != min(who) or call.endswith("/founding")
+        assert code in (101, *range(200, 300)) or (code == 409 and may_conflict), name
 
 
 async def test_401_names_auth_scheme_and_403_leaks_no_state(guarded: Caller) -> None:

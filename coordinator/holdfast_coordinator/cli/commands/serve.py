@@ -22,8 +22,8 @@ from holdfast_coordinator.cli.processes import exit_with_parent
 @click.option(
     "--bootstrap",
     is_flag=True,
-    help="Create a new cluster; pass this to every node on its first start. Otherwise a node with a new data "
-    "directory waits for `holdfast replace-node`. Ignored if the directory is already initialized, and in a restored cluster.",
+    help="Create a cluster without `holdfast found`, if every node has this flag and a new data directory. Never store it in a "
+    "deployment, which would start empty after losing its data. Ignored for an initialized directory or a restored cluster.",
 )
 @click.option(
     "--log-format",

@@ -121,6 +121,8 @@ ROUTE_ACCESS_RULES: Final[dict[str, AccessRule]] = {
     "POST /v1/cluster/limits": _ADMIN_RULE,
     "POST /v1/cluster/step-down": _ADMIN_RULE,
     "POST /v1/cluster/replace-node": _ADMIN_RULE,
+    "GET /v1/cluster/founding": AccessRule(AccessScope.ALL, Right.ADMIN),
+    "POST /v1/cluster/founding": _ADMIN_RULE,
     "POST /v1/cluster/members/add": _ADMIN_RULE,
     "POST /v1/cluster/members/remove": _ADMIN_RULE,
     "GET /v1/openapi.yaml": _AUTHENTICATED_RULE,

@@ -1,4 +1,4 @@
-"""Endpoints that add nodes to a running cluster and remove them.
+"""Endpoints that found a cluster, add nodes to it and remove them.
 
 Only the syntax of names and addresses is checked here. The leader decides whether a change is safe (`raft.membership`),
 and the response gives its reason for a refusal.
@@ -9,8 +9,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from holdfast.protocol import bodies, views
-from holdfast.protocol.problems import bad_request
+from aiohttp import web
+
+from holdfast.protocol import bodies, queries, views
+from holdfast.protocol.problems import Problem, bad_request
+from holdfast.wire import Code
 from holdfast_coordinator.config import parse_address
 from holdfast_coordinator.config.types import NAME_RULE, is_valid_name
 from holdfast_coordinator.http.auth.authentication import get_audit_fields
@@ -18,26 +21,40 @@ from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
     build_response,
     define_post_route,
+    parse_query,
     read_body_rejecting_query,
 )
 from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
 
 if TYPE_CHECKING:
-    from aiohttp import web
+    from holdfast_coordinator.node.founding import Founder
 
 
 class MembershipHandlers:
     """HTTP handlers that change the cluster's membership."""
 
-    def __init__(self, context: HandlerContext) -> None:
+    def __init__(self, context: HandlerContext, founder: Founder | None) -> None:
+        self._founder = founder
         self._context = context
 
     def routes(self) -> list[web.RouteDef]:
         """Return the HTTP routes for membership changes."""
         return [
+            web.get("/v1/cluster/founding", self.serve_founding),
+            define_post_route("/v1/cluster/founding", self.serve_founding),
             define_post_route("/v1/cluster/members/add", self.add_member),
             define_post_route("/v1/cluster/members/remove", self.remove_member),
         ]
+
+    async def serve_founding(self, request: web.Request) -> web.Response:
+        """Respond with whether this node can found a cluster; a POST makes it a founder first."""
+        parse_query(request, queries.NO_PARAMETERS)
+        if self._founder is None:
+            raise Problem(Code.CONFLICT, "cannot found a cluster: this node has no data directory")
+        if request.method == "POST":
+            with translate_admin_refusal():
+                self._founder.begin()
+        return build_response(request, self._founder.read_status())
 
     async def add_member(self, request: web.Request) -> web.Response:
         """Validate a new node's name and addresses, and add the node to the cluster."""

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
 
     from holdfast.protocol.views import ConfigReloadedView
     from holdfast_coordinator.access import IdentityRegistry
+    from holdfast_coordinator.node.founding import Founder
     from holdfast_coordinator.node.types import NodePort
     from holdfast_coordinator.server_certificates import ReloadingServerTlsContext
 
@@ -75,6 +76,7 @@ _ROUTES_WITHOUT_LOCK_TABLE: Final = frozenset(
         "cluster",
         "cluster/node",
         "cluster/findings",
+        "cluster/founding",
         "cluster/reload",
         "cluster/step-down",
         "cluster/replace-node",
@@ -119,10 +121,11 @@ def create_app(
     console: bool = True,
     history: HistorySettings = HistorySettings(),  # noqa: B008 - frozen
     reloader: Callable[[], Awaitable[ConfigReloadedView]] | None = None,
+    founder: Founder | None = None,
 ) -> web.Application:
     """Create the aiohttp application that serves the HTTP API for `node`.
 
-    `console` enables the web console, and `reloader` serves the reload route. Run the
+    `console` enables the web console, `reloader` serves the reload route, and `founder` the founding routes. Run the
     application with `handler_cancellation=True`, as `start_http` does, or the node will not notice when a waiting
     client disconnects.
     """
@@ -167,7 +170,7 @@ def create_app(
         HistoryHandlers(context, timeouts.slow_reader_seconds),
         EventHandlers(context, watchers, timeouts),
         ClusterHandlers(context, read_openapi_document()),
-        MembershipHandlers(context),
+        MembershipHandlers(context, founder),
         BackupHandlers(context, timeouts.slow_reader_seconds),
         OverviewHandlers(context),
     ):
@@ -360,6 +363,7 @@ async def start_http(
     console: bool = True,
     history: HistorySettings = HistorySettings(),  # noqa: B008 - frozen
     reloader: Callable[[], Awaitable[ConfigReloadedView]] | None = None,
+    founder: Founder | None = None,
     shutdown_grace_seconds: float = SHUTDOWN_GRACE_SECONDS,
 ) -> HttpServer:
     """Start serving the HTTP API for `node` on `host` and `port`.
@@ -380,6 +384,7 @@ async def start_http(
         console=console,
         history=history,
         reloader=reloader,
+        founder=founder,
     )
     runner = web.AppRunner(
         app, access_log=None, handler_cancellation=True, shutdown_timeout=shutdown_grace_seconds

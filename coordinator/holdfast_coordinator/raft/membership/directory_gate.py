@@ -82,15 +82,22 @@ class DirectoryIdPeerPolicy:
         if code == ROLLED_BACK:  # the peer's verdict on itself
             self._log_own_refusal(peer, code)
         elif self._record_refusal_if_new("refused", peer, code):
-            level = logging.INFO if code == JOINING else logging.ERROR
+            level = logging.INFO if self._is_expected(code) else logging.ERROR
             advice = explain_refusal(self._registry.node, code)
             log.log(level, "%s refuses this node: %s", peer, advice)
 
     def _log_own_refusal(self, peer: str, code: str) -> None:
         if self._record_refusal_if_new("judge", peer, code):
-            level = logging.INFO if code == JOINING else logging.WARNING
+            level = logging.INFO if self._is_expected(code) else logging.WARNING
             node = self._registry.node
             log.log(level, "%s refuses %s: %s", node, peer, explain_refusal(peer, code))
+
+    def _is_expected(self, code: str) -> bool:
+        """Return whether a refusal is a normal step of a join or of `holdfast found`."""
+        registry = self._registry
+        is_founding = registry.founding and registry.is_founded_by_command
+        is_new = is_founding or registry.is_without_cluster
+        return code == JOINING or (code == NEW_DIRECTORY and is_new)
 
     def _record_refusal_if_new(self, direction: str, peer: str, code: str) -> bool:
         before, self._logged_refusals[direction, peer] = (

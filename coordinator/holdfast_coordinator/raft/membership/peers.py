@@ -20,7 +20,7 @@ The rules, which docs/internals/engine.md proves sufficient:
   votes only in terms after the one in which it learned of that commit.
 * A joining node is admitted in the same way, as is a directory that reuses the name of a removed node.
 
-The `peers` file holds one line of JSON and its CRC-32C: the founders, the bootstrap flag, the known ids (and during
+The `peers` file holds one line of JSON and its CRC-32C: the founders, the bootstrap flags, the known ids (and during
 bootstrap, which of them no handshake has confirmed), the term above which this node votes, the digest of a restored state, and the
 directories that have lost acknowledged entries.
 """
@@ -129,6 +129,10 @@ class PeerRegistry:
         self.node = node
         self.directory = directory
         self.founding = False
+        self.is_founded_by_command = False
+        """Whether `begin_founding` began this node's bootstrap."""
+        self.has_met_member = False
+        """Whether a member of an existing cluster has introduced itself since this node started."""
         self.known: dict[str, RegisteredDirectory] = {}
         self.pending_replacements: dict[str, str] = {}
         """The new directory id of each node whose disk replacement is in the log but not yet applied."""
@@ -200,7 +204,18 @@ class PeerRegistry:
             ) from error
         return registry
 
+    def begin_founding(self) -> None:
+        """Begin the bootstrap of a running node that `is_without_cluster`."""
+        self.is_founded_by_command = True
+        self._begin_bootstrap()
+        self._save()
+
     # Queries.
+
+    @property
+    def is_without_cluster(self) -> bool:
+        """Whether this node's data directory is new, and the node has seen no cluster that could admit it."""
+        return not self.known and not self.has_met_member
 
     @property
     def knows_all_voter_directories(self) -> bool:
@@ -280,6 +295,7 @@ class PeerRegistry:
 
     def check_peer(self, peer: str, theirs: HandshakeIdentity) -> HandshakeVerdict:
         """Decide whether to accept a peer's identity, and remember a refused directory id in memory."""
+        self.has_met_member |= theirs.state == MEMBER
         if theirs.limits != self._expected_limits_digest(theirs.state):
             return HandshakeVerdict(LIMITS_MISMATCH)
         if peer not in self.members:
@@ -300,6 +316,11 @@ class PeerRegistry:
         self.newcomers.pop(peer, None)
         if theirs.state != MEMBER:
             self.newcomers[peer] = theirs.directory.hex()
+
+    def _forget_refusal(self, peer: str, directory: str) -> None:
+        for refused in (self.refused, self.newcomers):
+            if refused.get(peer) == directory:
+                del refused[peer]
 
     def _check_unknown_peer(self, peer: str, theirs: HandshakeIdentity) -> HandshakeVerdict:
         own = self.known.get(self.node)
@@ -323,6 +344,8 @@ class PeerRegistry:
             self._mark_own_directory_admitted(verdict.admission)
         if peer not in self.known:
             self.known[peer] = RegisteredDirectory(theirs.directory.hex(), 0)
+        if self.founding:  # a founder was refused until it had begun too
+            self._forget_refusal(peer, theirs.directory.hex())
         self._known_without_handshake.discard(peer)
         self._finish_bootstrap_if_complete()
         if self._to_json_fields() != before:
@@ -353,9 +376,7 @@ class PeerRegistry:
             self._mark_own_directory_admitted(index)
         else:
             self._record_reported_directory(name, RegisteredDirectory(directory, index))
-        for refused in (self.refused, self.newcomers):
-            if refused.get(name) == directory:
-                del refused[name]
+        self._forget_refusal(name, directory)
         self._save()
         return True
 
@@ -428,6 +449,8 @@ class PeerRegistry:
         }
         if self.founding and self._known_without_handshake:
             fields["unmet"] = sorted(self._known_without_handshake)
+        if self.is_founded_by_command:
+            fields["by_command"] = True
         if self._lost_entries:
             fields["lost_entries"] = dict(self._lost_entries)
         if self._are_initial_members_final:
@@ -469,6 +492,7 @@ class PeerRegistry:
                 f"{FORMAT_VERSION}; start the newer version of holdfast that wrote it"
             )
         self.founding = fields["founding"]
+        self.is_founded_by_command = fields.get("by_command", False)
         self.known = {name: RegisteredDirectory(*known) for name, known in fields["known"].items()}
         self._votes_after_term = fields["votes_above"]
         self._restored_state_digest = fields.get("start", "")
@@ -522,14 +546,14 @@ def explain_refusal(node: str, code: str) -> str:
         case "new data directory":
             return (
                 f"the data directory of {node} is not admitted yet. A new node is admitted by `holdfast members add`, and "
-                "a member that lost its directory by `holdfast replace-node`. (To create a new cluster, start all its "
-                "nodes with: holdfast serve --bootstrap)"
+                "a member that lost its directory by `holdfast replace-node`. If all nodes are empty and the cluster "
+                "has ever run, put its data directories back, or run `holdfast restore` if they are lost. Only if it "
+                "has never run, create it with `holdfast found`"
             )
         case "another data directory":
             return (
                 f"the data directory of {node} is not the one that the cluster knows. Restore the original if it "
-                f"still exists; if it is lost, run: holdfast replace-node {node}. (To create a new "
-                "cluster, start all its nodes with: holdfast serve --bootstrap)"
+                f"still exists; if it is lost, run: holdfast replace-node {node}"
             )
         case "not a member":
             return (

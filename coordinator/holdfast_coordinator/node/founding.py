@@ -1,0 +1,130 @@
+"""The founding of a cluster from running, empty nodes, which `holdfast found` asks each of them for.
+
+Empty nodes cannot tell a first deployment from one that has lost all its data:
+
+    time 0  a cluster records payment P as done, and then loses every disk
+    time 1  the operator forgets the restore, and founds a cluster at the same addresses
+    time 2  a restarted worker receives P again, finds no record, and charges it again
+
+So the first entry of a founded cluster starts a verification period. Every leader that has not applied that entry appends it
+before any other. Its origin is always the same, so the lock table skips the repeats.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import structlog
+
+from holdfast import wire
+from holdfast.table import encode_operation
+from holdfast.table.codec import pack_entry_of_encoded_operations
+from holdfast.table.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.operations import Operation, SetVerification
+from holdfast.table.outcomes import Refused
+from holdfast_coordinator.node.node import Node
+from holdfast_coordinator.raft.errors import AdminRefused
+from holdfast_coordinator.raft.membership.peers import NEW_DIRECTORY, explain_refusal
+
+if TYPE_CHECKING:
+    from holdfast_coordinator.config import ClusterConfig
+    from holdfast_coordinator.raft import Engine
+
+log = structlog.get_logger("holdfast.node")
+
+FOUNDING_ORIGIN: Final = ("(founding)", 1, 1)
+"""The node, boot and sequence number of the first operation. No real node can have this name."""
+
+FIRST_OPERATION: Final = SetVerification(
+    "start",
+    "",
+    wire.RETAIN_MS_MAX,
+    "a new cluster has no record of work that was done before it",
+    "holdfast found",
+)
+
+
+class FoundingStatus(msgspec.Struct, frozen=True):
+    """A node's view of the cluster that it would found; `Founding` in `openapi.yaml` describes the fields."""
+
+    cluster: str
+    node: str
+    directory: str
+    nodes: dict[str, str]
+    ready: bool
+    obstacle: str | None
+
+
+class FoundableNode(Node):
+    """A node that tells its callers when it has no cluster, and begins a founded cluster with a verification period."""
+
+    engine: Engine
+    _founding_term = 0
+
+    def next_entry_payload(self, term: int) -> bytes | None:
+        """Return the founding entry if the log may lack it, and otherwise the next entry that is due."""
+        if term != self._founding_term:
+            self._founding_term = term
+            if (
+                self.engine.registry.is_founded_by_command
+                and self._table.level < DOUBT_DETAILS_LEVEL
+            ):
+                operations = [(*FOUNDING_ORIGIN, encode_operation(FIRST_OPERATION))]
+                return pack_entry_of_encoded_operations(DOUBT_DETAILS_LEVEL, term, 0, operations, 0)
+        return super().next_entry_payload(term)
+
+    def _admit_or_refuse(self, operation: Operation, tenant: str) -> Refused | None:
+        if self.leader is None and self.engine.registry.is_without_cluster:
+            return Refused("no_leader", explain_refusal(self.name, NEW_DIRECTORY))
+        return super()._admit_or_refuse(operation, tenant)
+
+
+@dataclass(frozen=True, slots=True)
+class Founder:
+    """One node's part in a founding."""
+
+    node: FoundableNode
+    config: ClusterConfig
+
+    def read_status(self) -> FoundingStatus:
+        """Return whether this node can found a cluster, and with which nodes."""
+        status = self.node.status()
+        return FoundingStatus(
+            status.cluster,
+            status.node,
+            self.node.engine.registry.directory,
+            {each.name: each.http for each in status.nodes},
+            self.node.is_ready,
+            self._find_obstacle(),
+        )
+
+    def begin(self) -> None:
+        """Make this node a founder unless it is one already, or raise `AdminRefused`."""
+        if self.node.engine.registry.is_founded_by_command:
+            return
+        if (obstacle := self._find_obstacle()) is not None:
+            raise AdminRefused("conflict", obstacle)
+        self.node.engine.begin_founding()
+        log.info("founding", node=self.node.name, reason="an operator ran holdfast found")
+
+    def _find_obstacle(self) -> str | None:
+        name, config, engine = self.node.name, self.config, self.node.engine
+        registry = engine.registry
+        if registry.is_founded_by_command and engine.term == 0:
+            return None  # an interrupted founding
+        if registry.founding and engine.term == 0:
+            return f"{name} was restored or started with --bootstrap, and waits for the other nodes to do the same"
+        if registry.is_self_admitted:
+            return f"{name} already belongs to a cluster; see `holdfast doctor`"
+        if registry.has_met_member:
+            return f"{name} has met a member of an existing cluster; see `holdfast doctor`"
+        if config.incarnation > 0:
+            return f"{name} has `incarnation: {config.incarnation}`, and only `holdfast restore` creates such a cluster"
+        if config.format_level_max < DOUBT_DETAILS_LEVEL:
+            return f"{name} has a format_level_max below {DOUBT_DETAILS_LEVEL}; remove the setting and restart the node"
+        for each in config.concerns:
+            if each.placeholder is not None:
+                return f"{name} has a placeholder as {each.setting}; set a real value and restart the node"
+        return None
