@@ -55,11 +55,22 @@ def test_bit_flip_in_an_sst_file_never_makes_a_read_return_wrong_data(path, tmp_
     assert reports >= 20
 
 
-@pytest.mark.parametrize("pattern", ["*.sst", "CURRENT", "MANIFEST-*"])
+@pytest.mark.parametrize("pattern", ["*.sst", "MANIFEST-*"])
 def test_missing_file_raises_store_damaged(path, pattern):
     for file in path.glob(pattern):
         file.unlink()
     with pytest.raises(StoreDamaged, match="records"):
+        Database(path, "records", writable=False)
+
+
+def test_pointer_to_an_outdated_manifest_is_damage(path):
+    old = {file: file.read_bytes() for file in (path / "CURRENT", *path.glob("MANIFEST-*"))}
+    writer = Database(path, "records", writable=True)
+    writer.write([(b"later", b"done")])
+    writer.close()
+    for file, contents in old.items():
+        file.write_bytes(contents)
+    with pytest.raises(StoreDamaged, match="CURRENT"):
         Database(path, "records", writable=False)
 
 

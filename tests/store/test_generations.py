@@ -19,6 +19,7 @@ from holdfast_coordinator.raft.snapshot import attachments, snapshots
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
 from holdfast_coordinator.raft.storage import recovery
 from holdfast_coordinator.raft.storage.disk import OsDirectory
+from holdfast_coordinator.store import database
 from holdfast_coordinator.store.database import StoreDamaged
 from store.stored_node import read_whole_state
 
@@ -171,7 +172,7 @@ def test_every_file_and_directory_is_synced_before_the_commit(node, tmp_path, mo
         lambda node: os.truncate(table_file(node), 30_000),
         lambda node: flip_bit(next(node.store_path.glob("records/MANIFEST-*")), -1),
         lambda node: shutil.rmtree(node.store_path / "order"),
-        lambda node: os.truncate(node.store_path / "records" / "CURRENT", 0),
+        lambda node: os.truncate(next(node.store_path.glob("records/MANIFEST-*")), 0),
     ],
     ids=["no store", "no table", "short table", "wrong manifest", "no folder", "empty file"],
 )
@@ -184,6 +185,40 @@ def test_damaged_database_files_are_found_by_a_snapshot_and_at_the_start(node, d
         restart(node)
     found = recovery.find_repairable_damage(node.journal, node.snapshots)
     assert (found.index, found.payload is None) == (node.snapshots.newest.index, False)
+
+
+def test_new_generation_lists_no_file_without_data_but_the_pointers(node):
+    assert {Path(each.path).name for each in node.snapshots.manifest if not each.has_data} == {
+        "CURRENT"
+    }
+
+
+@pytest.mark.parametrize(
+    "harm",
+    [
+        os.unlink,
+        lambda path: path.write_bytes(b"\xffjunk" * 9_000),
+        lambda path: (path.unlink(), path.symlink_to(path)),
+    ],
+    ids=["removed", "overwritten", "unreadable"],
+)
+def test_listed_files_without_data_stop_no_transfer_start_or_snapshot(
+    node, tmp_path, monkeypatch, harm
+):
+    with monkeypatch.context() as patch:  # release 0.2.0 lists such files
+        patch.setattr(database, "_remove_scratch_files", lambda path: False)
+        node.complete("older release")
+        node.take_snapshot()
+    for path in list(node.store_path.glob("*/*")):
+        if path.suffix != ".sst" and not path.name.startswith(("MANIFEST", "CATALOG")):
+            harm(path)
+    received = receive(tmp_path, node.snapshots.newest, read_stream(node), 4_096)
+    expected = node.twin.snapshot()
+    node.complete("more")
+    later = node.build_snapshot()
+    assert read_whole_state(received) == read_whole_state(node.snapshots) == expected
+    node.commit_snapshot(*later)
+    assert read_whole_state(restart(node)) == node.twin.snapshot()
 
 
 def test_store_of_a_missing_snapshot_file_is_kept_until_a_later_snapshot_replaces_it(node):
@@ -206,12 +241,11 @@ def test_store_of_a_missing_snapshot_file_is_kept_until_a_later_snapshot_replace
 @pytest.mark.parametrize(
     ("pattern", "harm"),
     [
-        ("records/OPTIONS-*", lambda path: flip_bit(path, 5)),
-        ("records/IDENTITY", lambda path: flip_bit(path, 5)),
+        ("records/MANIFEST-*", lambda path: flip_bit(path, 5)),
         ("order/*.sst", lambda path: flip_bit(path, 5)),
-        ("order/CURRENT", os.unlink),
+        ("order/MANIFEST-*", os.unlink),
     ],
-    ids=["options", "identity", "small table", "missing"],
+    ids=["manifest", "small table", "missing"],
 )
 def test_damage_between_verifying_and_cloning_a_store_fails_the_snapshot(
     node, monkeypatch, pattern, harm

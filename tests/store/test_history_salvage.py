@@ -130,8 +130,7 @@ slow = pytest.mark.slow
             pytest.param(damage, gaps, id=name, marks=slow)
             for name, damage, gaps in [
                 ("empty manifest", lambda node: os.truncate(find(node, "MANIFEST-*"), 0), []),
-                ("current", lambda node: find(node, "CURRENT").unlink(), []),
-                ("options", lambda node: flip_bit(find(node, "OPTIONS-*"), 500), []),
+                ("no manifest", lambda node: find(node, "MANIFEST-*").unlink(), []),
                 ("catalog copy", lambda node: flip_bit(find(node, "CATALOG"), 20), []),
                 ("footer", lambda node: flip_bit(find(node, "*.sst"), -1), ALL_ON_DISK),
                 ("short table", lambda node: os.truncate(find(node, "*.sst"), 12_000), ALL_ON_DISK),
@@ -185,7 +184,7 @@ def test_flipped_bit_found_by_a_read_costs_one_block_and_is_reported_as_a_gap(no
 
 
 def test_closed_keys_are_listed_without_their_owners_while_the_history_is_damaged(node):
-    find(node, "CURRENT").unlink()
+    find(node, "MANIFEST-*").unlink()
     reopen(node)
     view = build_closed_key_view(node.machine.closure(name_key(0)))
     closed = [msgspec.structs.replace(view, result=None, ended_wall_ms=msgspec.UNSET)]
@@ -222,7 +221,7 @@ def test_second_salvage_keeps_earlier_gaps_and_an_older_version_exports_after_th
         damage_event(node, number)
         node.store.report_history_damage("the scrub found it")
         assert salvage(node) == gaps
-    find(node, "CURRENT").unlink()
+    find(node, "MANIFEST-*").unlink()
     assert salvage(node) == gaps
     with closing(Database(node.store_path / "history", "history", writable=False)) as database:
         assert history_layout.read_catalog(database).chain_first_revision == 45

@@ -2,6 +2,8 @@
 
 Every block has a checksum, so damage raises `StoreDamaged` and never reads as an absent key. The library runs in raw mode, in
 which it never unpickles. There is no write-ahead log: a writer's changes count only once it has been closed.
+
+Only the table files and the MANIFEST file, which says how they are layered, have data. A database opens without any other file.
 """
 
 from __future__ import annotations
@@ -9,12 +11,17 @@ from __future__ import annotations
 import os
 import shutil
 import time
+from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final, Literal, cast
 
 import rocksdict
 
-from holdfast_coordinator.raft.snapshot.attachments import ERRNOS_WITHOUT_DAMAGE
+from holdfast_coordinator.raft.snapshot.attachments import (
+    ERRNOS_WITHOUT_DAMAGE,
+    POINTER_FILE,
+    SCRATCH_NAME_PATTERN,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -50,9 +57,6 @@ _WORDS_OF_FAILED_READS: Final = ("Corruption", "While pread")
 _SET_ASIDE_FOLDER: Final = "lost"
 """The folder into which the library's repair moves the files that it does not use."""
 
-_SCRATCH_FILES: Final = ("LOCK", "LOG", "LOG.old.*", "rocksdict-config.json")
-"""Files that the library recreates whenever it opens a database."""
-
 
 class StoreDamaged(Exception):
     """A file of the store is missing, unreadable or corrupt."""
@@ -74,10 +78,7 @@ class Database:
         if not writable and not path.is_dir():
             raise StoreDamaged(f"{path} is missing")
         try:
-            # Without `column_families`, the library takes an existing database's options from its files, less the filter.
-            self._rocks = rocksdict.Rdict(
-                str(path), options, column_families={"default": options}, access_type=access
-            )
+            self._rocks = _open_database(path, options, access)
         except Exception as error:  # the library raises only this type
             if _has_cause_without_damage(error):
                 raise OSError(f"{path} cannot be opened: {error}") from error
@@ -178,9 +179,7 @@ class Database:
         finally:
             del self._rocks  # the library's `close` would try to flush a reader
         if self._is_writable:
-            for pattern in _SCRATCH_FILES:
-                for path in self.path.glob(pattern):
-                    path.unlink()
+            _remove_scratch_files(self.path)
 
     def _wait_for_compactions(self) -> None:
         while not self._read_property("background-errors") and (
@@ -213,6 +212,47 @@ class Database:
         if self.on_damage is not None:
             self.on_damage(damage)
         return damage
+
+
+def _open_database(
+    path: Path, options: rocksdict.Options, access: rocksdict.AccessType
+) -> rocksdict.Rdict:
+    """Open a database, whatever has happened to its files without data."""
+    # Without `column_families`, the library takes an existing database's options from its files, less the filter.
+    families = {"default": options}
+    if path.is_dir():
+        _restore_pointer(path)
+    try:
+        return rocksdict.Rdict(str(path), options, column_families=families, access_type=access)
+    except Exception as error:
+        # Scratch files stay unless they may be the cause, because release 0.2.0 insists on those that it has listed.
+        if _has_cause_without_damage(error) or not (path.is_dir() and _remove_scratch_files(path)):
+            raise
+    return rocksdict.Rdict(str(path), options, column_families=families, access_type=access)
+
+
+def _restore_pointer(path: Path) -> None:
+    """Make the pointer file name the only MANIFEST file. It is never verified, so it must not lead to an outdated one."""
+    names = [each.name for each in path.glob("MANIFEST-*") if each.name.partition("-")[2].isdigit()]
+    if not names:
+        return  # the library reports that
+    newest = max(names, key=lambda name: (len(name), name))
+    pointer, contents = path / POINTER_FILE, f"{newest}\n".encode()
+    with suppress(OSError):  # an unreadable one is replaced too
+        if pointer.read_bytes() == contents:
+            return
+    if len(names) > 1:
+        raise StoreDamaged(f"{pointer} does not name the newest of several MANIFEST files")
+    pointer.unlink(missing_ok=True)  # it may be a hard link
+    pointer.write_bytes(contents)
+
+
+def _remove_scratch_files(path: Path) -> bool:
+    """Remove the files that the library does not need, and return whether there were any."""
+    found = [each for each in path.iterdir() if SCRATCH_NAME_PATTERN.fullmatch(each.name)]
+    for each in found:
+        each.unlink(missing_ok=True)
+    return bool(found)
 
 
 def rebuild_from_tables(path: Path, kind: DatabaseKind) -> None:

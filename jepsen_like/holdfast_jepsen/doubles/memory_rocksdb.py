@@ -96,7 +96,7 @@ class Rdict:
         self._path = path.path
         if not self._path.exists():
             self._path.mkdir()
-            (self._path / "CURRENT").write_bytes(b"")
+            (self._path / "MANIFEST").write_bytes(b"")
         self._files = self._path.glob("*.sst")
         self._items: dict[bytes, bytes] = {}
         for file in self._files:
@@ -114,7 +114,7 @@ class Rdict:
                 body = msgspec.msgpack.encode([])
                 file.unlink()
                 file.write_bytes(body + _checksum(body))
-        (path.path / "CURRENT").write_bytes(b"")
+        (path.path / "MANIFEST").write_bytes(b"")
 
     def cancel_all_background(self, wait: bool) -> None:
         """Do nothing, because this fake database has no background work."""
@@ -163,7 +163,7 @@ class Rdict:
         while is_merged and self._files:
             self._files.pop().unlink()
         self._files.append(file)
-        (self._path / "CURRENT").write_bytes(file.name.encode())  # changes, but keeps its size
+        (self._path / "MANIFEST").write_bytes(file.name.encode())  # changes, but keeps its size
         self._unflushed.clear()
 
     def compact_range(self, start: bytes, end: bytes) -> None:

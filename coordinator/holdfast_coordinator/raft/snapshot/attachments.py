@@ -11,6 +11,8 @@ The payload of such a snapshot begins with the manifest, so the payload's SHA-25
 
 The files in `EXPENDABLE_FOLDER` are not replicated state, so their damage stops neither a start, a snapshot nor a rescue. A copy of
 the directory then has a `DAMAGE_FILE`, which tells the host to salvage that folder before the copy is sealed.
+
+Some listed files have no data (`AttachedFile.has_data`). They are never verified or copied, and only keep their place in a stream.
 """
 
 from __future__ import annotations
@@ -67,6 +69,14 @@ ERRNOS_WITHOUT_DAMAGE: Final = frozenset(
 TABLE_SUFFIX: Final = ".sst"
 """The ending of the files that the host never writes again. Any other may be replaced by one of the same name and size."""
 
+POINTER_FILE: Final = "CURRENT"
+"""The file that names the MANIFEST file of its folder. The host writes it again if it is wrong."""
+
+SCRATCH_NAME_PATTERN: Final = re.compile(
+    r"\d+\.log|IDENTITY|OPTIONS-\d+|LOCK|LOG(\.old\.\d+)?|rocksdict-config\.json"
+)
+"""The files that RocksDB creates and does not need; its write-ahead logs stay empty. Snapshots of release 0.2.0 list some."""
+
 _PATH_PATTERN: Final = re.compile(r"[\w-]{1,64}/[\w-][\w.-]{0,63}", re.ASCII)
 
 
@@ -81,6 +91,12 @@ class AttachedFile(NamedTuple):
     def is_expendable(self) -> bool:
         """Whether the snapshot can be used without this file."""
         return is_expendable(self.path)
+
+    @property
+    def has_data(self) -> bool:
+        """Whether anything is lost with this file."""
+        name = self.path.partition("/")[2]
+        return name != POINTER_FILE and not SCRATCH_NAME_PATTERN.fullmatch(name)
 
 
 Manifest = tuple[AttachedFile, ...]
@@ -159,6 +175,8 @@ def find_damage(
     """Return what is wrong with each damaged file, by path, or raise `OSError`. Large files are hashed only `thoroughly`."""
     damage = {}
     for each in files:
+        if not each.has_data:
+            continue
         path = directory / each.path
         try:
             size = path.stat().st_size
@@ -204,7 +222,8 @@ def clone_directory(source: Path, manifest: Manifest, target: Path) -> None:
         old, new = source / each.path, target / each.path
         new.parent.mkdir(disk.DIRECTORY_MODE, exist_ok=True)
         try:
-            link_or_copy(old, new)
+            if each.has_data:
+                link_or_copy(old, new)
         except OSError as error:
             if not (each.is_expendable or find_damage(source, [each], thoroughly=True)):
                 raise  # the write has failed, not the read
@@ -292,6 +311,8 @@ class AttachmentReader:
         with ExitStack() as stack:
             self._files = [
                 stack.enter_context((directory / each.path).open("rb", buffering=0))
+                if each.has_data
+                else _read_or_substitute(directory, each, manifest)
                 for each in manifest
             ]
             self._stack = stack.pop_all()
@@ -303,11 +324,29 @@ class AttachmentReader:
             return b""
         start = self._ends[number - 1] if number else 0
         length = min(length, self._ends[number] - offset)
-        return os.pread(self._files[number].fileno(), length, offset - start)
+        if isinstance(file := self._files[number], bytes):
+            return file[offset - start :][:length].ljust(length, b"\0")
+        return os.pread(file.fileno(), length, offset - start)
 
     def close(self) -> None:
         """Close the files in the background, because closing a removed file frees its space."""
         threading.Thread(target=self._stack.close, daemon=True).start()
+
+
+def _read_or_substitute(directory: Path, file: AttachedFile, manifest: Manifest) -> bytes:
+    """Return the contents of a file without data as far as they are known.
+
+    Only release 0.2.0 verifies them. If such a peer refuses them, it gets a later snapshot, which has no scratch files.
+    """
+    for each in manifest if file.path.endswith(POINTER_FILE) else ():
+        pointer = f"{each.path.partition('/')[2]}\n".encode()
+        if hashlib.sha256(pointer).digest() == file.digest:
+            return pointer
+    try:
+        with (directory / file.path).open("rb") as opened:
+            return opened.read(file.size)
+    except OSError:
+        return b""
 
 
 class FileSource(Protocol):
@@ -408,7 +447,7 @@ class AttachmentWriter:
             self.close()
             finished = self._remaining.pop()
             is_intact = self._digest.digest() == finished.digest
-            if not (is_intact or self._reused):
+            if finished.has_data and not (is_intact or self._reused):
                 self._corrupt_path = self._corrupt_path or finished.path
             if self._source is not None and self._reused:
                 self._source.on_reused(finished)
@@ -443,6 +482,9 @@ def extract_attachments(
     if directory is not None:
         directory.mkdir(disk.DIRECTORY_MODE)
     for each in manifest:
+        if not each.has_data:
+            done += each.size
+            continue
         path, start = (source, done - total) if is_backup else (source / each.path, None)
         digest, copied = hashlib.sha256(), 0
         with _create_copy(directory, each) as file:
@@ -456,6 +498,8 @@ def extract_attachments(
         done += each.size
         if digest.digest() != each.digest:
             damage.setdefault(each.path, "is truncated or corrupt")
+    if on_progress is not None and manifest and not manifest[-1].has_data:
+        on_progress(total, total)
     refused = {path: why for path, why in damage.items() if not (rescue and is_expendable(path))}
     _raise_for_damage(Path() if is_backup else source, refused)
     if damage and directory is not None:

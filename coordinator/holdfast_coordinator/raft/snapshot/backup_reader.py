@@ -48,7 +48,7 @@ class BackupReader:
         self._digest.update(piece)
         if not piece or self._hashed_bytes == file.size:
             self._unread.popleft()
-            if self._digest.digest() != file.digest:
+            if file.has_data and self._digest.digest() != file.digest:
                 self._report(file)
             self._digest, self._hashed_bytes = hashlib.sha256(), 0
         return piece

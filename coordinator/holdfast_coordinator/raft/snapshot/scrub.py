@@ -194,6 +194,8 @@ class Scrubber:
 
     async def _find_damage(self, file: attachments.AttachedFile, pace: float) -> str | None:
         """Return what is wrong with a file, or None if it is intact or no longer needed."""
+        if not file.has_data:
+            return None
         store, digest, offset = self._store, hashlib.sha256(), 0
         while (info := store.newest) and file in store.manifest and self._kernel.damage is None:
             path = store.attachments_path(snapshots.file_name(info.index)) / file.path
