@@ -114,10 +114,25 @@ def find_refused_nodes(poll: ClusterPoll) -> set[str]:
 
 
 def has_never_had_leader(poll: ClusterPoll) -> bool:
-    """Return whether all members respond but none has ever seen a leader, which means that bootstrap failed."""
+    """Return whether all members respond but none has ever seen a leader: they wait with empty data directories."""
     return find_members(poll) <= poll.by_node.keys() and all(
         report.leader is None and report.raw["term"] == 0 for report in poll.reports
     )
+
+
+def find_leader_report(poll: ClusterPoll) -> NodeReport | None:
+    """Return the current leader's own report, if it has responded."""
+    best = find_best_informed(poll)
+    return best if best is not None and best.leader == best.node else None
+
+
+def find_foreign_urls(poll: ClusterPoll) -> set[str]:
+    """Return the failed endpoints that are no member's address, unless one may be another name of a member that is down."""
+    urls = {name: each.get("http") for name, each in find_member_details(poll).items()}
+    down = urls.keys() - find_live_members(poll)
+    if not urls or any(urls[name] not in poll.errors_by_url for name in down):
+        return set()
+    return {url for url in poll.errors_by_url if url not in urls.values()}
 
 
 def find_live_members(poll: ClusterPoll) -> set[str]:

@@ -30,8 +30,10 @@ def _check_store(report: NodeReport) -> Finding | None:
         advice = f"wait: the node votes, and is fetching a copy from the leader. Then {cause}"
         if storage["waiting_for_copy"]:
             advice = (
-                "no healthy node sends it a copy: start, reconnect or upgrade the other nodes. Keep this node and its data "
-                "directory, because it still votes. Only if no healthy node is left, restore from a backup"
+                "no healthy node sends it a copy. Fix its disk or mount: it resumes by itself if its files are intact. Then "
+                "start, reconnect or upgrade the other nodes. Keep this node and its data directory, because it still votes. If "
+                "all stay damaged, try `holdfast backup --data-dir DIR FILE` on each stopped node. An older backup loses "
+                "records, so restore it last"
             )
         return Finding("store", "bad", nodes, f"the node serves no clients: {damage}", advice)
     if (age := storage.get("scrub_age_seconds", 0)) > SCRUB_AGE_SECONDS_MAX:

@@ -23,10 +23,12 @@ from holdfast.cli.cluster_poll import (
     ClusterPoll,
     find_best_informed,
     find_connected_nodes,
+    find_foreign_urls,
     find_learners,
     find_members,
     find_non_members,
     find_refused_nodes,
+    has_never_had_leader,
 )
 from holdfast.cli.config_concerns import check_config_concerns
 from holdfast.cli.damaged_stores import check_stores, find_damaged_nodes
@@ -37,6 +39,7 @@ from holdfast.cli.incarnation import check_incarnation
 from holdfast.cli.reconcilers import check_reconcilers
 from holdfast.cli.slow_disks import explain_slow_disks
 from holdfast.cli.snapshot_backlog import check_snapshots
+from holdfast.cli.stalled_nodes import find_stalls
 from holdfast.cli.versions import check_versions, find_builds
 from holdfast.errors import HoldfastError, Refused
 from holdfast.results.reports import NodeReport
@@ -54,6 +57,10 @@ CLOCK_DRIFT_BAD: Final = 0.01
 """Relative clock drift that exceeds the client's safety margin, so that a client may outlive its lease."""
 _RELOADED_SETTINGS: Final = frozenset({"access", "rates"})
 """The compared settings that a node applies without a restart."""
+_FOREIGN_URL_ADVICE: Final = (
+    "if its node was removed, drop it from --endpoints or HOLDFAST_ENDPOINTS, and from cluster.yml. If it is a proxy or "
+    "another name of a member, check that route"
+)
 
 
 def diagnose(first: ClusterPoll, second: ClusterPoll, *, now_ms: int) -> list[Finding]:
@@ -88,8 +95,17 @@ def sort_by_severity(findings: Sequence[Finding]) -> list[Finding]:
 
 
 def _check_nodes_respond(poll: ClusterPoll) -> list[Finding]:
+    foreign = find_foreign_urls(poll) - find_stalls(poll).keys()
     findings = [
-        Finding("answers", "bad", (url,), str(error), _advise_on_error(error))
+        Finding(
+            "answers",
+            "warning",
+            (url,),
+            f"no member has this address: {error}",
+            _FOREIGN_URL_ADVICE,
+        )
+        if url in foreign and not isinstance(error, Refused) and classify_denial(error) is None
+        else Finding("answers", "bad", (url,), str(error), _advise_on_error(error))
         for url, error in poll.errors_by_url.items()
     ]
     if not poll.reports and find_denial(poll.errors_by_url) is None:
@@ -140,6 +156,8 @@ def _check_format_levels(poll: ClusterPoll) -> list[Finding]:
     current = max(int(report.raw["format_levels"]["current"]) for report in poll.reports)
     known = {node: build.level_max for node, build in find_builds(poll).items()}
     common, highest = min(known.values()), max(known.values())
+    if has_never_had_leader(poll):
+        return []  # there is no log
     if highest == current:
         return _build_ok_finding(poll, "format level", f"the log uses format level {current}")
     if common <= current:
@@ -161,7 +179,8 @@ def _check_disks(poll: ClusterPoll) -> list[Finding]:
     for report in poll.reports:
         syncs = report.raw["syncs"]
         slow = syncs["p99_us"]
-        if syncs["count"] == 0 and report.node in find_refused_nodes(poll) | find_learners(poll):
+        is_outside = report.node in find_refused_nodes(poll) | find_learners(poll)
+        if syncs["count"] == 0 and (is_outside or has_never_had_leader(poll)):
             continue  # it receives nothing to write
         if syncs["count"] == 0:
             seen = "no fsync has been measured yet"

@@ -192,7 +192,7 @@ def _find_replacement_blocker(plan: ReplacementPlan, reported: NodeStatus) -> st
     if moved:
         return f"has a different address for {moved[0]} than the file; change one node at a time"
     if reported.leader is None:
-        return f"is not ready: it knows no leader. {LOST_QUORUM_ADVICE}"
+        return f"is not ready: it knows no leader. Start and reconnect the other nodes. {LOST_QUORUM_ADVICE}"
     if not reported.is_ready:
         return "is not ready: it has not caught up yet"
     return None

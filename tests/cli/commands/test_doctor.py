@@ -152,14 +152,14 @@ def test_doctor_reports_exactly_one_finding_for_a_problem_on_one_node(
     assert words in found[0].seen
 
 
-def test_bootstrap_is_suggested_only_if_all_nodes_respond() -> None:
+def test_founding_is_suggested_only_if_all_nodes_respond() -> None:
     """Not if a node does not answer: its data directory may be the only one that is left."""
     new = {"leader": None, "term": 0, "ready": False, "lag_ms": None}
     (found,) = wrong(look(n1=new, n2=new, n3=new))
-    assert found.seen == "the cluster has never had a leader"
-    assert "--bootstrap" in found.advice
+    assert "never had a leader" in found.seen
+    assert "holdfast found" in found.advice
     partly = wrong(look(without=("n3",), n1=new, n2=new))
-    assert not any("--bootstrap" in each.advice for each in partly)
+    assert not any("holdfast found" in each.advice for each in partly)
 
 
 @pytest.mark.parametrize(("is_waiting", "advice"), [(False, "wait"), (True, "still votes")])
@@ -303,6 +303,7 @@ def test_restart_during_upgrade_is_not_blamed_on_network_or_config() -> None:
     reports = {name: cut_off(name, "n3") for name in NAMES}
     reports["n3"] |= NOT_READY | {"boot": 2, "version": "0.2.0", "settings__limits": "bb"}
     found = {each.check: each for each in wrong(look(0.0), look(3.0, **reports))}
+    assert found.pop("majority").advice.startswith("wait for n3")
     assert {name: each.severity for name, each in found.items()} == dict.fromkeys(
         ("lag", "versions", "settings"), "warning"
     )
@@ -344,7 +345,10 @@ def test_doctor_gives_only_a_membership_warning_for_a_removed_node_that_still_ru
 def test_missing_connection_between_responding_nodes_is_reported() -> None:
     peers = [raw("n2")["peers"][0], {**raw("n2")["peers"][1], "connected": False}]
     found = wrong(look(n2={"peers": peers}))
-    assert [(each.check, each.nodes) for each in found] == [("connections", ("n2 and n3",))]
+    assert [(each.check, each.nodes) for each in found] == [
+        ("connections", ("n2 and n3",)),
+        ("tolerance", ()),
+    ]
 
 
 def test_doctor_names_the_node_that_keeps_the_cluster_on_an_older_data_format() -> None:

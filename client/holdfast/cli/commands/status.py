@@ -10,6 +10,7 @@ import click
 import holdfast
 from holdfast.cli import denials, doubts, exit_codes
 from holdfast.cli.arguments import SecondsRange
+from holdfast.cli.availability import EMPTY_NODES_ADVICE
 from holdfast.cli.cluster_poll import collect_reports
 from holdfast.cli.connection import ENDPOINTS_DEFAULT, call_client_or_exit, endpoints_option
 from holdfast.cli.errors import run_coroutine_or_exit
@@ -67,6 +68,12 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
             if best is None
             else "no leader: the reachable nodes have not elected one"
         )
+        if best is not None and best.term == 0:
+            others = {node.name for node in best.nodes} - {it.node for it in responses.values()}
+            advice = f"start or ask {', '.join(sorted(others))}, which may have the data"
+            print_notice(
+                f"they wait with empty data directories; {advice if others else EMPTY_NODES_ADVICE}"
+            )
         raise click.exceptions.Exit(exit_codes.UNREACHABLE)
 
 

@@ -286,5 +286,8 @@ async def _download_backup(endpoints: str, out: IO[bytes], staged: Path) -> dict
                     exit_codes.FAILED,
                 )
             if error.exit_code == exit_codes.UNREACHABLE or error.code == Code.UNKNOWN_OUTCOME:
-                fail(f"{error}. {LOST_QUORUM_ADVICE}", error.exit_code)
+                fail(
+                    f"{error}. Check --endpoints, start the nodes that are down, and run `holdfast doctor`. {LOST_QUORUM_ADVICE}",
+                    error.exit_code,
+                )
             fail(str(error), error.exit_code)

@@ -139,6 +139,8 @@ def remove(node: str, endpoints: str, as_json: bool) -> None:
     """
     payload = asyncio.run(admin_api.send_or_exit(endpoints, membership.build_remove_request(node)))
     print_json(payload) if as_json else click.echo(f"{node} was removed from the cluster")
+    if not as_json:
+        print_notice(f"stop {node}, and drop it from cluster.yml and HOLDFAST_ENDPOINTS")
 
 
 @members.command("apply", short_help="Change the membership to match cluster.yml.")
