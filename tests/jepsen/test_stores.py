@@ -170,6 +170,23 @@ async def test_proxy_routes_clients_to_new_primary() -> None:
             server.close()
 
 
+@pytest.mark.parametrize(("misses", "repeats", "fired"), [(0, 0, 1), (2, 2, 1), (9, 3, 0)])
+async def test_fault_without_a_target_is_retried_a_few_times(
+    misses: int, repeats: int, fired: int
+) -> None:
+    draws = set()
+
+    async def kill(fault: Fault, note: Callable[[str], None]) -> bool:
+        draws.add(fault.draw)
+        return len(draws) > misses
+
+    nemesis = ClientNemesis(None, lambda line: None, lambda: 5, {"kill": kill})  # type: ignore[arg-type]
+    fault = Fault(0, "kill", 1, 1)
+    await nemesis.inject(fault)
+    assert len(await nemesis.retry_missed([fault], 0)) == repeats
+    assert nemesis.fired["kill"] == fired
+
+
 async def test_server_fault_is_recorded_at_injection_time() -> None:
     """The report shows what was done when, also if it goes on for longer."""
     now = 5

@@ -339,6 +339,7 @@ async def _run_phases(
     ):
         faults.append(replace(drawn, at=world.now - begin))
         await nemesis.inject(faults[-1])
+    faults += await nemesis.retry_missed(faults, begin)
     offset = world.now - begin if faults else 0
     kinds = tuple(kind for kind in kinds if kind not in (*plan.OUTAGES, *plan.DAMAGE))
     length = offset + (int(options.seconds * SECOND) if kinds or not faults else 0)
@@ -347,6 +348,8 @@ async def _run_phases(
     stage.set_worker_fault_rate(payments.FAULT_RATE)
     await _inject_faults(others, begin, begin + length, stage, nemesis, clients)
     stage.set_worker_fault_rate(0.0)
+    await clients.restart_exited()
+    faults += await nemesis.retry_missed(others, begin)
     healing = world.now
     say("healing")
     await nemesis.heal()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING
@@ -16,7 +17,7 @@ from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from holdfast_jepsen.live.client_pool import ClientPool
     from holdfast_jepsen.live.stores import ServerFault
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 
 SIGSTOP_TIMEOUT_SECONDS = 1.0
 """The time for SIGSTOP to take effect."""
+RETRIES_MAX = 3
+"""How often a kind of fault that has had no effect is injected again, before the run counts as unknown."""
 NO_SERVER_FAULTS: Mapping[str, ServerFault] = MappingProxyType({})
 
 
@@ -68,6 +71,17 @@ class ClientNemesis:
             self.fired[fault.kind] += 1
         else:
             self.acts.append((fault, begun, "without effect"))
+
+    async def retry_missed(self, faults: Sequence[Fault], begin: int) -> list[Fault]:
+        """Repeat each kind of `faults` that has had no effect, with new targets; return the repeats, timed from `begin`."""
+        repeats = []
+        for kind, fault in {each.kind: each for each in faults}.items():
+            for attempt in range(1, RETRIES_MAX + 1):
+                if self.fired[kind] or self.failures:
+                    break
+                repeats.append(replace(fault, at=self._now() - begin, draw=fault.draw + attempt))
+                await self.inject(repeats[-1])
+        return repeats
 
     def record_action(self, fault: Fault, what: str) -> None:
         """Record a timestamped description of one action of a fault, for the report."""
