@@ -28,6 +28,7 @@ from holdfast_coordinator.backups import BackupError, Progress
 from holdfast_coordinator.node.compaction import LockTableReplayer, serialize_limits
 from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION
 from holdfast_coordinator.raft.errors import (
+    RESCUE_ADVICE,
     AttachedFileError,
     AttachmentsDamaged,
     EngineFailure,
@@ -142,9 +143,13 @@ def _replay_or_explain(
     except (AttachmentsDamaged, AttachedFileError, StoreDamaged) as error:
         raise BackupError(f"cannot back up {source}: {error}. {_DAMAGED_STORE_ADVICE}") from error
     except JournalError as error:
-        raise BackupError(f"cannot back up {source}: {error}{_suggest_snapshot(source)}") from error
+        problem = str(error).removesuffix(RESCUE_ADVICE)
+        raise BackupError(
+            f"cannot back up {source}: {problem}{_suggest_snapshot(source)}"
+        ) from error
     except (EngineFailure, ValueError, OSError) as error:
-        raise BackupError(f"cannot back up {source}: {error}") from error
+        problem = str(error).removesuffix(RESCUE_ADVICE)
+        raise BackupError(f"cannot back up {source}: {problem}") from error
 
 
 def _suggest_snapshot(source: Path) -> str:
@@ -271,6 +276,10 @@ def _summarize(
         warnings.append(
             f"The last {unconfirmed:,} entries were not known to be committed. They are included, because they may have been "
             "acknowledged; requests that got no response may therefore have taken effect."
+        )
+    if directory.is_vote_lost:
+        warnings.append(
+            "The `vote` file is missing or damaged. It has no records, but without it a lost end of the journal goes unnoticed."
         )
     if rollback.MARKER_FILE in directory.files.list_files():
         warnings.append(

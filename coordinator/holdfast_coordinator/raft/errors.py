@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
+RESCUE_ADVICE: Final = ". If no majority can start, keep all directories: `holdfast backup --data-dir` rescues their records"
 REPLACEMENT_ADVICE: Final = (
     "only while `holdfast status` shows a ready majority without this node, move its data directory away and "
-    "replace the node, starting it with an empty data directory"
+    "replace the node, starting it with an empty data directory" + RESCUE_ADVICE
 )
 """The last resort for a node that cannot start. Without a majority, its directory may hold the only copy of a grant."""
 

@@ -111,7 +111,7 @@ class TestADirectory:
         with pytest.raises(DirectoryLocked) as locked:
             other.lock("lock", "process 7")
         assert locked.value.args == ("process 12345",)
-        assert len(system.opened) == 1
+        assert len(system.opened) == 2
         one.close()
         one.close()
         other.lock("lock", "process 7")

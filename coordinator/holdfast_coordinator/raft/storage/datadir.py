@@ -4,9 +4,9 @@ A directory is used only under its lock, and only by the node and cluster that i
 is rejected before anything in it changes. The journal keeps its files beside these:
 
 * `lock_directory`: the running node's flock; contains its process id.
-* `identity.json`: format, cluster, node and a random directory id; written once.
+* `identity.json`: format, cluster, node and a random directory id; written once, and again if it is lost (lost_identity.py).
 * `boot`: how often the directory was opened, and that number's CRC-32C in hexadecimal. Durable before `open` returns,
-  so two starts never share a number. A file without a checksum was written by an operator.
+  so two starts never share a number. A file without a checksum was written by an operator. A lost one continues from `runs`.
 * `initial-limits` and `limits`: the limits with which the log is replayed, and their digest (membership/limits_agreement.py).
 """
 
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import os
 import secrets
 from dataclasses import dataclass
@@ -22,7 +23,7 @@ from typing import TYPE_CHECKING
 from crc32c import crc32c
 
 from holdfast_coordinator.raft.errors import REPLACEMENT_ADVICE, EngineFailure
-from holdfast_coordinator.raft.storage import leftovers
+from holdfast_coordinator.raft.storage import leftovers, lost_identity, run_history
 from holdfast_coordinator.raft.storage.disk import (
     ERRNOS_OF_FULL_DISK,
     TEMPORARY_SUFFIX,
@@ -39,11 +40,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+log = logging.getLogger("holdfast_coordinator.raft.recovery")
+
 FORMAT_VERSION = 1
 LOCK_FILE = "lock"
 IDENTITY_FILE = "identity.json"
 BOOT_COUNTER_FILE = "boot"
 ID_BYTES = 16  # random: two directories never share an id
+UNRECORDED_BOOTS_MAX = 100  # starts of versions that predate the `runs` file, after a downgrade
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,12 +133,11 @@ def _load_or_create_identity(
 ) -> str:
     """Verify that the directory belongs to this node and return its id, initializing a new directory."""
     names = files.list_files()
-    if IDENTITY_FILE not in names:
-        return _initialize_directory(files, names, cluster=cluster, node=node, new_id=new_id)
+    data = read_file(files, IDENTITY_FILE) if IDENTITY_FILE in names else b""
     where = files.path / IDENTITY_FILE
     fields: dict[str, object] = {}
     with contextlib.suppress(ValueError):
-        decoded = json.loads(read_file(files, IDENTITY_FILE))
+        decoded = json.loads(data)
         fields = decoded if isinstance(decoded, dict) else {}
     version = fields.get("format")
     if isinstance(version, int) and version > FORMAT_VERSION:
@@ -144,6 +147,22 @@ def _load_or_create_identity(
         )
     identity = fields.get("id")
     stored = fields.get("cluster"), fields.get("node")
+    derived = lost_identity.derive_identity(files)
+    if derived is not None and derived.node == node:
+        expected = _encode_identity(cluster, node, derived.id)
+        known_cluster = derived.cluster or fields.get("cluster")
+        if known_cluster is None:  # it could be a directory from before a restore
+            raise EngineFailure(
+                f"{where} is missing or cannot be read, and no snapshot names the cluster. If the directory belongs to "
+                f"cluster {cluster}, nothing is lost: write {json.dumps(json.loads(expected))} into that file"
+            )
+        if known_cluster == cluster:
+            if data != expected:
+                replace_file(files, IDENTITY_FILE, expected)
+                log.warning("file_rewritten", extra={"file": str(where)})
+            return derived.id
+    if IDENTITY_FILE not in names:
+        return _initialize_directory(files, names, cluster=cluster, node=node, new_id=new_id)
     if version != FORMAT_VERSION or not isinstance(identity, str) or not _is_directory_id(identity):
         raise EngineFailure(
             f"{where} cannot be read; restore it from a copy of the same data directory. Or, {REPLACEMENT_ADVICE}"
@@ -216,6 +235,9 @@ def _increment_boot_counter(files: Directory) -> int:
     with contextlib.suppress(FileNotFoundError):
         text = read_file(files, BOOT_COUNTER_FILE)
     boots = parse_boot_counter(text)
+    if boots is None and (last := run_history.read_last_boot(files)) is not None:
+        boots = last + UNRECORDED_BOOTS_MAX
+        log.warning("file_rewritten", extra={"file": str(files.path / BOOT_COUNTER_FILE)})
     if boots is None:
         # A guessed number could repeat an earlier one. The lock table would then skip this node's operations or apply
         # them twice.

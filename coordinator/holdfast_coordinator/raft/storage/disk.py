@@ -186,7 +186,7 @@ class OsDirectory:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._lock: int | None = None
+        self._locks: dict[Path, int] = {}
         if not path.is_dir():
             raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
 
@@ -234,18 +234,25 @@ class OsDirectory:
         _sync_directory(self.path)
 
     def lock(self, name: str, holder: str) -> None:
-        """Take an flock on the file `name` and write `holder` into it, or raise `DirectoryLocked`."""
-        descriptor = os.open(self.path / name, os.O_RDWR | os.O_CREAT, FILE_MODE)
+        """Take an flock on the file `name` and write `holder` into it, or raise `DirectoryLocked`.
+
+        The directory itself is locked too, so that the removal of that file lets no second process in.
+        """
+        path = self.path / name
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            try:
+                self._take_lock(self.path, os.O_RDONLY)
+            except OSError as error:  # NFS locks only what is open for writing
+                if error.errno not in (errno.EBADF, errno.ENOLCK, *_UNSUPPORTED_ERRNOS):
+                    raise
+            descriptor = self._take_lock(path, os.O_RDWR | os.O_CREAT)
         except BlockingIOError:
-            other = os.pread(descriptor, 64, 0).decode("ascii", "replace").strip()
-            os.close(descriptor)
-            raise DirectoryLocked(other) from None
+            self.close()
+            other = path.read_bytes()[:64] if path.exists() else b""
+            raise DirectoryLocked(other.decode("ascii", "replace").strip()) from None
         except OSError:
-            os.close(descriptor)
+            self.close()
             raise
-        self._lock = descriptor
         os.ftruncate(descriptor, 0)
         try:
             os.pwrite(descriptor, holder.encode("ascii"), 0)
@@ -254,11 +261,30 @@ class OsDirectory:
             if error.errno not in ERRNOS_OF_FULL_DISK:
                 raise
 
+    def _take_lock(self, path: Path, flags: int) -> int:
+        descriptor = self._locks[path] = os.open(path, flags, FILE_MODE)
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return descriptor
+
+    def is_still_at_path(self) -> bool:
+        """Return whether `path` still leads to the locked directory, which an operator may have moved away."""
+        try:
+            return os.path.samestat(self.path.stat(), os.fstat(self._locks[self.path]))
+        except OSError:
+            return False
+
     def close(self) -> None:
         """Release the directory lock, if held."""
-        if self._lock is not None:
-            os.close(self._lock)
-            self._lock = None
+        while self._locks:
+            os.close(self._locks.popitem()[1])
+
+
+class ReadOnlyDirectory(OsDirectory):
+    """A directory whose existing files are opened for reading only."""
+
+    def open(self, name: str) -> OsFile:
+        """Open an existing file for reading."""
+        return OsFile(name, os.open(self.path / name, os.O_RDONLY))
 
 
 class OsFile:

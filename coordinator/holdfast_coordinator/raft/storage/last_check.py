@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from crc32c import crc32c
 
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_coordinator.raft.storage.disk import Directory, RewritableFile, read_file
+from holdfast_coordinator.raft.storage.disk import Directory, OsDirectory, RewritableFile, read_file
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -32,6 +32,8 @@ def rewrite_damaged_files(
 
     This blocks. Failures are logged and not raised, because the stop goes on.
     """
+    if isinstance(files, OsDirectory) and not files.is_still_at_path():
+        return  # what is there now is not this node's
     deadline = clock() + CHECK_SECONDS_MAX
     for file in small_files:
         _check_and_rewrite(files, file)

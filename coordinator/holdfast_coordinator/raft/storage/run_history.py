@@ -82,6 +82,11 @@ def record_run(files: Directory, current: Run) -> RunHistory:
     return history
 
 
+def read_last_boot(files: Directory) -> int | None:
+    """Return the boot counter of the last recorded run, or None if the file is missing or damaged; or raise `OSError`."""
+    return max((run.boot for run in _load(files, 0).runs), default=None)
+
+
 def _load(files: Directory, boot: int) -> RunHistory:
     if RUNS_FILE not in files.list_files():
         return RunHistory(1, [])

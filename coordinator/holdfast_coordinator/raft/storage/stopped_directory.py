@@ -15,21 +15,13 @@ from typing import TYPE_CHECKING
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure, SnapshotError
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.raft.storage import datadir, recovery, verification
-from holdfast_coordinator.raft.storage.disk import OsDirectory, OsFile
+from holdfast_coordinator.raft.storage.disk import ReadOnlyDirectory
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
     from holdfast_coordinator.raft.storage.segments import Entry
-
-
-class ReadOnlyDirectory(OsDirectory):
-    """A directory whose existing files are opened for reading only."""
-
-    def open(self, name: str) -> OsFile:
-        """Open an existing file for reading."""
-        return OsFile(name, os.open(self.path / name, os.O_RDONLY))
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +37,7 @@ class StoppedDirectory:
         last_index: The index of the last entry, in the log or the snapshot.
         last_term: The term of that entry.
         commit_index: The last entry that the node has recorded as committed, which lags behind the true one.
+        is_vote_lost: Whether the vote file is unusable.
     """
 
     files: ReadOnlyDirectory
@@ -55,6 +48,7 @@ class StoppedDirectory:
     last_index: int
     last_term: int
     commit_index: int
+    is_vote_lost: bool
 
 
 @contextmanager
@@ -67,20 +61,23 @@ def open_stopped_directory(path: Path) -> Iterator[StoppedDirectory]:
         OSError: A file cannot be read.
     """
     with ExitStack() as stack:
-        if (path / datadir.LOCK_FILE).exists():  # a copy may lack it
-            lock = stack.enter_context((path / datadir.LOCK_FILE).open("rb"))
+        lock_file = path / datadir.LOCK_FILE
+        if path.is_dir():
+            has_file = lock_file.exists()  # a copy may lack it, or a cleaner has removed it
+            lock = os.open(lock_file if has_file else path, os.O_RDONLY)
+            stack.callback(os.close, lock)
             try:
                 fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
-                pid = lock.read(64).decode("ascii", "replace").strip() or "unknown"
+                pid = os.read(lock, 64).decode("ascii", "replace").strip() if has_file else ""
                 raise EngineFailure(
-                    f"data directory {path} is in use by a running node (pid {pid}); stop that node first"
+                    f"data directory {path} is in use by a running node (pid {pid or 'unknown'}); stop that node first"
                 ) from None
         yield _read_contents(ReadOnlyDirectory(path))
 
 
 def _read_contents(files: ReadOnlyDirectory) -> StoppedDirectory:
-    journal = verification.read_verified_journal(files.path, reads_boot_counter=False)
+    journal = verification.read_verified_journal(files.path, rescue=True)
     store = SnapshotStore(files, cluster=journal.cluster, life=0)
     try:
         snapshot = recovery.select_snapshot(journal.entries, store)
@@ -97,5 +94,13 @@ def _read_contents(files: ReadOnlyDirectory) -> StoppedDirectory:
     if entries:
         _, index, term = entries[-1]
     return StoppedDirectory(
-        files, journal.cluster, journal.node, snapshot, entries, index, term, commit_index
+        files,
+        journal.cluster,
+        journal.node,
+        snapshot,
+        entries,
+        index,
+        term,
+        commit_index,
+        journal.is_vote_lost,
     )

@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import json
 import sys
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.errors import JournalError
-from holdfast_coordinator.raft.storage import datadir
-from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX
+from holdfast_coordinator.raft.storage import datadir, lost_identity
+from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX, ReadOnlyDirectory
 from holdfast_coordinator.raft.storage.journal import Journal, parse_segment_number
-from holdfast_coordinator.raft.storage.vote import VOTE_FILE
+from holdfast_coordinator.raft.storage.vote import VOTE_FILE, VoteFile
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -44,18 +45,18 @@ class JournalContents:
     commit_index: int
     torn_bytes: int
     entries: tuple[Entry, ...]
+    is_vote_lost: bool
 
 
-def read_verified_journal(path: Path, *, reads_boot_counter: bool = True) -> JournalContents:
+def read_verified_journal(path: Path, *, rescue: bool = False) -> JournalContents:
     """Verify and read the journal in the data directory `path`, raising `JournalError` as startup would.
 
-    Without `reads_boot_counter`, that file may be damaged, and `boots` is 0.
+    A `rescue` needs only the entries: the boot counter and the vote may be lost, and their fields then mean nothing.
     """
     try:
-        identity = json.loads((path / datadir.IDENTITY_FILE).read_bytes())
-        cluster, node, directory_id = (str(identity[key]) for key in ("cluster", "node", "id"))
+        cluster, node, directory_id = _read_identity(path)
         boots: int | None = 0
-        if reads_boot_counter:
+        if not rescue:
             boots = datadir.parse_boot_counter((path / datadir.BOOT_COUNTER_FILE).read_bytes())
         if boots is None:
             raise ValueError("the boot counter file is damaged")
@@ -71,6 +72,7 @@ def read_verified_journal(path: Path, *, reads_boot_counter: bool = True) -> Jou
     }
     if not written.keys() - {VOTE_FILE}:
         raise JournalError(f"data directory {path} holds no journal; check the path")
+    is_vote_lost = rescue and _replace_lost_vote(files, bytes.fromhex(directory_id))
     journal = Journal(datadir.DataDirectory(files, cluster, node, directory_id, boots))
     entries = tuple(journal[:])
     *_, newest = journal.describe_segments().values()
@@ -87,7 +89,30 @@ def read_verified_journal(path: Path, *, reads_boot_counter: bool = True) -> Jou
         commit_index=journal.getRaftCommitIndex(),
         torn_bytes=max(written[newest.path.name] - newest.end, 0) if journal._is_torn else 0,
         entries=entries,
+        is_vote_lost=is_vote_lost,
     )
+
+
+def _read_identity(path: Path) -> tuple[str, str, str]:
+    """Return the cluster, the node and the directory id, preferring the files that have a checksum."""
+    with suppress(OSError):  # then the identity file decides
+        derived = lost_identity.derive_identity(ReadOnlyDirectory(path))
+        if derived is not None and derived.cluster is not None:
+            return derived.cluster, derived.node, derived.id
+    fields = json.loads((path / datadir.IDENTITY_FILE).read_bytes())
+    return str(fields["cluster"]), str(fields["node"]), str(fields["id"])
+
+
+def _replace_lost_vote(files: _InMemoryDirectoryCopy, directory_id: bytes) -> bool:
+    """Give the copy a vote that fits any journal, if its own is unusable, and return whether it was."""
+    try:
+        VoteFile.open(files, directory_id)
+    except (JournalError, OSError):
+        newest = max(map(parse_segment_number, files.list_files()))
+        VoteFile.create(files, directory_id)
+        VoteFile.open(files, directory_id).write(sys.maxsize, None, segment=newest, group=0)
+        return True
+    return False
 
 
 class _InMemoryDirectoryCopy:
@@ -125,6 +150,7 @@ class _InMemoryDirectoryCopy:
 
     def rename(self, old: str, new: str) -> None:
         self.files[new] = self.files.pop(old)
+        self._errors.pop(new, None)
 
     def remove(self, name: str) -> None:
         del self.files[name]

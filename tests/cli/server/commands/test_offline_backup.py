@@ -98,19 +98,22 @@ def test_offline_backup_of_an_unusable_data_directory_fails_and_creates_no_files
 
     with closing(DataDirectory.open(source, cluster="test", node="n1")):
         assert "in use by a running node" in refusal(source)
+        (source / "lock").unlink()
+        assert "in use by a running node" in refusal(source)
     assert "must stay unchanged" in refusal(source, source / "file")
     assert "is not the data directory of a node" in refusal(source.parent)
     empty = write_directory(tmp_path / "old" / "n2", is_empty=True)
     assert "has never received a log entry" in refusal(empty)
     (source / "initial-limits").unlink()
     assert "with --config" in refusal(source)
-    (source / "vote").write_bytes(b"")
-    assert "both slots are unreadable" in refusal(source)
+    next(source.glob("journal-*")).write_bytes(b"")
+    assert "the segment is truncated" in refusal(source)
     assert [each.name for each in tmp_path.iterdir()] == ["old"]
 
 
-def test_damaged_boot_counter_does_not_block_an_offline_backup(source, tmp_path):
-    (source / "boot").write_bytes(b"")
+@pytest.mark.parametrize("name", ["boot", "vote"])
+def test_damaged_file_without_records_does_not_block_an_offline_backup(source, tmp_path, name):
+    (source / name).write_bytes(b"")
     assert run_for_json("backup", "--data-dir", source, tmp_path / "file")["done"] == 1
 
 
@@ -123,7 +126,7 @@ def test_offline_backup_of_a_damaged_directory_says_what_can_still_be_done(sourc
     snapshot.write_bytes(b"")
     said = run("backup", "--data-dir", source, tmp_path / "file").stderr
     assert ("it repairs itself" in said, "replace the node" in said) == (True, False)
-    (source / "vote").unlink()
+    next(source.glob("journal-*")).unlink()
     said = run("backup", "--data-dir", source, tmp_path / "file").stderr
     assert f"`holdfast restore {snapshot}` rescues the snapshot" in said
 

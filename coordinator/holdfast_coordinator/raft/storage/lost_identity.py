@@ -1,0 +1,64 @@
+"""What the checksummed files of a data directory say about its owner. This replaces a missing or damaged `identity.json`."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgspec
+from crc32c import crc32c
+
+from holdfast_coordinator.raft.membership.peers import PEERS_FILE_NAME
+from holdfast_coordinator.raft.snapshot import snapshots
+from holdfast_coordinator.raft.storage import segments
+from holdfast_coordinator.raft.storage.disk import read_file
+from holdfast_coordinator.raft.storage.journal import parse_segment_number
+from holdfast_coordinator.raft.storage.run_history import RUNS_FILE
+
+if TYPE_CHECKING:
+    from holdfast_coordinator.raft.storage.disk import Directory
+
+
+class DerivedIdentity(NamedTuple):
+    """The cluster according to a snapshot, if there is one, the node according to `peers`, and the journal's directory id."""
+
+    cluster: str | None
+    node: str
+    id: str
+
+
+class _KnownDirectories(msgspec.Struct):
+    known: dict[str, list[object]]
+
+
+def derive_identity(files: Directory) -> DerivedIdentity | None:
+    """Return the identity of a directory in which a node has run, or None if its files do not prove one; or raise `OSError`."""
+    names = files.list_files()
+    newest = max(filter(parse_segment_number, names), default=None)
+    if newest is None or not {RUNS_FILE, PEERS_FILE_NAME} <= set(names):
+        return None
+    line, _, checksum = read_file(files, PEERS_FILE_NAME).rstrip(b"\n").rpartition(b" ")
+    if checksum != b"%08x" % crc32c(line):
+        return None
+    try:
+        known = msgspec.json.decode(line, type=_KnownDirectories).known
+    except msgspec.DecodeError:  # a newer format, which the registry of peers reports
+        return None
+    header = _read_start(files, newest, segments.GROUPS_OFFSET)
+    for node, (directory, *_rest) in known.items():
+        with suppress(ValueError):  # that is another node's directory
+            segments.decode_segment_header(header, bytes.fromhex(str(directory)))
+            return DerivedIdentity(_read_cluster(files, names), node, str(directory))
+    return None
+
+
+def _read_cluster(files: Directory, names: list[str]) -> str | None:
+    for name in filter(snapshots.parse_snapshot_index, reversed(names)):
+        with suppress(snapshots.SnapshotFileError, OSError):  # recovery.py reports that
+            return snapshots.decode_header(_read_start(files, name, snapshots.HEADER_BYTES)).cluster
+    return None
+
+
+def _read_start(files: Directory, name: str, length: int) -> bytes:
+    with closing(files.open(name)) as file:
+        return file.read(0, length)
