@@ -1,6 +1,7 @@
 # Three nodes, Prometheus and Grafana on ONE machine: to try the whole thing, not high availability (the machine is all of it).
 #   echo "HOLDFAST_SECRET=$(openssl rand -hex 32)" > deploy/compose/.env
 #   docker compose -f deploy/compose/compose.yml up --build --wait
+#   docker compose -f deploy/compose/compose.yml exec n1 holdfast found --endpoints http://n1:7601   # once; lost volumes need a restore
 #   HOLDFAST_ENDPOINTS=http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603 holdfast status
 # Grafana: http://127.0.0.1:3000. Prometheus: http://127.0.0.1:9090.
 name: holdfast
@@ -26,20 +27,19 @@ services:
   n1:
     <<: *node
     hostname: n1
-    # --bootstrap may stay: a directory that is in use takes no notice of it, and one that was lost is refused by the others all the same.
-    command: [serve, --node, n1, --bootstrap]
+    command: [serve, --node, n1]
     ports: ["127.0.0.1:7601:7601"]
     volumes: ["./cluster.yml:/etc/holdfast/cluster.yml:ro", "n1:/var/lib/holdfast"]
   n2:
     <<: *node
     hostname: n2
-    command: [serve, --node, n2, --bootstrap]
+    command: [serve, --node, n2]
     ports: ["127.0.0.1:7602:7601"]
     volumes: ["./cluster.yml:/etc/holdfast/cluster.yml:ro", "n2:/var/lib/holdfast"]
   n3:
     <<: *node
     hostname: n3
-    command: [serve, --node, n3, --bootstrap]
+    command: [serve, --node, n3]
     ports: ["127.0.0.1:7603:7601"]
     volumes: ["./cluster.yml:/etc/holdfast/cluster.yml:ro", "n3:/var/lib/holdfast"]
   # Not started without `--profile five`. They join a cluster that runs.

@@ -151,7 +151,7 @@ def test_compose_file_is_valid_and_publishes_only_on_loopback() -> None:
     assert set(services) == {"n1", "n2", "n3", "prometheus", "grafana"}
     for name in ("n1", "n2", "n3"):
         node = services[name]
-        assert node["command"] == ["serve", "--node", name, "--bootstrap"]
+        assert node["command"] == ["serve", "--node", name]
         assert node["hostname"] == name
         assert node["read_only"] is True
         assert node["cap_drop"] == ["ALL"]

@@ -65,11 +65,16 @@ def rendered(
     return {f"{each['kind']}/{each['metadata']['name']}": each for each in objects}
 
 
+CHART_IDENTITY = {**ACCESS["identities"][0], "may": [{"rights": ["admin", "read"]}]}
 EVERYTHING = {
     **GIVEN,
     "replicas": 5,
     "redis": {"enabled": True},
-    "settings": {**SETTINGS, "timing": {"heartbeat_ms": 120}},
+    "settings": {
+        **SETTINGS,
+        "access": {"identities": [CHART_IDENTITY]},
+        "timing": {"heartbeat_ms": 120},
+    },
     "files": [{"name": "tls", "mountPath": "/etc/holdfast/tls", "secretName": "holdfast-tls"}],
     "storage": {"className": "fast"},
     "probes": {"scheme": "HTTPS"},
@@ -171,6 +176,7 @@ def test_documented_helm_install_command_renders_chart(tmp_path: Path) -> None:
     assert f"secretName: {secret[1]}" in stateful
     assert f"key: {secret[2]}" in stateful
     assert f"key: {secret[3]}" in yaml.safe_dump(members_job(given))
+    assert "CronJob/locks-holdfast-backup" in objects
     config = tmp_path / "cluster.yml"
     config.write_text(objects["ConfigMap/locks-holdfast"]["data"]["cluster.yml"])
     access = load(config, {ENV_SECRET: "0123456789abcdef" * 4}).access
@@ -213,6 +219,8 @@ def test_setting_without_a_value_reaches_the_node_which_refuses_it(setting, tmp_
         ({"settings": GIVEN["settings"]}, "secret.existingSecret is required"),
         ({"secret": SECRET}, "settings.access is missing"),
         ({**GIVEN, "replicas": 2}, "replicas"),
+        ({**GIVEN, "backup": {"keep": 0}}, "keep"),
+        ({**GIVEN, "backup": {"pipe": "upload"}}, "no backups can be made"),
         ({**GIVEN, "replica": 3}, "replica"),
         ({**GIVEN, "settings": {"nodes": []}}, "settings"),
         ({**GIVEN, "probes": {"scheme": "ftp"}}, "scheme"),
@@ -227,7 +235,7 @@ def test_invalid_chart_values_are_rejected(values: dict[str, Any], said: str) ->
 
 
 def members_job(values: Mapping[str, Any]) -> dict[str, Any] | None:
-    jobs = [each for each in rendered(values).values() if each["kind"] == "Job"]
+    jobs = [each for name, each in rendered(values).items() if "-members-" in name]
     return jobs[0] if jobs else None
 
 
@@ -311,12 +319,10 @@ def test_anti_affinity_can_be_relaxed_for_test_clusters() -> None:
     assert list(rules) == ["preferredDuringSchedulingIgnoredDuringExecution"]
 
 
-@pytest.mark.parametrize(("more", "bootstraps"), [({}, True), ({"incarnation": 1}, False)])
-def test_chart_omits_the_bootstrap_flag_for_a_cluster_restored_from_backup(
-    more: dict[str, int], bootstraps: bool
-) -> None:
-    (node,) = node_pod({**GIVEN, "settings": SETTINGS | more})["spec"]["containers"]
-    assert node["args"] == ["serve", "--node", "$(NODE)", *["--bootstrap"] * bootstraps]
+def test_release_founds_no_cluster_and_kubernetes_replaces_no_pod_by_itself() -> None:
+    objects = rendered(EVERYTHING)
+    assert not re.search("--bootstrap|'found'", str(objects))
+    assert objects["StatefulSet/locks-holdfast"]["spec"]["updateStrategy"] == {"type": "OnDelete"}
 
 
 @pytest.mark.parametrize(
@@ -339,6 +345,7 @@ def test_names_and_labels_are_valid_for_every_release_name(
     objects = rendered(EVERYTHING, release)
     for each in objects.values():
         metadata = each["metadata"]
+        assert each["kind"] != "CronJob" or len(metadata["name"]) <= 52
         assert re.fullmatch(r"[a-z]([a-z0-9-]{0,61}[a-z0-9])?", metadata["name"])
         assert metadata["labels"]["app.kubernetes.io/instance"] == release
         assert all(len(value) <= 63 for value in metadata["labels"].values())

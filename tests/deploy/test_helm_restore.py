@@ -26,7 +26,11 @@ try:
 except ImportError:
     helm = None
 
-ACCESS = {"identities": [{"name": "chart", "bearer_sha256": ["ab" * 32], "may": []}]}
+ACCESS = {
+    "identities": [
+        {"name": "chart", "bearer_sha256": ["ab" * 32], "may": [{"rights": ["admin", "read"]}]}
+    ]
+}
 VALUES = {"secret": {"existingSecret": "s"}, "members": {"tokenKey": "admin"}}
 MOUNT = "/var/lib/holdfast"
 NODES = [f"locks-holdfast-{number}" for number in range(3)]
@@ -48,7 +52,8 @@ def render(settings, **values):
         chart.validate_schema(given)
         files = chart.render(given, name="locks", namespace="prod")
     texts = (text for name, text in files.items() if name.endswith(".yaml"))
-    return {each["kind"]: each for text in texts for each in yaml.safe_load_all(text) if each}
+    objects = (each for text in texts for each in yaml.safe_load_all(text) if each)
+    return {each["kind"]: each for each in objects if "-volume-" not in each["metadata"]["name"]}
 
 
 class Release:
@@ -93,13 +98,24 @@ class Release:
         kubernetes_validate.validate(stateful, "1.32", strict=True)
         assert stateful["spec"]["volumeClaimTemplates"] == claims
         serves = stateful["spec"]["replicas"] > 0 and "command" not in self.container
-        assert ("Job" in self.objects) == serves
+        assert ("Job" in self.objects) == serves != self.objects["CronJob"]["spec"]["suspend"]
         if stateful["spec"]["replicas"] > 0:
             assert not self.pods, "existing pods would be replaced one at a time"
             assert waits
             assert self.restored == (NODES if serves else [])
             assert any(name.endswith("Probe") for name in self.container) == serves
             self.pods = dict.fromkeys(NODES, self.container)
+
+    def fetch_backup(self, script):
+        pod = self.objects["Pod"]
+        kubernetes_validate.validate(pod, "1.32", strict=True)
+        assert {"name": "backups", "mountPath": "/backups"} in pod["spec"]["containers"][0][
+            "volumeMounts"
+        ]
+        name = pod["metadata"]["name"]
+        kubectl = f'kubectl() {{ if [ "$1 $2" = "exec {name}" ]; then shift 3; "$@"; else cp "${{2#{name}:}}" "$3"; fi; }}\n'
+        words = ["/bin/sh", "-c", kubectl + script.replace("/backups", ".")]
+        subprocess.run(words, cwd=self.folder, check=True)  # noqa: S603
 
     def localize(self, pod, text):
         assert {"name": "data", "mountPath": MOUNT} in self.pods[pod]["volumeMounts"]
@@ -121,7 +137,8 @@ def test_documented_restore_steps_work_on_the_rendered_chart(tmp_path, monkeypat
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve_nothing)
     backup = ROOT / "tests" / "fixtures" / "formats" / "level-7" / "backup.gz"
-    (tmp_path / "locks.backup").write_bytes(gzip.decompress(backup.read_bytes()))
+    (tmp_path / "holdfast-20260101.backup").touch()
+    (tmp_path / "holdfast-20260102.backup").write_bytes(gzip.decompress(backup.read_bytes()))
     for node in NODES:
         (tmp_path / node).mkdir()
     for node in NODES[:2]:  # the third volume was lost
@@ -135,6 +152,9 @@ def test_documented_restore_steps_work_on_the_rendered_chart(tmp_path, monkeypat
             release.settings = {"incarnation": 1}
         if title == steps[-1][0]:
             assert len(list(tmp_path.glob("*/old.*/*/old journal"))) == 2
+        if title == "Fetch a backup":
+            release.fetch_backup(script)
+            continue
         printed = subprocess.check_output(["/bin/sh", "-c", RECORDERS + script], text=True)  # noqa: S603
         for line in printed.splitlines():
             release.run(line.split("\t")[:-1])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
 
@@ -46,7 +46,10 @@ networkPolicy: {enabled: true, clients: []}
 podAnnotations: {}
 """
 """The values.yaml of the first chart, which `--reuse-values` puts in the place of the present one."""
-KINDS = {"/api/v1": ("ConfigMap", "Service"), "/apis/apps/v1": ("StatefulSet",)}
+KINDS = {
+    "/api/v1": ("ConfigMap", "Service", "PersistentVolumeClaim"),
+    "/apis/apps/v1": ("StatefulSet",),
+}
 CONFIG_MAP = "/api/v1/namespaces/prod/configmaps/locks-holdfast"
 STATEFUL_SET = "/apis/apps/v1/namespaces/prod/statefulsets/locks-holdfast"
 
@@ -173,3 +176,25 @@ def test_upgrade_keeps_an_existing_resource_name_that_starts_with_a_digit() -> N
     accepted = {"/api/v1/namespaces/prod/services/1-holdfast": {"kind": "Service"}}
     assert upgrade(accepted, GIVEN, name="1")["metadata"]["name"] == "1-holdfast"
     assert upgrade({}, GIVEN, name="1")["metadata"]["name"] == "hf-1-holdfast"
+
+
+@pytest.mark.parametrize(
+    ("ready", "values", "is_refused"),
+    [
+        (5, {}, True),
+        (4, {}, True),
+        (0, {"mode": "stopped"}, True),
+        (0, {"mode": "restore"}, True),
+        (0, {"mode": "restore", "settings": {"insecure": "yes", "incarnation": 1}}, False),
+        (0, {"replicas": 5}, False),
+        (3, {}, False),  # the hook asks the nodes
+    ],
+)
+def test_upgrade_that_forgets_two_of_five_nodes_is_refused(
+    ready: int, values: dict[str, Any], is_refused: bool
+) -> None:
+    objects = release_with("100Gi", "ReadWriteOnce")
+    objects[CONFIG_MAP]["data"] = {"cluster.yml": "nodes: [a, b, c, d, e]"}
+    objects[STATEFUL_SET]["status"] = {"readyReplicas": ready}
+    with pytest.raises(helm.HelmError, match="replicas: 5") if is_refused else nullcontext():
+        upgrade(objects, GIVEN | values)

@@ -8,13 +8,28 @@ replicas: 3
 # volumes and run no node (docs/operations/restoring-on-kubernetes.md). Go through `stopped` before and after `restore`.
 mode: serve
 
-# The Job that adds new pods to the cluster.
+# The credentials of the Jobs that add new pods to the cluster, check its members before an upgrade, and make backups.
 members:
-  # The key in secret.existingSecret of a bearer token whose identity has the right `admin`. Empty: no Job, unless settings.insecure is set.
+  # The key in secret.existingSecret of a bearer token whose identity has the rights `admin` and `read`. Not needed with settings.insecure.
   tokenKey: ""
   # Further variables, as for a container. With TLS: HOLDFAST_CA_FILE for your own authority, and HOLDFAST_CERTIFICATE_FILE and
   # HOLDFAST_KEY_FILE for a client certificate, all from `files`. The command that the release's notes print uses them too.
   env: []
+
+# Verified backups, on a volume that outlives the release.
+backup:
+  enabled: true
+  schedule: "17 */6 * * *"
+  keep: 8
+  # A shell command that gets each backup on standard input, and its name in $HOLDFAST_BACKUP_NAME, to encrypt and upload it.
+  pipe: ""
+  # An image built FROM that of the nodes, with the programs that `pipe` runs. Empty: that of the nodes.
+  image: ""
+  # Variables for `pipe`, as for a container. It also sees `files`.
+  env: []
+  # The volume needs room for `keep` backups and two more. Empty: what it already has, or 100Gi and storage.className for a new one.
+  size: ""
+  className: ""
 
 image:
   # Built from deploy/docker/Dockerfile; the project publishes none.

@@ -47,6 +47,12 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 {{ printf "%s-nodes.%s.svc.%s" (include "holdfast.fullname" .) .Release.Namespace .Values.clusterDomain }}
 {{- end -}}
 
+{{- define "holdfast.endpoints" -}}
+{{- range $number := until (int .Values.replicas) -}}
+{{ if $number }},{{ end }}{{ include "holdfast.scheme" $ }}://{{ include "holdfast.host" (dict "root" $ "number" $number) }}:7601
+{{- end -}}
+{{- end -}}
+
 {{- define "holdfast.mode" -}}
 {{ .Values.mode | default "serve" }}
 {{- end -}}
@@ -118,7 +124,7 @@ httpGet: {path: {{ .path }}, port: http, scheme: {{ include "holdfast.scheme" .r
 {{- end -}}
 {{- end -}}
 
-{{/* What the pods of the nodes and that of the members have in common. */}}
+{{/* What the pods of the nodes and those of the tasks have in common. */}}
 {{- define "holdfast.image" -}}
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -140,26 +146,34 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end -}}
 
+{{/* This and `holdfast.volumes` take `root`, `config` (whether to mount cluster.yml), `items` (the keys of the Secret) and `files`. */}}
 {{- define "holdfast.mounts" -}}
+{{- if .config -}}
 - {name: config, mountPath: /etc/holdfast/cluster.yml, subPath: cluster.yml, readOnly: true}
+{{- end }}
+{{- if .items }}
 - {name: secret, mountPath: /run/secrets/holdfast, readOnly: true}
+{{- end }}
 - {name: tmp, mountPath: /tmp}
-{{- range .Values.files }}
+{{- range .files }}
 - {name: {{ printf "files-%s" .name }}, mountPath: {{ .mountPath }}, readOnly: true}
 {{- end }}
 {{- end -}}
 
-{{/* `items`: which keys of the secret, and as which files. */}}
 {{- define "holdfast.volumes" -}}
+{{- if .config -}}
 - {name: config, configMap: {name: {{ include "holdfast.fullname" .root }}}}
+{{- end }}
+{{- if .items }}
 - name: secret
   secret:
     secretName: {{ required "secret.existingSecret is required: a Secret with what the nodes prove to each other (values.yaml says how it is made)" .root.Values.secret.existingSecret }}
     # Group-readable for the fsGroup.
     defaultMode: 0440
     items: {{- toYaml .items | nindent 4 }}
+{{- end }}
 - {name: tmp, emptyDir: {}}
-{{- range .root.Values.files }}
+{{- range .files }}
 - {name: {{ printf "files-%s" .name }}, secret: {secretName: {{ .secretName }}, defaultMode: 0440}}
 {{- end }}
 {{- end -}}

@@ -1,5 +1,8 @@
 {{- $storage := include "holdfast.storage" . | fromYaml -}}
 {{- $mode := include "holdfast.mode" . -}}
+{{- $items := list (dict "key" .Values.secret.key "path" "secret") -}}
+{{- with .Values.secret.secondaryKey }}{{ $items = append $items (dict "key" . "path" "secondary") }}{{ end -}}
+{{- $files := dict "root" . "config" true "items" $items "files" .Values.files -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -10,8 +13,8 @@ spec:
   serviceName: {{ include "holdfast.fullname" . }}-nodes
   # All at once: a founder waits for all others, and after a power cut the first node is ready only when it has a majority.
   podManagementPolicy: Parallel
-  # An update goes node by node, and on to the next only when the one before serves again (/readyz) for a while.
-  updateStrategy: {type: RollingUpdate}
+  # A rolling update would stop a node while another is down, so hooks/roll_pods.py replaces the pods of the nodes.
+  updateStrategy: {type: {{ ternary "OnDelete" "RollingUpdate" (eq $mode "serve") }}}
   minReadySeconds: 5
   selector:
     matchLabels: {{- include "holdfast.selector" . | nindent 6 }}
@@ -62,9 +65,8 @@ spec:
           {{- if eq $mode "restore" }}
           command: [sh, -c, "trap 'exit 0' TERM; sleep infinity & wait"]
           {{- else }}
-          # --bootstrap may stay: a directory that is in use takes no notice of it, and one that was lost is refused by the others.
-          # A restored cluster is never bootstrapped: a node with an empty volume waits to be added or replaced.
-          args: [serve, --node, $(NODE){{ if not (int .Values.settings.incarnation) }}, --bootstrap{{ end }}]
+          # A node with an empty volume waits for an operator, so that a release that has lost its volumes never serves without records.
+          args: [serve, --node, $(NODE)]
           {{- end }}
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
@@ -100,12 +102,8 @@ spec:
           {{- include "holdfast.confined" . | nindent 10 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast}
-            {{- include "holdfast.mounts" . | nindent 12 }}
-      {{- $items := list (dict "key" .Values.secret.key "path" "secret") }}
-      {{- if .Values.secret.secondaryKey }}
-      {{- $items = append $items (dict "key" .Values.secret.secondaryKey "path" "secondary") }}
-      {{- end }}
-      volumes: {{- include "holdfast.volumes" (dict "root" . "items" $items) | nindent 8 }}
+            {{- include "holdfast.mounts" $files | nindent 12 }}
+      volumes: {{- include "holdfast.volumes" $files | nindent 8 }}
   # A volume outlives its node: what a node has promised is on it.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   volumeClaimTemplates:
