@@ -6,7 +6,7 @@ A rolling update with `Parallel` pod management waits only for the pods that it 
     time 1  an upgrade stops pod 2, and pod 1 alone is no quorum
 
 The program keeps no state, so the Job restarts it after any error. It uses the standard library alone, because the image may
-be older than the chart.
+be older than the chart. With `--watch` after the name, it only waits for the result.
 """
 
 from __future__ import annotations
@@ -70,7 +70,9 @@ def inspect_pods(stateful: Any, call: Callable[..., Any]) -> tuple[list[str], di
     return down, outdated
 
 
-def roll_pods(name: str, call: Callable[..., Any], pause: Callable[[float], None]) -> str | None:
+def roll_pods(
+    name: str, call: Callable[..., Any], pause: Callable[[float], None], *, watches: bool = False
+) -> str | None:
     """Replace pods until all are current and ready, and return None; or return why that has not happened."""
     last_state, stable_polls = None, 0
     for _ in range(POLLS_MAX):
@@ -89,11 +91,11 @@ def roll_pods(name: str, call: Callable[..., Any], pause: Callable[[float], None
                 f"; if the upgrade fixes {pod}, delete that pod" for pod in down if pod in outdated
             )
             sys.stderr.write(f"waiting for {', '.join(down)} to be ready{advice}\n")
-        if chosen is not None and stable_polls >= STABLE_POLLS:
+        if chosen is not None and stable_polls >= STABLE_POLLS and not watches:
             sys.stderr.write(f"replacing {chosen}\n")
             call("DELETE", "api/v1", f"pods/{chosen}", {"preconditions": {"uid": outdated[chosen]}})
     return "the upgrade is unfinished; repair the pods that are down, and run it again"
 
 
 if __name__ == "__main__":
-    sys.exit(roll_pods(sys.argv[1], call_api, time.sleep))
+    sys.exit(roll_pods(sys.argv[1], call_api, time.sleep, watches="--watch" in sys.argv))

@@ -1,5 +1,5 @@
 {{- /*
-The guards of an upgrade. What can be seen while rendering is refused here. The hooks, whose programs are in hooks/, also cover a
+The guards of an upgrade. What can be seen while rendering is refused here. The Jobs, whose programs are in hooks/, also cover a
 rollback, and tools that render without a cluster.
 */}}
 {{- $name := include "holdfast.fullname" . }}
@@ -21,22 +21,31 @@ rollback, and tools that render without a cluster.
 {{- $pods := list }}
 {{- range until $replicas }}{{ $pods = append $pods (printf "%s-%d" $name .) }}{{ end }}
 {{- $check := dict "name" "voters" "hook" "pre-upgrade,pre-rollback" "program" "check_voters" "args" $pods "retries" 0 "callsNodes" true "env" (list (dict "name" "SHRINKS" "value" (toString $shrinks))) }}
-{{- $roll := dict "name" "rollout" "hook" "post-upgrade,post-rollback" "program" "roll_pods" "args" (list $name) "retries" 6 "account" (printf "%s-rollout" $name) }}
-{{- range list $check $roll }}
+{{- $roll := dict "name" "rollout" "program" "roll_pods" "args" (list $name) "retries" 6 "account" (printf "%s-rollout" $name) }}
+{{- /*
+The rollout is no hook, because a hook that times out in a rollback leaves the release pending, which blocks all upgrades. Helm waits only
+for hooks, so a second Job watches the rollout of an upgrade.
+*/}}
+{{- $wait := merge (dict "name" "wait" "hook" "post-upgrade" "args" (list $name "--watch")) $roll }}
+{{- range list $check $roll $wait }}
 ---
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "holdfast.jobName" (list $ .name (toJson (list $.Values $.Chart.Version))) }}
+  name: {{ include "holdfast.jobName" (list $ .name (toJson (list $.Values $.Chart.Version $.Release.Revision))) }}
   labels: {{- include "holdfast.labels" $ | nindent 4 }}
+  {{- if .hook }}
   annotations:
     helm.sh/hook: {{ .hook }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     helm.sh/hook-output-log-policy: hook-failed
+  {{- end }}
 spec:
   backoffLimit: {{ .retries }}
   activeDeadlineSeconds: 3600
-  ttlSecondsAfterFinished: 600
+  {{- if .hook }}
+  ttlSecondsAfterFinished: 3600
+  {{- end }}
   {{- $_ := set . "command" (list "python" "-c" ($.Files.Get (printf "hooks/%s.py" .program))) }}
   template: {{- include "holdfast.taskPod" (list $ .) | nindent 4 }}
 {{- end }}
