@@ -81,6 +81,28 @@ class _Backup:
     manifest: attachments.Manifest
 
 
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The log position at which a restored cluster starts, and the incarnation and checksum of its backup."""
+
+    index: int
+    term: int
+    incarnation: int
+    sha256: str
+
+
+EMPTY_ORIGIN: Final = Origin(seeding.START_INDEX_MIN, 1, 0, "")
+"""The origin of a restore without a backup."""
+
+
+def read_origin(path: Path, on_progress: Progress | None = None) -> Origin:
+    """Verify what a restore needs of a backup and return its origin, or raise `BackupError`."""
+    backup = _read_backup(path, on_progress, rescue=True)
+    info, machine = backup.header.info, _load_state_machine(backup, NO_LIMITS)
+    index = max(info.index, seeding.START_INDEX_MIN)
+    return Origin(index, info.term, table.incarnation_of(machine), info.digest.hex())
+
+
 def inspect_backup(path: Path, on_progress: Progress | None = None) -> dict[str, Any]:
     """Verify a backup's checksums and state and return a summary of it, or raise `BackupError`."""
     backup = _read_backup(path, on_progress)
@@ -189,11 +211,13 @@ def restore_without_backup(
     if config.incarnation == 0:
         raise BackupError(
             f"{config.file}: $.incarnation is 0; set it above every value used before, on every machine. (A cluster that "
-            "never ran needs no restore: holdfast serve --bootstrap)"
+            "never ran needs no restore: holdfast found)"
         )
     machine = table.Machine(config.machine_limits)
     table.begin_incarnation(machine, config.incarnation, keep_holds=False)
-    seed = seeding.InitialState(config.cluster_id, 1, 1, machine.snapshot())
+    seed = seeding.InitialState(
+        config.cluster_id, EMPTY_ORIGIN.index, EMPTY_ORIGIN.term, machine.snapshot()
+    )
     return _write_data_dirs(config, nodes, data_dir, machine, seed)
 
 
@@ -264,6 +288,12 @@ def _is_listening(host: str, port: int) -> bool:
 def _read_backup(path: Path, on_progress: Progress | None, *, rescue: bool = False) -> _Backup:
     """Read and verify a backup, dropping its membership, which cluster.yml replaces."""
     try:
+        with path.open("rb") as stream:
+            if not snapshots.MAGIC.startswith(stream.read(len(snapshots.MAGIC))):
+                raise BackupError(
+                    f"{path}: not a holdfast backup (wrong magic number). If it is encrypted or compressed, undo that first; "
+                    "`-` as the file reads the result from a pipe"
+                )
         header, payload = snapshots.read_verified_snapshot(path, on_progress, rescue=rescue)
         manifest, payload = attachments.split_manifest(payload)
         return _Backup(path, header, split_snapshot_payload(payload)[1], manifest)

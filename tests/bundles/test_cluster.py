@@ -1,4 +1,4 @@
-"""From `holdfast init` to payments over TLS, a clean `doctor`, a fourth node and new certificates.
+"""From `holdfast init` to payments over TLS, a clean `doctor`, a fourth node and new certificates, and through a disaster.
 
 Each node has its own network namespace. Where the test may not create them, the nodes share loopback, with ports of their own.
 """
@@ -10,6 +10,8 @@ import contextlib
 import json
 import os
 import re
+import shlex
+import shutil
 import ssl
 import subprocess
 import sys
@@ -23,8 +25,8 @@ from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_jepsen.live import namespaces
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
 from holdfast_ledger import Ledger
-from kit.command import holdfast_command, run_for_json
-from kit.waiting import until
+from kit.command import holdfast_command, run, run_for_json
+from kit.waiting import block_until, is_listening, until
 
 README = (Path(__file__).parents[2] / "README.md").read_text()
 NAMES = ("n1", "n2", "n3", "n4")
@@ -37,6 +39,7 @@ class Machines:
 
     def __init__(self, folder, network, stack):
         self.folder, self.network, self.stack = folder, network, stack
+        self.nodes = {}
         ports = iter(find_free_ports(2 * len(NAMES)))
         self.hosts = [
             network.client_address(name).partition(":")[0]
@@ -45,22 +48,59 @@ class Machines:
             for name in NAMES
         ]
 
-    def install(self, bundle):
-        command = ["/bin/sh", bundle / "install.sh", "--root", self.folder / bundle.name]
-        subprocess.run(command, check=True)  # noqa: S603 - ours
+    def init(self, bundles):
+        run_for_json("init", *self.hosts[:3], "--directory", bundles)
+        # A staging root is no chroot, so each node's home stands in for its /var/lib.
+        for name in ("operator", *NAMES[:3]):
+            file = bundles / name / "cluster.yml"
+            file.write_text(file.read_text().replace("/var/lib/holdfast", "~/data"))
 
-    def start(self, name):
-        etc = self.folder / name / "etc"
-        unit = (etc / "systemd/system/holdfast@.service").read_text()
-        (line,) = re.findall(r"^ExecStart=/opt/holdfast/bin/holdfast (.*)$", unit, re.MULTILINE)
-        variable, options = (etc / "holdfast/holdfast.env").read_text().split()[-1].split("=")
-        line = line.replace("%i", name).replace("/etc", str(etc)).replace(f"${variable}", options)
+    def install(self, bundle, *options, check=True):
+        root = self.folder / bundle.name
+        copy = shutil.copytree(bundle, root / "bundle", dirs_exist_ok=True)
+        command = ["/bin/sh", copy / "install.sh", "--root", root, *options]
+        environ = {"PATH": os.environ["PATH"], "HOME": str(root), "PYTHON": sys.executable}
+        done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)  # noqa: S603 - ours
+        assert (done.returncode == 0) == check, done.stderr
+        return done.stderr
+
+    def set_up(self, bundles, *options):
+        for name in NAMES[:3]:
+            self.stop(name)
+            self.install(bundles / name, *options)
+            self.nodes[name] = self.start(name)
+
+    def start(self, name, unit="holdfast@.service"):
+        """Start the command of an installed unit, with the unit's environment."""
+        root = self.folder / name
+
+        def read(file):
+            text = Path(file).read_text().replace("%i", name).replace("%d", "/etc/holdfast")
+            return re.sub(r"/(etc|var/lib)/holdfast", rf"{root}\g<0>", text)
+
+        text = read(root / "etc/systemd/system" / unit)
+        settings = re.findall(r"(?m)^Environment=(.*)$", text)
+        for file in re.findall(r"(?m)^EnvironmentFile=-?(.*)$", text):
+            settings += shlex.split(read(file), comments=True)
+        environ = {"PATH": os.environ["PATH"], "HOME": str(root)}
+        environ.update(each.split("=", 1) for each in settings)
+        (line,) = re.findall(r"(?m)^ExecStart=/opt/holdfast/bin/holdfast (.*)$", text)
+        line = re.sub(r"\$(\w+)", lambda variable: environ.get(variable[1], ""), line)
         prefix = self.network.command_prefix(name) if self.network else ()
         command = [*prefix, *die_with_parent_prefix(), sys.executable, "-m", "holdfast"]
-        environ = {"PATH": os.environ["PATH"], "HOME": str(self.folder / name)}
-        environ["HOLDFAST_SECRET_FILE"] = str(etc / "holdfast/cluster.secret")
-        node = self.stack.enter_context(subprocess.Popen([*command, *line.split()], env=environ))  # noqa: S603 - ours
-        self.stack.callback(node.kill)
+        child = self.stack.enter_context(subprocess.Popen([*command, *line.split()], env=environ))  # noqa: S603 - ours
+        self.stack.callback(child.kill)
+        return child
+
+    def stop(self, name):
+        if node := self.nodes.pop(name, None):
+            node.kill()
+            node.wait()
+
+    def lose(self, *names):
+        for name in names:
+            self.stop(name)
+            shutil.rmtree(self.folder / name)
 
 
 class Provider:
@@ -86,13 +126,17 @@ def source(bundle, monkeypatch):
         monkeypatch.setenv(name, value)
 
 
+def define_handler(hf, provider, ledger):
+    (handler,) = re.findall(r"```python\n([^`]*@hf\.payment[^`]*)```", README)
+    names = {"hf": hf, "holdfast": holdfast, "provider": provider, "ledger": ledger}
+    exec(compile(handler, "README.md", "exec", dont_inherit=True), names)  # noqa: S102 - our own page
+    return names["collect"]
+
+
 def work_as_the_guide_does():
     provider = Provider()
-    (handler,) = re.findall(r"```python\n([^`]*@hf\.payment[^`]*)```", README)
     with holdfast.connect_sync(timeout=60) as hf, Ledger("sqlite://") as ledger:
-        names = {"hf": hf, "holdfast": holdfast, "provider": provider, "ledger": ledger}
-        exec(compile(handler, "README.md", "exec", dont_inherit=True), names)  # noqa: S102 - our own page
-        collect = names["collect"]
+        collect = define_handler(hf, provider, ledger)
         assert collect("p", "ann", 5) == collect("p", "ann", 5) == holdfast.Paid("ch-p")
         for payment in ("lost-1", "lost-2"):
             with pytest.raises(TimeoutError):
@@ -131,14 +175,10 @@ async def test_bundles_give_a_healthy_cluster_that_grows_and_renews(tmp_path, mo
         if namespaces.unavailable_reason() is None:
             network = await stack.enter_async_context(namespaces.NamespaceNetwork(NAMES))
         machines = Machines(tmp_path, network, stack)
-        run_for_json("init", *machines.hosts[:3], "--directory", bundles)
-        # A staging root is no chroot, so each node's home stands in for its /var/lib.
-        for name in ("operator", *NAMES[:3]):
-            file = bundles / name / "cluster.yml"
-            file.write_text(file.read_text().replace("/var/lib/holdfast", "~/data"))
-        for name in NAMES[:3]:
-            machines.install(bundles / name)
-            machines.start(name)
+        machines.init(bundles)
+        machines.set_up(bundles)
+        source(bundles / "operator", monkeypatch)
+        await asyncio.to_thread(run_for_json, "found")
 
         source(bundles / "workers", monkeypatch)
         await asyncio.to_thread(work_as_the_guide_does)
@@ -159,3 +199,75 @@ async def test_bundles_give_a_healthy_cluster_that_grows_and_renews(tmp_path, mo
             assert await fetch_certificate(node["http"]) == renewed.read_text()
         async with holdfast.connect(timeout=60) as hf, hf.lock("report") as grant:
             assert grant.fence > 0
+
+
+@pytest.mark.usefixtures("node_processes", "external_programs")
+def test_nobody_is_charged_twice_after_the_loss_of_all_machines(tmp_path, monkeypatch):
+    bundles, uploaded, provider = tmp_path / "bundles", tmp_path / "uploaded", Provider()
+    update = bundles / "update-1"
+
+    def deliver(*payments, timeout=60):
+        """Handle messages in a new worker, which has seen no earlier cluster, and return a fence."""
+        with holdfast.connect_sync(timeout=timeout) as hf, Ledger("sqlite://") as ledger:
+            collect = define_handler(hf, provider, ledger)
+
+            @hf.once(
+                "fees/{fee}",
+                recover=lambda fee: provider.find(fee) or holdfast.NOT_DONE,
+                verify=True,
+            )
+            def collect_fee(fee: str) -> dict:
+                return provider.charge(fee, 1, idempotency_key=None)
+
+            for payment in payments:
+                assert collect(payment, "ann", 5) == holdfast.Paid(f"ch-{payment}")
+                collect_fee(f"fee-{payment}")
+            with hf.lock("report") as grant:
+                return grant.fence
+
+    with contextlib.ExitStack() as stack:
+        machines = Machines(tmp_path, None, stack)
+        machines.init(bundles)
+        with (bundles / "operator/backup.env").open("a") as settings:
+            settings.write(f"HOLDFAST_BACKUP_PIPE='cat > {uploaded}'\n")
+        run_for_json("init", "--renew", "--directory", bundles)
+        machines.set_up(update)
+        source(bundles / "operator", monkeypatch)
+        run_for_json("found")
+        machines.lose("n1")
+        deliver("a")
+        assert machines.start("n2", "holdfast-backup.service").wait(60) == 0
+        last_fence = deliver("b")
+        assert "replace-node" in machines.install(update / "n1", "--restore", uploaded, check=False)
+
+        # The operator forgets the restore, founds again, and even deletes the record that refuses it.
+        machines.lose(*NAMES[:3])
+        machines.set_up(update)
+        assert "install.sh --restore FILE" in run("found").stderr
+        with pytest.raises(holdfast.HoldfastError):
+            deliver("a", "b", timeout=1)
+        (bundles / "operator/founded").unlink()
+        run_for_json("found")
+        deliver("a", "b")
+        assert "has data" in machines.install(update / "n1", "--restore", uploaded, check=False)
+
+        machines.lose(*NAMES[:3])
+        machines.install(
+            update / "n2"
+        )  # this node waits with an empty directory, and the other machines are bare
+        machines.nodes["n2"] = machines.start("n2")
+        block_until(lambda: is_listening(int(machines.hosts[1].split(":")[1])))
+        machines.set_up(update, "--restore", uploaded)
+        assert deliver("c") > last_fence
+        with holdfast.connect_sync(timeout=60) as hf, Ledger("sqlite://") as ledger:
+            # Without a provider, only the restored record can give this outcome.
+            assert define_handler(hf, None, ledger)("a", "ann", 5) == holdfast.Paid("ch-a")
+        deliver("a", "b", "c")
+    assert [each["payment"] for each in provider.charges] == [
+        "a",
+        "fee-a",
+        "b",
+        "fee-b",
+        "c",
+        "fee-c",
+    ]

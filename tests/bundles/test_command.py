@@ -78,6 +78,7 @@ def test_each_secret_is_only_in_the_bundles_that_need_it(original_bundles):
         "operator/ca.key": {"operator"},
         "operator/operator.token": {"operator"},
         "operator/cluster.secret": {"operator", "n1", "n2", "n3"},
+        "operator/backup.token": {"operator", "n1", "n2", "n3"},
         "workers/workers.token": {"workers"},
         "n1/tls/n1.key": {"n1"},
         "n1/tls/n1-http.key": {"n1"},
@@ -91,6 +92,7 @@ def test_tokens_have_the_rights_of_their_roles(original_bundles):
     for file, rights in {
         "workers/workers.token": {Right.ACQUIRE, Right.READ},
         "operator/operator.token": set(Right),
+        "n1/backup.token": {Right.READ, Right.ADMIN},
         "operator/metrics.token": set(),
     }.items():
         identity = access.identify_by_token((original_bundles / file).read_bytes().strip())
@@ -218,6 +220,35 @@ def test_update_says_that_its_wheel_upgrades_no_node(bundles, tmp_path):
     result = run("init", "--renew", "--wheel", wheel, "--directory", bundles)
     assert "only where /opt/holdfast is missing" in result.stdout
     assert (bundles / "update-1/n1" / wheel.name).exists()
+
+
+def test_folder_of_wheels_and_the_pinned_versions_reach_renewed_bundles(tmp_path):
+    names = {f"holdfast_locks-{holdfast.__version__}-py3-none-any.whl", "rich-1-py3-none-any.whl"}
+    for name in names:
+        zipfile.ZipFile(tmp_path / name, "w").close()
+    run_for_json("init", "a", "--wheel", tmp_path, "--directory", tmp_path / "bundles")
+    run_for_json("init", "--renew", "--directory", tmp_path / "bundles")
+    files = read_tree(tmp_path / "bundles/update-1/n1")
+    assert names < files.keys()
+    assert files["constraints.txt"] == (ROOT / "constraints.txt").read_bytes()
+
+
+@pytest.mark.parametrize("arguments", [["--renew"], ["--add", "d"]])
+def test_update_of_release_0_2_counts_as_founded_and_gets_backups(bundles, arguments):
+    for file in list(bundles.glob("*/backup.*")):
+        file.unlink()
+    file = bundles / "operator/cluster.yml"
+    document = yaml.safe_load(file.read_text())
+    del document["access"]["identities"][-2:]
+    file.write_text(yaml.safe_dump(document))
+    (bundles / "n2/holdfast.env").write_text("HOLDFAST_SERVE_OPTIONS=--bootstrap\n")
+    result = run("init", *arguments, "--directory", bundles)
+    assert "older bundles n2" in result.stderr
+    assert "--bootstrap" not in (bundles / "n2/holdfast.env").read_text()
+    assert (bundles / "operator/founded").exists()
+    assert "holdfast found" not in result.stdout
+    token = (bundles / "update-1/n1/backup.token").read_bytes().strip()
+    assert config.load(file, {}).access.identify_by_token(token).name == "scheduled-backup"
 
 
 def test_add_that_fails_at_its_last_file_is_undone(bundles, monkeypatch):

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import gzip
 import shutil
 import stat
 import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
+from holdfast_coordinator import config
+from holdfast_coordinator.local_cluster import find_free_ports
 from kit.command import run_for_json
 
 pytestmark = pytest.mark.usefixtures("external_programs")
@@ -19,10 +24,14 @@ def etc(tmp_path):
 
 
 @pytest.fixture
-def install(etc):
-    def run_script(bundle, *options):
+def install(etc, monkeypatch):
+    monkeypatch.setenv("PYTHON", sys.executable)
+
+    def run_script(bundle, *options, stdin=None):
         command = ["/bin/sh", bundle / "install.sh", "--root", etc.parents[1], *options]
-        return subprocess.run(command, capture_output=True, text=True, check=False, umask=0)  # noqa: S603 - ours
+        return subprocess.run(  # noqa: S603 - ours
+            command, stdin=stdin, capture_output=True, text=True, check=False, umask=0
+        )
 
     return run_script
 
@@ -79,6 +88,53 @@ def test_update_keeps_edits_on_the_machine_or_stops_at_a_conflict(bundles, insta
     assert install(bundles / "update-2/n1", "--replace").returncode == 0
     assert "name: n4" in (etc / "cluster.yml").read_text()
     assert (etc / "cluster.yml.~1~").read_text() == edited
+
+
+def test_install_takes_a_stored_bootstrap_out_and_keeps_other_settings(bundles, install, etc):
+    etc.mkdir(parents=True)
+    (etc / "holdfast.env").write_text(
+        'A=1\nHOLDFAST_SERVE_OPTIONS="--bootstrap --log-format json"\n'
+    )
+    assert "removed --bootstrap" in install(bundles / "n1").stdout
+    assert (
+        etc / "holdfast.env"
+    ).read_text() == 'A=1\nHOLDFAST_SERVE_OPTIONS=" --log-format json"\n'
+
+
+def test_restore_is_checked_first_repeatable_and_never_lowers_the_incarnation(
+    install, etc, tmp_path, monkeypatch
+):
+    def read_incarnation():
+        return config.load(etc / "cluster.yml", {}).incarnation
+
+    monkeypatch.chdir(tmp_path)
+    run_for_json("init", "127.0.0.1:{}:{}".format(*find_free_ports(2)), "--directory", "bundles")
+    bundle, root = Path("bundles/n1"), etc.parents[1]
+    packed = Path(__file__).parents[1] / "fixtures/formats/level-8/backup.gz"
+    Path("my backup").write_bytes(gzip.decompress(packed.read_bytes()))
+    Path("cut").write_bytes(Path("my backup").read_bytes()[:700])
+    assert "encrypted or compressed" in install(bundle, "--restore", packed).stderr
+    assert f"{tmp_path}/cut: " in install(bundle, "--restore", "cut").stderr
+    assert not root.exists()
+
+    with Path("my backup").open("rb") as stream:
+        assert install(bundle, "--restore", "-", stdin=stream).returncode == 0
+    first, before = read_incarnation(), read_state(root / "var")
+    assert install(bundle, "--restore", "my backup").returncode == 0
+    assert "has data" in install(bundle, "--restore", "--without-backup").stderr
+    assert read_state(root / "var") == before
+
+    for number, edit in enumerate(("console: false\n", f"incarnation: {first}\nepoch: 1"), 1):
+        append(Path("bundles/operator/cluster.yml"), edit)
+        run_for_json("init", "--renew", "--directory", "bundles")
+        done = install(Path(f"bundles/update-{number}/n1"))
+        assert (f"write 'incarnation: {first}'" in done.stderr) == (number == 1)
+        assert edit in (etc / "cluster.yml").read_text()
+        assert read_incarnation() == first
+
+    shutil.rmtree(root)
+    assert install(bundle, "--restore", "--without-backup").returncode == 0
+    assert read_incarnation() == first + 1
 
 
 @pytest.mark.parametrize("shell", ["sh", "bash"])

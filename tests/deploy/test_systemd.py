@@ -68,6 +68,14 @@ def test_unit_sandbox_exposure_score_is_within_limit(here: Path) -> None:
     assert float(found[1]) <= EXPOSURE_MAX
 
 
+@pytest.mark.usefixtures("external_programs")
+def test_backup_units_pass_systemd_analyze_verify(tmp_path: Path) -> None:
+    for unit in (KIT / "systemd").glob("holdfast-backup.*"):
+        (tmp_path / unit.name).write_text(unit.read_text().replace("/opt/holdfast", sys.prefix))
+    service, timer = sorted(tmp_path.glob("holdfast-backup.*"))
+    assert "holdfast" not in run("systemd-analyze", "verify", "--man=no", str(service), str(timer))
+
+
 def test_systemd_unit_settings_match_the_nodes_readiness_exit_code_and_secret_handling() -> None:
     """It says READY=1 by itself, an exit of 2 is not tried again, and it is given the time to hand over."""
     service = Unit()["Service"]

@@ -126,7 +126,7 @@ sudo() { DESTDIR=$PWD/machine "$@"; }
 holdfast() {
   case $1 in
     up) exec holdfast "$@" ;;
-    doctor) command holdfast doctor --help > /dev/null && echo "doctor asks $HOLDFAST_ENDPOINTS" ;;
+    doctor | found) command holdfast "$1" --help > /dev/null && echo "$1 asks $HOLDFAST_ENDPOINTS" ;;
     *) command holdfast "$@" ;;
   esac
 }

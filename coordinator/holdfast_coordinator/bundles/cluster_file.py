@@ -1,10 +1,10 @@
-"""The text of the cluster.yml in the bundles. Adding a node changes no other character of the operator's file."""
+"""The text of the cluster.yml in the bundles. Adding a node or an identity changes no other character of the operator's file."""
 
 from __future__ import annotations
 
 import json
 from string import Template
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Final
 
 import yaml
 
@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from holdfast_coordinator.bundles.hosts import Node
+
+BACKUP_IDENTITY: Final = "scheduled-backup"
 
 
 def render_config(cluster: str, nodes: Sequence[Node], tokens: Mapping[str, str]) -> str:
@@ -28,18 +30,29 @@ def render_config(cluster: str, nodes: Sequence[Node], tokens: Mapping[str, str]
 
 def insert_nodes(text: str, nodes: Sequence[Node]) -> str:
     """Return a valid cluster.yml with `nodes` at the end of its list, or raise `BundleError`."""
-    entries = [_format_node(node) for node in nodes]
-    expected = yaml.safe_load(text)
-    expected["nodes"] += [yaml.safe_load(entry) for entry in entries]
-    root = yaml.compose(text, Loader=yaml.SafeLoader)
-    assert root is not None  # noqa: S101 - the text has just been loaded
-    # There is no such key if the list comes from a merge (`<<`).
-    for listed in (value for key, value in root.value if key.value == "nodes"):
+    return _insert_entries(text, ("nodes",), [_format_node(node) for node in nodes])
+
+
+def insert_backup_identity(text: str, token: str) -> str:
+    """Return a valid cluster.yml with the identity of the scheduled backups, or raise `BundleError`."""
+    entry = f'{{name: {BACKUP_IDENTITY}, bearer_sha256: ["{hash_token(token)}"], may: [{{rights: [read, admin]}}]}}'
+    return _insert_entries(text, ("access", "identities"), [entry])
+
+
+def _insert_entries(text: str, path: Sequence[str], entries: Sequence[str]) -> str:
+    expected = section = yaml.safe_load(text)
+    found: list[Any] = [yaml.compose(text, Loader=yaml.SafeLoader)]
+    for name in path:
+        section = section[name]
+        # There is no such key if the list comes from a merge (`<<`).
+        found = [value for each in found for key, value in each.value if key.value == name]
+    section.extend(yaml.safe_load(entry) for entry in entries)
+    for listed in found:
         changed = _append_entries(text, listed, entries)
         if _parse_or_none(changed) == expected:
             return changed
     raise BundleError(
-        f"the list of nodes in the operator's cluster.yml cannot be extended as it is written; add {', '.join(entries)} "
+        f"the list of {path[-1]} in the operator's cluster.yml cannot be extended as it is written; add {', '.join(entries)} "
         "to it, and run: holdfast init --renew"
     )
 
@@ -50,8 +63,9 @@ def _format_node(node: Node) -> str:
 
 def _append_entries(text: str, listed: yaml.SequenceNode, entries: Sequence[str]) -> str:
     last = listed.value[-1]
-    if isinstance(last, yaml.MappingNode) and not last.flow_style:
-        last = last.value[-1][1]  # a block mapping ends at the next token, after any comments
+    # A block ends at the next token, after any comments.
+    while isinstance(last, yaml.CollectionNode) and not last.flow_style:
+        last = last.value[-1][1] if isinstance(last, yaml.MappingNode) else last.value[-1]
     position = last.end_mark.index
     if listed.flow_style:
         addition = "".join(f", {entry}" for entry in entries)

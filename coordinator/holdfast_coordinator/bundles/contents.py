@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast.cli.commands.credential import BEARER_PREFIX, RANDOM_BYTES
 from holdfast_coordinator.bundles import read_packaged_file
 from holdfast_coordinator.bundles.authority import Authority
-from holdfast_coordinator.bundles.cluster_file import render_config
+from holdfast_coordinator.bundles.cluster_file import insert_backup_identity, render_config
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -31,11 +31,13 @@ METRICS: Final = "metrics"
 WORKERS_FOLDER: Final = "/etc/holdfast/workers"
 """Where the workers' holdfast.env expects its bundle, because systemd and Docker expand nothing in such a file."""
 
-_SERVICE_ENVIRONMENT: Final = b"""\
-# --bootstrap creates the cluster at its first start, and has no effect on a data directory in use. Delete this file afterwards,
-# so that a cluster that has lost all its data directories waits for a restore instead of starting empty.
-HOLDFAST_SERVE_OPTIONS=--bootstrap
-"""
+SERVICE_ENVIRONMENT: Final = b"# The variables of this machine's node, such as HOLDFAST_LOG_FORMAT. Later bundles keep them.\n"
+_SYSTEMD_FILES: Final = (
+    "holdfast.sysusers",
+    "holdfast@.service",
+    "holdfast-backup.service",
+    "holdfast-backup.timer",
+)
 _ENDPOINTS_LINE: Final = re.compile(rb"^export HOLDFAST_ENDPOINTS='([^'\n]+)(?=')", re.MULTILINE)
 
 
@@ -52,27 +54,40 @@ class Cluster:
     """The certificates of all trusted authorities; there are two while one replaces the other."""
     base_text: str = field(repr=False)
     """The operator's cluster.yml before this command added nodes; install.sh may replace a file with that content."""
+    backup_files: Files = field(repr=False)
+    """The token and the settings of the scheduled backups, which the operator's bundle passes on to every node."""
+
+
+def _generate_token() -> str:
+    return BEARER_PREFIX + secrets.token_urlsafe(RANDOM_BYTES)
+
+
+def create_backup_files() -> Files:
+    """Return a new token and the default settings for the scheduled backups."""
+    return {
+        "backup.token": f"{_generate_token()}\n".encode(),
+        "backup.env": read_packaged_file("backup.env").encode(),
+    }
 
 
 def create_cluster(
     name: str, nodes: Sequence[Node], now: datetime
 ) -> tuple[Cluster, dict[str, str]]:
     """Generate the secret and the authority of a new cluster, and return it with the token of each identity."""
-    tokens = {
-        identity: BEARER_PREFIX + secrets.token_urlsafe(RANDOM_BYTES)
-        for identity in (WORKERS, OPERATOR, METRICS)
-    }
+    tokens = {identity: _generate_token() for identity in (WORKERS, OPERATOR, METRICS)}
     authority = Authority.create(name, now)
     secret = f"{secrets.token_hex(RANDOM_BYTES)}\n".encode()
-    config_text = render_config(name, nodes, tokens)
+    backup_files = create_backup_files()
+    backup_token = backup_files["backup.token"].decode().strip()
+    text = insert_backup_identity(render_config(name, nodes, tokens), backup_token)
     trusted = authority.export().certificate
-    return Cluster(nodes, config_text, secret, authority, trusted, config_text), tokens
+    return Cluster(nodes, text, secret, authority, trusted, text, backup_files), tokens
 
 
 def build_node_bundles(
     cluster: Cluster, now: datetime, expiry: datetime, wheel: Mapping[str, bytes]
 ) -> Files:
-    """Return a bundle with new certificates for each node; `wheel` maps the name of Holdfast's wheel to its content, if any."""
+    """Return a bundle with new certificates for each node; `wheel` maps the names of any wheels to their contents."""
     return {
         f"{node.name}/{name}": content
         for node in cluster.nodes
@@ -84,6 +99,7 @@ def _build_node_bundle(cluster: Cluster, node: Node, now: datetime, expiry: date
     hosts = [each.host for each in node.addresses if not each.is_unspecified]
     raft = cluster.authority.issue_for_raft(node.name, now, expiry)
     http = cluster.authority.issue_for_http(node.name, hosts, now, expiry)
+    endpoints = ",".join(each.url for each in cluster.nodes)
     # install.sh writes them in this order: a running node must trust an authority before it shows its certificates.
     installed = {
         "cluster.secret": cluster.secret,
@@ -93,16 +109,26 @@ def _build_node_bundle(cluster: Cluster, node: Node, now: datetime, expiry: date
         f"tls/{node.name}-http.pem": http.certificate,
         f"tls/{node.name}-http.key": http.key,
         "cluster.yml": cluster.config_text.encode(),
-        "holdfast.env": _SERVICE_ENVIRONMENT,
-        "holdfast.sysusers": read_packaged_file("holdfast.sysusers").encode(),
-        "holdfast@.service": read_packaged_file("holdfast@.service").encode(),
+        "holdfast.env": SERVICE_ENVIRONMENT,
+        "endpoints.env": f"HOLDFAST_ENDPOINTS={endpoints}\nHOLDFAST_CA_FILE=/etc/holdfast/tls/ca.pem\n".encode(),
+        **cluster.backup_files,
+        **{name: read_packaged_file(name).encode() for name in _SYSTEMD_FILES},
     }
-    base = hashlib.sha256(cluster.base_text.encode()).hexdigest()
+    base = _compute_checksum(cluster.base_text.encode())
     manifest = f"{node.name} {round(now.timestamp() * 1000)} {base}\n" + "".join(
-        f"{hashlib.sha256(content).hexdigest()} {name}\n" for name, content in installed.items()
+        f"{_compute_checksum(content)} {name}\n" for name, content in installed.items()
     )
-    script = read_packaged_file("install.sh")
-    return {**installed, "manifest": manifest.encode(), "install.sh": script.encode()}
+    installer = {
+        name: read_packaged_file(name).encode() for name in ("install.sh", "constraints.txt")
+    }
+    return {**installed, "manifest": manifest.encode(), **installer}
+
+
+def _compute_checksum(content: bytes) -> str:
+    """Return a file's checksum as install.sh computes it: without the incarnation, which a restore sets on each machine."""
+    lines = content.removesuffix(b"\n").split(b"\n")
+    kept = b"".join(line + b"\n" for line in lines if not line.startswith(b"incarnation:"))
+    return hashlib.sha256(kept).hexdigest()
 
 
 def build_caller_bundles(cluster: Cluster, tokens: Mapping[str, str], directory: Path) -> Files:
@@ -119,6 +145,7 @@ def build_caller_bundles(cluster: Cluster, tokens: Mapping[str, str], directory:
         f"{OPERATOR}/cluster.secret": cluster.secret,
         f"{OPERATOR}/cluster.yml": cluster.config_text.encode(),
         f"{OPERATOR}/{METRICS}.token": f"{tokens[METRICS]}\n".encode(),
+        **{f"{OPERATOR}/{name}": content for name, content in cluster.backup_files.items()},
     }
     config_line = 'export HOLDFAST_CONFIG="$holdfast_bundle/cluster.yml"\n'
     for identity, more in ((WORKERS, ""), (OPERATOR, config_line)):

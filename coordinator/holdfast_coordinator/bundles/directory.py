@@ -1,7 +1,7 @@
 """Writes the directory of bundles, and later the updates in it, completely or not at all.
 
 Only the owner can read what is written, whatever the umask. No file is replaced, except that added nodes are entered in the
-operator's cluster.yml and env.sh.
+operator's cluster.yml and env.sh, and that a directory of release 0.2.0 is brought up to date. A failure does not undo the latter.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from holdfast import __version__
 from holdfast.cli.output_file import PRIVATE_MODE, create_whole_file
 from holdfast_coordinator import config
 from holdfast_coordinator.bundles import BundleError, cluster_file, contents, hosts
@@ -48,7 +49,7 @@ class Request:
     days: int
     """The lifetime of the nodes' certificates."""
     wheel: Mapping[str, bytes]
-    """The file name and the content of Holdfast's wheel, or empty without --wheel."""
+    """The file name and the content of each wheel, or empty without --wheel."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +62,7 @@ class Written:
     added: Sequence[Node]
     expiry: datetime
     warnings: Sequence[str]
+    has_wheel: bool
 
 
 def write_new_cluster(request: Request, name: str) -> Written:
@@ -81,7 +83,9 @@ def write_new_cluster(request: Request, name: str) -> Written:
         ".gitignore": b"*\n",
     }
     with _create_tree(directory, files):
-        return Written(directory, directory / OPERATOR, nodes, nodes, expiry, warnings)
+        return Written(
+            directory, directory / OPERATOR, nodes, nodes, expiry, warnings, bool(request.wheel)
+        )
 
 
 def write_update(request: Request) -> Written:
@@ -98,7 +102,10 @@ def write_update(request: Request) -> Written:
         cluster, warnings = _load_cluster(operator)
         warnings += _find_endpoint_warnings(operator / "env.sh", cluster.nodes)
         added = hosts.plan_added_nodes(request.hosts, cluster.nodes)
+        warnings += _defuse_bundles(operator, cluster.secret)
         edits: dict[Path, bytes] = {}
+        if cluster.config_text != cluster.base_text:
+            edits[operator / "cluster.yml"] = cluster.config_text.encode()
         if added:
             text = cluster_file.insert_nodes(cluster.config_text, added)
             cluster = dataclasses.replace(cluster, nodes=[*cluster.nodes, *added], config_text=text)
@@ -106,10 +113,75 @@ def write_update(request: Request) -> Written:
             warnings += edit_warnings
         expiry, certificate_warnings = _plan_certificates(cluster, request)
         folder = _choose_update_folder(directory)
-        files = contents.build_node_bundles(cluster, request.now, expiry, request.wheel)
+        wheels = request.wheel or _read_earlier_wheels(directory)
+        files = contents.build_node_bundles(cluster, request.now, expiry, wheels)
         with _create_tree(folder, files):
             _replace_files(edits)
-    return Written(folder, operator, cluster.nodes, added, expiry, warnings + certificate_warnings)
+    warnings += certificate_warnings
+    return Written(folder, operator, cluster.nodes, added, expiry, warnings, bool(wheels))
+
+
+def _find_in_node_bundles(directory: Path, pattern: str) -> list[Path]:
+    return [*directory.glob(f"*/{pattern}"), *directory.glob(f"update-*/*/{pattern}")]
+
+
+def _read_earlier_wheels(directory: Path) -> Files:
+    """Return the wheels of the last bundle that has this version, so that a renewed bundle can set up a bare machine too."""
+    found = _find_in_node_bundles(directory, f"holdfast_locks-{__version__}-*.whl")
+    if not found:
+        return {}
+    bundle = max(found, key=lambda wheel: wheel.stat().st_mtime).parent
+    return {wheel.name: wheel.read_bytes() for wheel in bundle.glob("*.whl")}
+
+
+def _defuse_bundles(operator: Path, secret: bytes) -> list[str]:
+    """Take `--bootstrap` out of this cluster's bundles of release 0.2.0, and return a warning that names them."""
+    defused = []
+    for folder in (operator, operator.absolute().parent):
+        for file in _find_in_node_bundles(folder, "holdfast.env"):
+            its_secret = file.with_name("cluster.secret")
+            if not os.access(its_secret, os.R_OK) or its_secret.read_bytes() != secret:
+                continue
+            if b"--bootstrap" in (content := file.read_bytes()):
+                settings = re.sub(rb"(?m)^#.*\n|--bootstrap", b"", content)
+                _replace_file(file, contents.SERVICE_ENVIRONMENT + settings)
+                defused.append(str(file.parent.relative_to(folder)))
+    return (
+        [f"removed --bootstrap from the older bundles {', '.join(sorted(defused))}"]
+        if defused
+        else []
+    )
+
+
+def _load_backup_files(operator: Path) -> tuple[Files, list[str]]:
+    """Return the operator's files for scheduled backups, and warnings. Missing files are created."""
+    files, warnings = contents.create_backup_files(), []
+    if not any((operator / name).exists() for name in files):
+        _replace_file(operator / "founded", b"by the bundles of release 0.2.0\n")
+        warnings.append(
+            "bundles of release 0.2.0 start an empty cluster on bare machines: delete every copy of them, and install the "
+            "new ones on all machines. This cluster counts as founded"
+        )
+    for name, content in files.items():
+        if not (operator / name).exists():
+            _replace_file(operator / name, content)
+    return {name: (operator / name).read_bytes() for name in files}, warnings
+
+
+def _admit_backup_token(loaded: config.ClusterConfig, text: str, token: bytes) -> str:
+    """Return the text of cluster.yml with an identity for the token of the scheduled backups."""
+    if not re.fullmatch(rb"[!-~]+", token):
+        raise BundleError(
+            f"{loaded.file.with_name('backup.token')} has no token; delete it to get a new one"
+        )
+    if loaded.access is None or loaded.access.identify_by_token(token) is not None:
+        return text
+    if any(each.name == cluster_file.BACKUP_IDENTITY for each in loaded.access.identities):
+        raise BundleError(
+            f"the identity {cluster_file.BACKUP_IDENTITY} in {loaded.file} does not accept backup.token; remove that "
+            "identity, and run this again to have it entered anew"
+        )
+    return cluster_file.insert_backup_identity(text, token.decode())
 
 
 def _choose_update_folder(directory: Path) -> Path:
@@ -206,8 +278,11 @@ def _load_cluster(operator: Path) -> tuple[Cluster, list[str]]:
         if tls is None or not tls.files_for_node("{node}").certificate.match(issued):
             warnings.append(f"{path}: {setting} does not name {issued}, so the nodes ignore it")
     nodes = [Node(each.name, each.http, each.raft, each.redis) for each in loaded.nodes]
-    text = read_config_text(path)
-    return Cluster(nodes, text, secret, authority, trusted, text), warnings
+    base_text = read_config_text(path)
+    backup_files, upgrade_warnings = _load_backup_files(operator)
+    text = _admit_backup_token(loaded, base_text, backup_files["backup.token"].strip())
+    cluster = Cluster(nodes, text, secret, authority, trusted, base_text, backup_files)
+    return cluster, warnings + upgrade_warnings
 
 
 @contextlib.contextmanager

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from holdfast.cli import exit_codes
-from holdfast.cli.arguments import EXISTING_FILE
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, print_line
 from holdfast_coordinator.bundles import BundleError
@@ -41,8 +40,9 @@ _WHEEL_STEP: Final = "   A machine without /opt/holdfast needs the wheel in that
 @click.option("--name", help=f"The name of a new cluster (default: {CLUSTER_NAME_DEFAULT}).")
 @click.option(
     "--wheel",
-    type=EXISTING_FILE,
-    help="Put this wheel of Holdfast into each node's bundle, for machines without /opt/holdfast.",
+    type=click.Path(exists=True, path_type=Path),
+    help="Put this wheel of Holdfast into each node's bundle, for machines without /opt/holdfast. "
+    "With a folder that also has the wheels of its dependencies, they need no package index.",
 )
 @click.option(
     "--days",
@@ -67,14 +67,15 @@ def init(
 ) -> None:
     """Write a bundle for the node on each HOST, one for workers and one for the operator.
 
-    Together they have cluster.yml, the cluster secret, an authority, certificates, tokens, and the systemd unit with its
-    install step. No machine is contacted.
+    Together they have cluster.yml, the cluster secret, an authority, certificates, tokens, and the systemd units of the node
+    and its backups, with their install step. No machine is contacted. The installed nodes wait for `holdfast found`.
 
     HOST is the name or IP address at which callers and the other nodes reach a machine. HOST:PORT changes the HTTP port from
     7601. The Raft port is 100 higher, or else HOST:PORT:RAFT_PORT. Put an IPv6 address with a port in brackets.
 
     --add and --renew write new bundles for all nodes into a new folder, from the operator's cluster.yml. --add also enters
-    the nodes in that file and in the operator's env.sh. No other file is ever changed.
+    the nodes in that file and in the operator's env.sh. In a folder of release 0.2.0, both add an identity for backups, and
+    remove --bootstrap from the older bundles.
 
     \b
       holdfast init a.example b.example c.example
@@ -111,7 +112,7 @@ def init(
     if as_json:
         print_json(_summarize(written))
         return
-    steps = (_list_update_steps if adds or renews else _list_first_steps)(written, wheel)
+    steps = _list_update_steps(written, wheel) if adds or renews else _list_first_steps(written)
     for line in (*_list_node_bundles(written), *steps):
         print_line(line)
 
@@ -119,12 +120,17 @@ def init(
 def _read_wheel(wheel: Path | None) -> dict[str, bytes]:
     if wheel is None:
         return {}
-    if not _WHEEL_NAME.fullmatch(wheel.name) or not zipfile.is_zipfile(wheel):
+    files = sorted(wheel.glob("*.whl")) if wheel.is_dir() else [wheel]
+    if sum(1 for each in files if _WHEEL_NAME.fullmatch(each.name)) != 1:
         fail(
-            f"--wheel: {wheel} is not a wheel of Holdfast; build one in a clone with: pip wheel --no-deps .",
+            f"--wheel: {wheel} is not a wheel of Holdfast, or a folder with exactly one; "
+            "build it in a clone with: pip wheel --no-deps .",
             exit_codes.USAGE,
         )
-    return {wheel.name: wheel.read_bytes()}
+    for each in files:
+        if not zipfile.is_zipfile(each):
+            fail(f"--wheel: {each} is damaged; build it again", exit_codes.USAGE)
+    return {each.name: each.read_bytes() for each in files}
 
 
 def _summarize(written: Written) -> dict[str, object]:
@@ -156,14 +162,15 @@ def _list_node_bundles(written: Written) -> list[str]:
     ]
 
 
-def _list_first_steps(written: Written, wheel: Path | None) -> list[str]:
+def _list_first_steps(written: Written) -> list[str]:
     return [
         "  workers/   for programs that take locks; after `. workers/env.sh`, holdfast.connect() needs no argument",
         "  operator/  for you alone: it has the authority's key. Back it up",
         "Next:",
         _format_install_step(written),
-        *([_WHEEL_STEP] if wheel is None else ()),
-        f"2. {_format_source_command(written)} && holdfast doctor",
+        *(() if written.has_wheel else [_WHEEL_STEP]),
+        f"2. {_format_source_command(written)} && holdfast found && holdfast doctor",
+        f"Backups stay on the machines until you name a command for their upload in {written.operator / 'backup.env'}.",
     ]
 
 
@@ -173,11 +180,16 @@ def _list_update_steps(written: Written, wheel: Path | None) -> list[str]:
         steps.append(
             "   The wheel is installed only where /opt/holdfast is missing; to upgrade a node, see docs/operations/upgrading.md"
         )
-    elif written.added:
+    elif not written.has_wheel:
         steps.append(_WHEEL_STEP)
+    if not (written.operator / "founded").exists():
+        steps.append(
+            f"   Only if this cluster has never run: {_format_source_command(written)} && holdfast found"
+        )
     if not written.added:
         return [
             *steps,
+            "   If the cluster has lost its data, add: --restore FILE",
             f"2. {_format_source_command(written)} && holdfast reload && holdfast doctor",
         ]
     return [

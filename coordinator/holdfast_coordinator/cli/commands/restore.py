@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from holdfast import wire
-from holdfast.cli import exit_codes
+from holdfast.cli import exit_codes, streams
+from holdfast.cli.arguments import PathArgument
 from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_fields, print_json, print_notice
@@ -18,6 +19,8 @@ from holdfast_coordinator.cli import config_loading
 from holdfast_coordinator.cli.progress import ByteProgress, begin_step
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from holdfast_coordinator.config import ClusterConfig
     from holdfast_coordinator.offline_backup import ReplayedDirectory
 
@@ -36,7 +39,11 @@ IMPORT_NOTICE: Final = (
 
 
 @click.command(short_help="Restore a stopped cluster from a backup.")
-@click.argument("file", required=False, type=click.Path(exists=True, path_type=Path))
+@click.argument(
+    "file",
+    required=False,
+    type=PathArgument(click.Path(exists=True, path_type=Path), streams.STANDARD_INPUT),
+)
 @click.option(
     "--without-backup",
     is_flag=True,
@@ -73,7 +80,7 @@ def restore(
     data_dir: Path | None,
     as_json: bool,
 ) -> None:
-    """Initialize empty data directories from the backup FILE.
+    """Initialize empty data directories from the backup FILE, or from standard input if FILE is `-`.
 
     FILE may also be the data directory of a stopped node, which is only read; see `holdfast backup create --help`.
     If only the history is damaged, its readable events are restored, and a warning names the gap.
@@ -85,8 +92,9 @@ def restore(
     run `recover` before every first attempt. Functions without it may repeat finished work.
 
     Stop every node first. Run this command on every machine with the same FILE, cluster.yml and --holds, then start all
-    nodes without --bootstrap. They serve once all are connected; nodes restored from different files reject each other.
-    See docs/operations/backup-and-restore.md for how --holds affects running clients.
+    nodes. They serve once all are connected; nodes restored from different files reject each other.
+    See docs/operations/backup-and-restore.md for how --holds affects running clients. On a machine with a bundle of
+    `holdfast init`, run `install.sh --restore FILE` instead.
 
     \b
     Exit codes:
@@ -113,10 +121,11 @@ def restore(
     config_loading.print_warnings(config.list_warnings())
     if any(each.kind == "placeholder_secret" for each in config.concerns):
         print_notice(PLACEHOLDER_NOTICE)
-    source, summary = file, None
+    summary = None
     with exit_on_exception(backups.BackupError), ExitStack() as stack:
-        if file is not None and file.is_dir():
-            replayed = stack.enter_context(_replay_directory(file, config, nodes, data_dir))
+        source = stack.enter_context(open_backup(file))
+        if source is not None and source.is_dir():
+            replayed = stack.enter_context(_replay_directory(source, config, nodes, data_dir))
             source, summary = replayed.snapshot, replayed.summary
         done = dataclasses.asdict(
             backups.restore_without_backup(config, nodes, data_dir=data_dir)
@@ -152,6 +161,18 @@ def restore(
     print_notice(
         "run the same restore on every other machine, compare the sha256, then start all nodes"
     )
+
+
+@contextmanager
+def open_backup(file: Path | None) -> Iterator[Path | None]:
+    """Yield `file`, or a temporary copy if it is a stream. Errors name `file` in both cases."""
+    from holdfast_coordinator.backups import BackupError
+
+    with nullcontext() if file is None else streams.spool_input(file) as content:
+        try:
+            yield content
+        except BackupError as error:
+            raise BackupError(str(error).replace(str(content), str(file))) from error
 
 
 def _replay_directory(

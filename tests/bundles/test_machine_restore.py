@@ -1,0 +1,44 @@
+"""The incarnation that `install.sh --restore` chooses."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+
+from holdfast_coordinator.backups import BackupError, Origin
+from holdfast_coordinator.bundles.machine_restore import DAY_ZERO, choose_incarnation
+
+
+def report(incarnation, index=50, term=3, leader=None):
+    fields = {"storage": {"snapshot_index": index}, "incarnation": {"configured": incarnation}}
+    return {**fields, "term": term, "leader": leader}
+
+
+def choose(*reports, day=400, used=0):
+    named = {f"n{number}": each for number, each in enumerate(reports)}
+    return choose_incarnation(Origin(50, 3, 17, ""), used, DAY_ZERO + timedelta(day), named)
+
+
+def test_incarnation_rises_with_the_day_and_exceeds_every_known_one():
+    assert [choose(), choose(day=401), choose(used=400), choose(day=-1)] == [400, 401, 401, 18]
+
+
+def test_machine_restored_after_midnight_agrees_with_the_running_nodes():
+    assert choose(report(0, index=0, term=0), report(400), day=401) == 400
+
+
+@pytest.mark.parametrize(
+    ("reports", "message"),
+    [
+        ([report(400, leader="n2")], "replace-node"),
+        ([report(400, index=49)], "not from this backup"),
+        ([report(400, term=4)], "not from this backup"),
+        ([report(17)], "not from this backup"),
+        ([report(399)], "at least 400"),
+        ([report(400), report(401)], "400 and 401"),
+    ],
+)
+def test_running_node_with_other_data_or_a_used_incarnation_stops_the_restore(reports, message):
+    with pytest.raises(BackupError, match=message):
+        choose(*reports, used=399)
