@@ -129,7 +129,7 @@ def _has_data(directory: Path) -> bool:
     if not directory.exists():
         return False
     if is_awaiting_admission(directory):
-        journal = verification.read_verified_journal(directory, reads_boot_counter=False)
+        journal = verification.read_verified_journal(directory)
         return any(index >= seeding.START_INDEX_MIN for _, index, _ in journal.entries)
     return any(each.name not in seeding.IGNORED_FILE_NAMES for each in directory.iterdir())
 

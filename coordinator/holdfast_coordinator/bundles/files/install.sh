@@ -213,8 +213,8 @@ sync "$etc"
 HOLDFAST_SECRET_FILE=$etc/cluster.secret "$program" config check "$etc/cluster.yml" > /dev/null ||
   fail "$node was not started or reloaded; correct the error above, and run this again"
 systemctl daemon-reload
-systemctl --quiet enable holdfast-backup.timer && systemctl restart holdfast-backup.timer ||
-  warn "no backups are scheduled on this machine"
+[ -z "$restore" ] || systemctl stop holdfast-backup.timer   # so that the restored cluster is backed up soon
+systemctl --quiet enable --now holdfast-backup.timer || warn "no backups are scheduled on this machine"
 is_program_current || warn "scheduled backups fail until $program is upgraded; see docs/operations/upgrading.md"
 if [ -n "$restore" ] || ! systemctl --quiet is-enabled "holdfast@$node"; then
   if ! systemctl start "holdfast@$node"; then
