@@ -25,7 +25,7 @@ from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_jepsen.live import namespaces
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
 from holdfast_ledger import Ledger
-from kit.command import holdfast_command, run, run_for_json
+from kit.command import holdfast_command, run_for_json
 from kit.waiting import block_until, is_listening, until
 
 README = (Path(__file__).parents[2] / "README.md").read_text()
@@ -178,7 +178,7 @@ async def test_bundles_give_a_healthy_cluster_that_grows_and_renews(tmp_path, mo
         machines.init(bundles)
         machines.set_up(bundles)
         source(bundles / "operator", monkeypatch)
-        await asyncio.to_thread(run_for_json, "found")
+        assert "Founded" in (await holdfast_command("found"))[1]
 
         source(bundles / "workers", monkeypatch)
         await asyncio.to_thread(work_as_the_guide_does)
@@ -205,6 +205,9 @@ async def test_bundles_give_a_healthy_cluster_that_grows_and_renews(tmp_path, mo
 def test_nobody_is_charged_twice_after_the_loss_of_all_machines(tmp_path, monkeypatch):
     bundles, uploaded, provider = tmp_path / "bundles", tmp_path / "uploaded", Provider()
     update = bundles / "update-1"
+
+    def found():
+        return asyncio.run(holdfast_command("found"))[1]
 
     def deliver(*payments, timeout=60):
         """Handle messages in a new worker, which has seen no earlier cluster, and return a fence."""
@@ -233,7 +236,7 @@ def test_nobody_is_charged_twice_after_the_loss_of_all_machines(tmp_path, monkey
         run_for_json("init", "--renew", "--directory", bundles)
         machines.set_up(update)
         source(bundles / "operator", monkeypatch)
-        run_for_json("found")
+        assert "Founded" in found()
         machines.lose("n1")
         deliver("a")
         assert machines.start("n2", "holdfast-backup.service").wait(60) == 0
@@ -243,11 +246,11 @@ def test_nobody_is_charged_twice_after_the_loss_of_all_machines(tmp_path, monkey
         # The operator forgets the restore, founds again, and even deletes the record that refuses it.
         machines.lose(*NAMES[:3])
         machines.set_up(update)
-        assert "install.sh --restore FILE" in run("found").stderr
+        assert "install.sh --restore FILE" in found()
         with pytest.raises(holdfast.HoldfastError):
             deliver("a", "b", timeout=1)
         (bundles / "operator/founded").unlink()
-        run_for_json("found")
+        assert "Founded" in found()
         deliver("a", "b")
         assert "has data" in machines.install(update / "n1", "--restore", uploaded, check=False)
 
