@@ -21,7 +21,7 @@ from holdfast.table import Entry, Machine
 from holdfast.table.levels import STORED_RECORDS_LEVEL
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Generator, Iterable
 
     from holdfast.table.operations import Origin
     from holdfast.table.outcomes import Outcome
@@ -141,6 +141,17 @@ class LockTableReplica:
             self._machine.event_log.keep_unarchived()
         yield from self._machine.apply_in_steps(entry, outcomes)
         self._mark_readable()
+
+    def replay_privately(
+        self, machine: Machine, entries: Iterable[Entry]
+    ) -> Generator[None, None, None]:
+        """Apply entries to a lock table that nobody reads yet, discarding their outcomes, and yield after each slice."""
+        _prepare_for_store(machine)
+        for entry in entries:
+            if entry.level >= STORED_RECORDS_LEVEL:
+                machine.event_log.keep_unarchived()
+            yield from islice(machine.apply_in_steps(entry, []), 0, None, self._steps_per_turn)
+            yield
 
     def replace_table(self, machine: Machine) -> None:
         """Replace the lock table with a later state, dropping any partly applied entry, which that state includes."""

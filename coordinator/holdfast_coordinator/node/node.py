@@ -510,7 +510,7 @@ class Node:
             self.engine.report_damage(str(damage))
 
     def suspend(self, reason: str) -> None:
-        """Stop serving until `load_snapshot` has replaced the damaged state."""
+        """Stop serving until `load_snapshot` or `rebuild` has replaced the damaged state."""
         del reason  # the engine logs and reports it
         self._table.suspend()
         # The failed read may be in progress, within an entry or a response.
@@ -559,10 +559,34 @@ class Node:
         Callers whose operations the snapshot covers get an unknown outcome, because this node never applied them. A
         retry with the same request id returns the real outcome.
         """
+        machine = yield from self._restore_table(payload, f"the snapshot of entry {index}")
+        self._store.switch(machine, attachments)
+        unknown_outcomes = self._take_over(machine)
+        log.info("state_taken_over", index=index, term=term, unknown_outcomes=unknown_outcomes)
+
+    def rebuild(
+        self, payload: bytes | None, attachments: Path | None, entries: Sequence[bytes]
+    ) -> Generator[None, None, None]:
+        """Rebuild the suspended lock table, in steps, from this node's own snapshot and the entries that it had applied since."""
+        machine = Machine(self._limits)
+        if payload is not None:
+            machine = yield from self._restore_table(payload, "this node's snapshot")
+        self._store.switch(machine, attachments)
+        try:
+            yield from self._table.replay_privately(machine, map(decode_entry, entries))
+        except StoreDamaged as damage:
+            self._store.close()
+            raise AttachmentsDamaged.because(damage) from damage
+        self._take_over(machine)
+
+    def _restore_table(self, payload: bytes, source: str) -> Generator[None, None, Machine]:
         machine = yield from Machine.restore_in_steps(payload, self._limits)
         if (why_not := self._levels.supported.explain_unsupported(machine.level)) is not None:
-            raise EngineFailure(f"the snapshot of entry {index} {why_not}")
-        self._store.switch(machine, attachments)
+            raise EngineFailure(f"{source} {why_not}")
+        return machine
+
+    def _take_over(self, machine: Machine) -> int:
+        """Serve from another lock table, and return the number of callers whose outcomes are unknown as a result."""
         self._table.replace_table(machine)
         boot = self.engine.boot_number
         skipped, orphans = self._submissions.reconcile_with_snapshot(
@@ -579,9 +603,9 @@ class Node:
             self._orphans.release_undelivered_grant(submission)
         for orphan in orphans:
             self._orphans.release_or_withdraw(orphan)
-        log.info("state_taken_over", index=index, term=term, unknown_outcomes=len(skipped))
         for callback in self._apply_callbacks.values():
             callback()
+        return len(skipped)
 
     def on_message(self, peer: str, payload: bytes) -> None:
         """Handle a peer's version report or forwarded operations.

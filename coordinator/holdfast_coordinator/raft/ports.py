@@ -6,7 +6,7 @@ only when continuing would be unsafe; the engine then stops permanently.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Mapping
+from collections.abc import Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
@@ -194,7 +194,18 @@ class RepairableHost(Protocol):
     """A host that survives damage to its snapshot (snapshot/repair.py). With any other host, damage stops the engine."""
 
     def suspend(self, reason: str) -> None:
-        """Stop serving, and discard the state. No entry is applied or proposed until `load_snapshot` has finished."""
+        """Stop serving, and discard the state. No entry is applied or proposed until the state is loaded or rebuilt."""
+
+    def rebuild(
+        self, payload: bytes | None, attachments: Path | None, entries: Sequence[bytes]
+    ) -> Generator[None, None, None]:
+        """Rebuild the discarded state in steps, from a snapshot (None for an empty state) and the entries applied after it.
+
+        The entries have no effect outside the state. Only the last step ends the suspension, so nobody sees an earlier state.
+
+        Raises:
+            SnapshotError: The attachments cannot be read. The host stays suspended.
+        """
 
     def can_repair_from(self, peer: str) -> bool:
         """Return whether a connected peer's version understands a request for a repair."""

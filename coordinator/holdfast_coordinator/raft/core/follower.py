@@ -66,7 +66,7 @@ class Follower:
         self._append_stamp = append.stamp
         self._leader_commit = append.term, peer, append.commit_index
         message: dict[str, Any] = {"type": "append_entries", "term": append.term}
-        if _is_log_full(replica.damage) or replica.config.node in replica.paused:
+        if _is_log_full(replica.damage, append) or replica.config.node in replica.paused:
             # A rejection would make the leader send its whole backlog again.
             replica.port.deliver(peer, message | {"commit_index": commit_index})
             replica.count_dropped_message("append to a node with a full log")
@@ -152,5 +152,8 @@ class Follower:
         )
 
 
-def _is_log_full(damage: Damage | None) -> bool:
-    return damage is not None and (damage.is_disk_full or damage.skipped_bytes > SKIPPED_BYTES_MAX)
+def _is_log_full(damage: Damage | None, append: Append) -> bool:
+    """Return whether a damaged node takes no more entries. It always helps to commit those that its repair must include."""
+    if damage is None or append.commit_index < damage.index_min:
+        return False
+    return damage.is_disk_full or damage.skipped_bytes > SKIPPED_BYTES_MAX

@@ -18,7 +18,7 @@ The kernel's components share one `Replica`:
     proposal_pause       the leader's pause between long syncs
     follower             the follower's side: appends and acknowledgements
     install_snapshot     replacing the local log with a leader's snapshot
-    repair               replacing a damaged snapshot with the leader's
+    repair               replacing a damaged snapshot with the leader's, or resuming from the node's own files
     apply                passing committed entries to the host
     admission            replaced data directories
     reconfiguration      adding, promoting and removing members
@@ -26,6 +26,7 @@ The kernel's components share one `Replica`:
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from holdfast_coordinator.raft.core import message_filter, messages, pysyncobj_adapter, sync_history
@@ -42,11 +43,8 @@ from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure, 
 from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_coordinator.raft.ports import RepairableHost, TimingStatus
-from holdfast_coordinator.raft.snapshot.install_snapshot import (
-    SnapshotInstaller,
-    begin_restore,
-    read_members,
-)
+from holdfast_coordinator.raft.snapshot import members_file
+from holdfast_coordinator.raft.snapshot.install_snapshot import SnapshotInstaller, begin_restore
 from holdfast_coordinator.raft.snapshot.repair import StoreRepair
 from holdfast_coordinator.raft.snapshot.snapshots import file_name
 from holdfast_coordinator.raft.storage import recovery
@@ -105,7 +103,7 @@ class Kernel:
         )
         self._replication = Replication(replica, self._admission, self._transfer, snapshots)
         self._follower = Follower(replica, self._election, self._admission, self._membership)
-        self._repair = StoreRepair(replica, self._transfer, snapshots)
+        self._repair = StoreRepair(replica, self._transfer, self._membership, snapshots)
         self._installer = SnapshotInstaller(
             replica, self._election, self._membership, self._repair, snapshots
         )
@@ -158,8 +156,9 @@ class Kernel:
             if not isinstance(host, RepairableHost):
                 raise
             store.remove_temporary_files()
-            members = None if damaged.payload is None else read_members(damaged.payload)
-            return journal[0][1], members, damaged
+            payload = damaged.payload or members_file.decode(store.read_members_file(), journal)
+            members = None if payload is None else members_file.read_members(payload)
+            return journal[0][1], members, replace(damaged, payload=payload)
         return restored.info.index, members, None
 
     def _open_raft(self) -> pysyncobj_adapter.Raft:
@@ -288,6 +287,11 @@ class Kernel:
         """What is damaged, while this node waits for a peer's snapshot; otherwise None."""
         damage = self._replica.damage
         return None if damage is None else damage.reason
+
+    @property
+    def repair(self) -> StoreRepair:
+        """The component through which the scrub resumes a damaged node whose files are intact after all."""
+        return self._repair
 
     @property
     def is_store_removed(self) -> bool:
@@ -426,9 +430,9 @@ class Kernel:
             case messages.SnapshotOffer() | messages.SnapshotChunk():
                 self._installer.on_snapshot_message(peer, message)
             case messages.SnapshotResponse():
-                self._run_sender(self._replication.on_snapshot_response, peer, message)
+                self._replication.on_snapshot_response(peer, message)
             case messages.RepairRequest():
-                self._run_sender(self._replication.on_repair_request, peer, message)
+                self._replication.on_repair_request(peer, message)
         self._notify_host_of_leader_change()
         return True
 
@@ -623,19 +627,12 @@ class Kernel:
             case "response_vote":
                 self._replica.send(peer, messages.Vote(message["term"]))
             case "append_entries" if "serialized" in message:
-                self._run_sender(self._replication.offer_snapshot, peer)
+                self._replication.offer_snapshot(peer)
             case _:
                 # Pickled chunks and forwarded commands (D15, D34).
                 self._replica.count_dropped_message("outgoing")
 
     # Helpers.
-
-    def _run_sender(self, step: Callable[..., None], *arguments: object) -> None:
-        """Run a step of sending this node's snapshot, which may find it damaged."""
-        try:
-            step(*arguments)
-        except AttachmentsDamaged as error:
-            self.report_damage(str(error))
 
     def _write_and_measure(self, write: Callable[[], None]) -> None:
         """Call a journal method that may sync, and adapt the node's timing if the disk is or was slow."""

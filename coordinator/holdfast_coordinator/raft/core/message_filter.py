@@ -30,6 +30,11 @@ def last_index(log: Log) -> int:
     return log[-1][1]
 
 
+def has_entry(log: Log, index: int, term: int) -> bool:
+    """Return whether the log contains the entry with this index and term."""
+    return log[0][1] <= index <= last_index(log) and term_at(log, index) == term
+
+
 def term_at(log: Log, index: int) -> int:
     """Return the term of the entry at `index`, which must be in the log."""
     return log[index - log[0][1]][2]

@@ -354,12 +354,14 @@ class Membership:
         members = self._resolve_addresses(configuration)
         if members != self.members:
             self.members = members
-        contacts: dict[str, Member] = {}
+        # A node that has lost the membership talks to every node that it knows of, and learns the rest from their notices.
+        is_lost = replica.damage is not None and not replica.damage.knows_members
+        contacts = dict(self._configured_addresses) if is_lost else {}
         for each in (*self._history, self._newest_local_or_peer_configuration):
             contacts |= {member.name: member for member in self._resolve_addresses(each)}
         if self._registry is not None:
             self._registry.voters = configuration.voters
-            self._registry.members = frozenset(contacts)
+            self._registry.members = frozenset(contacts).union(self._registry.known if is_lost else ())
         contacts.pop(node, None)
         if contacts != self.contacts:
             self.contacts = contacts

@@ -155,6 +155,13 @@ def split_manifest(payload: bytes) -> tuple[Manifest, bytes]:
     return manifest, payload[offset:]
 
 
+def empty_files(payload: bytes, files: frozenset[AttachedFile]) -> bytes:
+    """Return a payload whose manifest lists `files` as empty."""
+    (manifest, rest), digest = split_manifest(payload), hashlib.sha256().digest()
+    listed = (AttachedFile(each.path, 0, digest) if each in files else each for each in manifest)
+    return prepend_manifest(tuple(listed), rest)
+
+
 # --- directories ----------------------------------------------------------------------------------------------------------
 
 

@@ -318,7 +318,7 @@ class Compactor:
         try:
             async with asyncio.timeout(SNAPSHOT_TIMEOUT_SECONDS):
                 # The thread only waits. Starting the subprocess from it does not copy this process's memory.
-                info = await asyncio.to_thread(self._run_subprocess, job)
+                info, payload = await asyncio.to_thread(self._build_and_read_snapshot, job)
         except (SnapshotError, TimeoutError) as error:
             if self._process is not None:
                 self._process.kill()
@@ -335,7 +335,7 @@ class Compactor:
             return None
         try:
             # From here on, a disk error stops the node.
-            self._store.commit_temporary(job.output, info)
+            self._store.commit_temporary(job.output, info, payload)
         except SnapshotFileError as error:
             self._clean_up_failed_snapshot(job, error)
             return None
@@ -368,7 +368,8 @@ class Compactor:
             self.stats.superseded += 1
             return  # the leader's snapshot replaced the files that the subprocess was reading
         if isinstance(error, AttachmentsDamaged):
-            self._kernel.report_damage(str(error))
+            if not self._has_mended_base():
+                self._kernel.report_damage(str(error))
             return
         self.stats.failed += 1
         self._failure = str(error) or "timed out"
@@ -380,6 +381,17 @@ class Compactor:
             self._failure,
         )
         self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)
+
+    def _has_mended_base(self) -> bool:
+        """Rewrite the previous snapshot's file if it is damaged, and return whether another attempt may therefore succeed."""
+        try:
+            if (reason := self._store.find_file_damage()) is None:
+                return False
+            self._store.rewrite_newest(reason)
+            return self._store.find_file_damage() is None
+        except (OSError, SnapshotError) as error:
+            log.warning("scrub_failed", extra={"reason": str(error)})
+            return False
 
     def _build_job(self, step: Step) -> SnapshotJob:
         base, bytes_max = self._last_snapshot_index(), int(steps.STEP_FACTOR * self._due_bytes)
@@ -397,6 +409,10 @@ class Compactor:
             parameters={**self._config.parameters, STEP_PARAMETER: bounds},
             version=JOB_VERSION,
         )
+
+    def _build_and_read_snapshot(self, job: SnapshotJob) -> tuple[SnapshotInfo, bytes]:
+        info = self._run_subprocess(job)
+        return info, self._store.read_payload(job.output, info)
 
     def _run_subprocess(self, job: SnapshotJob) -> SnapshotInfo:
         """Run the snapshot subprocess and block until it finishes, raising `SnapshotError` on failure."""

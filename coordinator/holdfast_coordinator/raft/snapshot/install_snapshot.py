@@ -56,11 +56,6 @@ def begin_restore(
     return members, _restore_in_steps(host, info, state, directory if manifest else None)
 
 
-def read_members(payload: bytes) -> Configuration | None:
-    """Return the membership that a snapshot stores, if any."""
-    return configuration.split_snapshot_payload(attachments.split_manifest(payload)[1])[0]
-
-
 def announce_attachments(host: Host, store: SnapshotStore) -> None:
     """Tell the host where the attachments of the newest snapshot are, if it has any."""
     if store.newest is not None and store.attached_bytes and isinstance(host, AttachmentHost):
@@ -91,6 +86,7 @@ class PendingInstallation:
     """
 
     snapshot: SnapshotWriter
+    payload: bytes
     members: Configuration | None
     """The cluster membership stored in the snapshot, if any."""
     steps: Generator[None, None, None]
@@ -186,14 +182,11 @@ class SnapshotInstaller:
         """
         self._abandon_installation()
         assert self._store is not None  # noqa: S101 - a receiver has a store
-        members, steps = begin_restore(
-            self._replica.host,
-            snapshot.info,
-            self._store.read_payload(snapshot),
-            self._store.attachments_path(snapshot.name),
-        )
+        payload = self._store.read_payload(snapshot.name, snapshot.info)
+        directory = self._store.attachments_path(snapshot.name)
+        members, steps = begin_restore(self._replica.host, snapshot.info, payload, directory)
         term = self._replica.raft.term if term is None else term
-        self.installation = PendingInstallation(snapshot, members, steps, peer, term, stamp)
+        self.installation = PendingInstallation(snapshot, payload, members, steps, peer, term, stamp)
 
     def load_next_part(self) -> None:
         """Load the next part of the received snapshot, and install and acknowledge it once fully loaded."""
@@ -246,7 +239,9 @@ class SnapshotInstaller:
         replica, store, snapshot = self._replica, self._store, installation.snapshot
         info = snapshot.info
         assert store is not None  # noqa: S101 - a receiver has a store
-        store.commit_temporary(snapshot.name, info)
+        store.commit_temporary(snapshot.name, info, installation.payload)
+        if replica.damage is not None:
+            self._repair.finish(installation.peer, info.index)
         if replica.log_matches_up_to(info.index, info.term):
             # Later entries may have been acknowledged, and be needed for a quorum.
             replica.raft.advance_to_snapshot(info.index)
@@ -255,8 +250,6 @@ class SnapshotInstaller:
             recovery.reset_log_to_snapshot(replica.journal, info)
             replica.raft.advance_to_snapshot(info.index)
             self._membership.on_snapshot_installed(installation.members)
-        if replica.damage is not None:
-            self._repair.finish(installation.peer, info.index)
         announce_attachments(replica.host, store)
         store.remove_older_snapshots()
         replica.bytes_since_snapshot = 0

@@ -1,4 +1,4 @@
-"""Repair of a node whose snapshot or attachments are damaged, from the leader's snapshot.
+"""Repair of a node whose snapshot or attachments are damaged, from the leader's snapshot or from its own files.
 
 The journal and the vote are intact, so the node stays a full member of the quorum ("Protocol-Aware Recovery for
 Consensus-Based Storage", FAST 2018). Only its state machine is suspended:
@@ -11,35 +11,47 @@ Consensus-Based Storage", FAST 2018). Only its state machine is suspended:
 A damaged node stands for election only long after the others could have. It may have to, because a healthy node with a
 shorter log cannot get its vote; as the leader, it replicates its log and then hands over.
 
+The fault may pass, and may have struck every node. So meanwhile the scrub verifies the node's own files again and again. If they are
+intact, or if the journal still begins at the first entry, the host rebuilds the state that it had, and needs no peer.
+
 Damage is not recorded on disk. After a restart the node finds it again, and until then checksums guard every read.
 """
 
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
-from holdfast_coordinator.raft.core.messages import RepairRequest
+from holdfast_coordinator.raft.core import message_filter
+from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION, RepairRequest
 from holdfast_coordinator.raft.core.replica import Damage
 from holdfast_coordinator.raft.errors import SnapshotError
+from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.ports import RepairableHost
+from holdfast_coordinator.raft.snapshot import attachments, snapshots
 
 if TYPE_CHECKING:
+    from collections.abc import Generator
+
+    from holdfast_coordinator.raft.membership.reconfiguration import Membership
     from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
     from holdfast_coordinator.raft.core.replica import Replica
-    from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
+    from holdfast_coordinator.raft.snapshot.snapshots import SnapshotHeader, SnapshotInfo, SnapshotStore
 
 log = logging.getLogger("holdfast_coordinator.raft.repair")
 
 WAITING_AFTER_SECONDS: Final = 10.0
 """The time without a message of a snapshot transfer after which a damaged node reports that it is waiting."""
 
+RECHECK_SECONDS: Final = 3.0
+"""The time from the damage to the first verification of the node's own files, and the least pause between two."""
+
 REMINDER_SECONDS: Final = 60.0
 """The interval at which a waiting node repeats that in its log."""
 
 WAITING_FOR_COPY: Final = (
-    "no healthy copy is reachable; start or reconnect the other nodes, and keep this node and its data directory, "
-    "because it still votes. Only if no healthy node is left, restore the cluster from a backup"
+    "no healthy copy is reachable. Check this node's disk, and start or reconnect the other nodes: the node resumes by "
+    "itself once its own files or a peer's are intact. Keep it running with its data directory, whose journal the cluster needs"
 )
 
 
@@ -47,11 +59,13 @@ class StoreRepair:
     """The component that suspends a damaged node's state machine and asks the leader for a snapshot."""
 
     def __init__(
-        self, replica: Replica, transfer: LeadershipTransfer, store: SnapshotStore | None
+        self, replica: Replica, transfer: LeadershipTransfer, membership: Membership, store: SnapshotStore | None
     ) -> None:
         self._replica = replica
         self._transfer = transfer
+        self._membership = membership
         self._store = store
+        self._recheck_at = 0.0
         self._began_at = self._progress_at = self._remind_at = self._request_at = 0.0
         self._asked: set[str] = set()
 
@@ -89,6 +103,7 @@ class StoreRepair:
         applied = replica.raft.last_applied
         replica.damage = Damage(reason, max(applied, after_index) + 1, applied, knows_members)
         self._began_at = self._progress_at = self._remind_at = replica.clock()
+        self.postpone_recheck()
         replica.damage.is_voluntary = is_voluntary
         if not is_voluntary:
             log.error("store_damaged", extra={"reason": reason})
@@ -119,7 +134,7 @@ class StoreRepair:
         self._asked.discard(peer)
 
     def finish(self, peer: str, index: int) -> None:
-        """End the repair, because the host has loaded the snapshot of entry `index` from `peer`."""
+        """End the repair, because the host has the state of entry `index` from `peer`, which may be this node."""
         replica = self._replica
         damage, replica.damage = replica.damage, None
         for name in sorted(self._asked):
@@ -130,3 +145,51 @@ class StoreRepair:
         replica.stats.repairs += 1
         seconds = round(replica.clock() - self._began_at, 3)
         log.info("store_repaired", extra={"peer": peer, "index": index, "seconds": seconds})
+
+    # Resuming from the node's own files.
+
+    @property
+    def damage_to_recheck(self) -> Damage | None:
+        """The current damage if a verification of the node's own files is due, and otherwise None."""
+        damage = self._replica.damage
+        is_due = damage and not damage.is_voluntary and self._replica.clock() >= self._recheck_at
+        return damage if is_due else None
+
+    def postpone_recheck(self, seconds: float = 0.0) -> None:
+        """Pause the verification of the node's own files for `seconds`, or for `RECHECK_SECONDS` if that is longer."""
+        self._recheck_at = self._replica.clock() + max(seconds, RECHECK_SECONDS)
+
+    def can_resume_from(self, info: SnapshotInfo | None) -> bool:
+        """Return whether the journal continues a snapshot. Without one it must be complete, and no peer may be helping."""
+        journal = self._replica.journal
+        if info is None:
+            return journal[0][1] == 1 and self.is_waiting
+        return message_filter.has_entry(journal, info.index, info.term)
+
+    def resume(self, snapshot: tuple[SnapshotHeader, bytes] | None) -> Generator[None, None, None]:
+        """Rebuild the host's state in steps from a verified snapshot, or from none, and end the repair.
+
+        The caller must not take another step once a peer's snapshot has ended this repair.
+
+        Raises:
+            SnapshotError: The snapshot cannot be used after all.
+        """
+        replica, store = self._replica, cast("SnapshotStore", self._store)
+        index, members, state, directory = 0, None, None, None
+        if snapshot is not None:
+            manifest, payload = attachments.split_manifest(snapshot[1])
+            index, (members, state) = snapshot[0].info.index, split_snapshot_payload(payload)
+            directory = store.attachments_path(snapshots.file_name(index)) if manifest else None
+            store.set_newest(*snapshot)
+        journal, applied = replica.journal, replica.raft.last_applied
+        commands = [command for command, at, _ in journal[:] if index < at <= applied]
+        entries = [each[1:] for each in commands if each[:1] == ENTRY_APPLICATION]
+        yield from cast("RepairableHost", replica.host).rebuild(state, directory, entries)
+        if snapshot is None:
+            store.forget_newest()
+        knew_members = cast("Damage", replica.damage).knows_members
+        replica.raft.advance_to_snapshot(index)
+        replica.bytes_since_snapshot = sum(map(len, commands))
+        self.finish(replica.config.node, replica.raft.last_applied)
+        if not knew_members:
+            self._membership.load_from_log(members, journal[:])

@@ -3,9 +3,10 @@
 Without it, damage in data that nobody reads would be found only when another node needs a copy, or at the next start. Large files
 are read in a thread, and all come from the disk rather than the page cache.
 
-* The newest snapshot and its attachments are compared with their SHA-256. Damage starts a repair from a peer (repair.py). A pass
-  follows each file into later snapshots, which share it; a file written during a pass has just been hashed, and is skipped.
-* The journal, the vote and the other small files are compared with what the node has written. It still has their contents in
+* The newest snapshot's attachments are compared with their SHA-256. Damage starts a repair (repair.py). A pass follows each file
+  into later snapshots, which share it; a file written during a pass has just been hashed, and is skipped.
+* During a repair they are verified again and again at full speed, and the node resumes if they are intact.
+* The snapshot file, the journal and the small files are compared with what the node has written. It still has their contents in
   memory, so it rewrites a damaged one by itself. This part also runs during a repair, and after each failed snapshot, because
   snapshots read the journal from the disk.
 """
@@ -16,12 +17,14 @@ import asyncio
 import hashlib
 import logging
 import os
+from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from crc32c import crc32c
 
-from holdfast_coordinator.raft.errors import SnapshotFileError
+from holdfast_coordinator.raft.errors import SnapshotError, SnapshotFileError
 from holdfast_coordinator.raft.ports import RepairableHost
 from holdfast_coordinator.raft.snapshot import attachments, snapshots
 
@@ -30,6 +33,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from holdfast_coordinator.raft.core.kernel import Kernel
+    from holdfast_coordinator.raft.core.replica import Damage
     from holdfast_coordinator.raft.storage.disk import RewritableFile
     from holdfast_coordinator.raft.storage.journal import Journal, WrittenSegment
 
@@ -108,13 +112,22 @@ class Scrubber:
         self._is_store_verified = self._has_rewritable_failed = False
         """A pass counts once the store is verified and the last scrub of the rewritable files has succeeded."""
         self._retry_at = float("-inf")
+        self._last_damaged: attachments.AttachedFile | None = None
+        """The file at which the last verification during a repair ended. The next one begins there, and so is short."""
         self._task: asyncio.Task[None] | None = None
 
     def start_if_due(self) -> None:
         """Start a pass if one is due; called about once a second."""
-        if self._task is None and (self._is_store_due() or self._is_rewritable_due()):
-            self._task = asyncio.get_running_loop().create_task(self._run_pass(), name="scrub")
-            self._task.add_done_callback(self._on_task_done)
+        if self._task is not None:
+            return
+        if self._is_store_due() or self._is_rewritable_due():
+            work = self._run_pass()
+        elif (damage := self._kernel.repair.damage_to_recheck) is not None:
+            work = self._recheck_own_files(damage)
+        else:
+            return
+        self._task = asyncio.get_running_loop().create_task(work, name="scrub")
+        self._task.add_done_callback(self._on_task_done)
 
     async def stop(self) -> None:
         """End the pass in progress."""
@@ -155,7 +168,7 @@ class Scrubber:
             self.stats.finished_at = self._clock()
             self.stats.passes += 1
 
-    def _log_failure(self, error: OSError) -> float:
+    def _log_failure(self, error: Exception) -> float:
         """Log an error that is not damage, such as a lack of descriptors or space, and return the time of the retry."""
         log.warning("scrub_failed", extra={"reason": str(error)})
         return self._clock() + FIRST_PASS_SECONDS
@@ -166,19 +179,22 @@ class Scrubber:
         """Verify the snapshot and its attachments at `pace` bytes a second; return False if a repair has interrupted that."""
         store, kernel = self._store, self._kernel
         manifest, suspicions, repairs = store.manifest, store.suspicions, kernel.stats.repairs
-        await self._verify_snapshot_file()
+        await self._scrub_snapshot_file()
+        damaged = set()
         for file in manifest:
             await self._scrub_rewritable_if_due(pace)  # a large store takes hours
             reason = await self._find_damage(file, pace)
             if kernel.damage is not None or kernel.stats.repairs != repairs:
                 return False
             if reason is not None:
+                damaged.add(file)
                 self._report_attachment(file.path, reason)
         if kernel.damage is None:
             store.verified_suspicions = suspicions
+            store.damaged_history = frozenset(each for each in damaged if each.is_expendable)
         return kernel.damage is None
 
-    async def _verify_snapshot_file(self) -> None:
+    async def _scrub_snapshot_file(self) -> None:
         if (info := self._store.newest) is None:
             return
         path = self._store.path(info.index)
@@ -190,7 +206,7 @@ class Scrubber:
             if isinstance(error, OSError) and error.errno in attachments.ERRNOS_WITHOUT_DAMAGE:
                 raise
             self.stats.damaged_files += 1
-            self._kernel.report_damage(f"{path}: {error}")
+            self._store.rewrite_newest(error)
 
     async def _find_damage(self, file: attachments.AttachedFile, pace: float) -> str | None:
         """Return what is wrong with a file, or None if it is intact or no longer needed."""
@@ -222,6 +238,48 @@ class Scrubber:
             host.on_attachment_damaged(path, reason)
         else:
             self._kernel.report_damage(reason)
+
+    # The node's own files, during a repair.
+
+    async def _recheck_own_files(self, damage: Damage) -> None:
+        """Resume from the newest intact snapshot that the journal continues, or from the journal alone, if either is possible."""
+        repair, began_at, snapshot = self._kernel.repair, self._clock(), None
+        try:
+            await self._scrub_snapshot_file()
+            for index in self._store.snapshot_indices():
+                snapshot = snapshot or await self._load_if_intact(index, damage)
+            if repair.can_resume_from(None if snapshot is None else snapshot[0].info):
+                with closing(repair.resume(snapshot)) as steps:
+                    while repair.damage_to_recheck is damage:
+                        next(steps, None)
+                        await asyncio.sleep(0)
+        except (OSError, SnapshotError) as error:
+            self._log_failure(error)
+        repair.postpone_recheck(min(self._clock() - began_at, FIRST_PASS_SECONDS))
+
+    async def _load_if_intact(
+        self, index: int, damage: Damage
+    ) -> tuple[snapshots.SnapshotHeader, bytes] | None:
+        """Return a snapshot's header and payload if every byte of its state is intact, unless the repair ends first."""
+        store, repair = self._store, self._kernel.repair
+        directory = store.attachments_path(snapshots.file_name(index))
+        try:
+            await asyncio.to_thread(_verify_snapshot_on_disk, store.path(index))
+            header, payload = await asyncio.to_thread(
+                partial(store.load, index, checks_attachments=False)
+            )
+            vital = [each for each in snapshots.list_attachments(payload) if not each.is_expendable]
+            for file in sorted(vital, key=lambda each: each != self._last_damaged):
+                self._last_damaged, digest = file, hashlib.sha256()
+                for offset in range(0, file.size + 1, PIECE_BYTES):
+                    digest.update(await asyncio.to_thread(_read_from_disk, directory / file.path, offset))
+                if digest.digest() != file.digest or repair.damage_to_recheck is not damage:
+                    return None
+        except (SnapshotFileError, OSError) as error:
+            if isinstance(error, OSError) and error.errno in attachments.ERRNOS_WITHOUT_DAMAGE:
+                raise
+            return None  # the damage that the node has logged is still there
+        return header, payload
 
     # The files that can be rewritten from memory.
 

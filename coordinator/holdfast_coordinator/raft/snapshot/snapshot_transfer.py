@@ -14,7 +14,8 @@ The messages:
   follows another one copies only the difference, and a join ends even if the leader cannot keep its journal for the first copy.
 * The leader keeps the files of a replaced snapshot open only while the peer makes progress.
 * Nothing is replaced until the whole snapshot has arrived with the offered length and SHA-256.
-* After a refusal the leader verifies its own files, and offers that peer only a later snapshot.
+* After a refusal the leader verifies its own files, and prefers a later snapshot, whose history is salvaged. That one may need
+  the peer's vote, so after a while the leader offers the same state again, without the damaged files of its history.
 * At most `WINDOW_CHUNKS` chunks are in flight to a peer, and a peer receives one snapshot at a time.
 
 The caller checks terms and passes in only the current leader's messages. install_snapshot.py installs the result.
@@ -32,7 +33,7 @@ from holdfast_coordinator.raft.core.messages import (
     SnapshotOffer,
     SnapshotResponse,
 )
-from holdfast_coordinator.raft.errors import AttachmentsDamaged, NoRoomError, SnapshotError
+from holdfast_coordinator.raft.errors import NoRoomError, SnapshotError
 from holdfast_coordinator.raft.snapshot import snapshots
 from holdfast_coordinator.raft.snapshot.received_parts import ReceivedParts
 from holdfast_coordinator.raft.snapshot.transfer_log import TransferLog
@@ -47,6 +48,9 @@ log = logging.getLogger("holdfast_coordinator.raft.transfer")
 
 REFUSAL_PAUSE_SECONDS_MAX = 300.0
 """The limit of the pause after a refused transfer, which starts at a second and doubles with each further refusal."""
+
+LATER_SNAPSHOT_SECONDS = 5.0
+"""How long after that pause the leader waits for a later snapshot than the refused one."""
 
 STALL_SECONDS_MAX = 60.0
 """The time without progress after which the leader releases a snapshot that it has replaced, and offers the newest one."""
@@ -103,11 +107,7 @@ class SnapshotSender:
     def next_offer(
         self, peer: str, *, term: int, index_min: int, now: float, new_stamp: Callable[[], int]
     ) -> SnapshotOffer | None:
-        """Return the offer of a snapshot of entry `index_min` or later, or None if there is none or it is too early.
-
-        Raises:
-            AttachmentsDamaged: As `on_refusal` does.
-        """
+        """Return the offer of a snapshot of entry `index_min` or later, or None if there is none or it is too early."""
         transfer = self.transfers.get(peer)
         if transfer is not None and transfer.reader.info.index < index_min:
             self.cancel(peer, "the peer needs a later snapshot")
@@ -118,16 +118,17 @@ class SnapshotSender:
             if (refusal := self._refusals.get(peer)) is not None:
                 if self.store.is_suspect or now < refusal.retry_at:
                     return None
-                index_min = max(index_min, refusal.index + 1)
+                if now < refusal.retry_at + LATER_SNAPSHOT_SECONDS:
+                    index_min = max(index_min, refusal.index + 1)
             if newest is None or newest.index < index_min:
                 self.wanted_index = max(self.wanted_index, index_min)
                 return None
             try:
-                reader = self.store.open_reader(newest)
+                reader = self.store.open_reader(newest, skips_damage=refusal is not None)
             except SnapshotError as error:
                 self._pause_offers(peer, newest.index, now, str(error))
                 return None
-            transfer_log = TransferLog("out", peer, newest, now, reason)
+            transfer_log = TransferLog("out", peer, reader.info, now, reason)
             transfer = self.transfers[peer] = _PeerTransfer(reader, transfer_log, now)
         if now < transfer.offered_at + self.offer_every_s:
             return None
@@ -173,11 +174,7 @@ class SnapshotSender:
     def on_refusal(
         self, peer: str, index: int, now: float, reason: str = "the peer found a wrong checksum"
     ) -> None:
-        """End a transfer whose data was wrong, and have this node's files verified before the next one.
-
-        Raises:
-            AttachmentsDamaged: The snapshot has no attachments, so it was verified now, and is corrupt.
-        """
+        """End a transfer whose data was wrong, and have this node's files verified before the next one."""
         transfer = self.transfers.get(peer)
         if transfer is None or transfer.reader.info.index != index:
             return
@@ -190,13 +187,8 @@ class SnapshotSender:
         self._refusals[peer] = _Refusal(index, pause, now + pause)
         fields = {"peer": peer, "index": index, "reason": reason, "pause_seconds": pause}
         log.error("snapshot_transfer_refused", extra=fields)
-        if store.manifest:
+        if store.manifest:  # the payload was sent from memory
             store.suspect()
-        elif store.newest is not None:
-            try:
-                store.load(store.newest.index)
-            except snapshots.SnapshotFileError as error:
-                raise AttachmentsDamaged(f"{store.path(store.newest.index)}: {error}") from error
 
     def finish_if_caught_up(self, peer: str, index: int) -> bool:
         """End a peer's snapshot transfer if its acknowledged log index has reached the snapshot.
@@ -221,8 +213,9 @@ class SnapshotSender:
 
     def cancel_stalled_transfers(self, now: float) -> None:
         """Cancel each transfer of a replaced snapshot that makes no progress, which frees the space of its removed files."""
+        newest = self.store.newest
         for peer, transfer in list(self.transfers.items()):
-            is_replaced = transfer.reader.info != self.store.newest
+            is_replaced = newest is None or transfer.reader.info.index != newest.index
             if is_replaced and now >= transfer.advanced_at + STALL_SECONDS_MAX:
                 self.cancel(peer, "the peer makes no progress; its log may say why")
 

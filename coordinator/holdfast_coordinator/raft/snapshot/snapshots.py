@@ -5,6 +5,7 @@
 * Only the node renames files. A snapshot subprocess that outlives its node leaves only a temporary file (D1 and D32 in
   docs/internals/engine.md).
 * A file that does not match its header raises `SnapshotFileError`; storage/recovery.py decides what follows.
+* A running node keeps the newest file's contents in memory, and so can write the file again if it is damaged.
 
 The file format:
 
@@ -19,9 +20,10 @@ is renamed before the file, so the file's rename commits both.
 from __future__ import annotations
 
 import hashlib
+import logging
 import re
 import struct
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Protocol
 
@@ -29,7 +31,8 @@ from crc32c import crc32c
 
 from holdfast_coordinator.raft.errors import SnapshotError
 from holdfast_coordinator.raft.errors import SnapshotFileError as SnapshotFileError
-from holdfast_coordinator.raft.snapshot import attachments
+from holdfast_coordinator.raft.snapshot import attachments, members_file
+from holdfast_coordinator.raft.storage import disk
 from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX, Directory, File
 
 if TYPE_CHECKING:
@@ -37,6 +40,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from holdfast_coordinator.raft.snapshot.attachments import Manifest
+
+log = logging.getLogger("holdfast_coordinator.raft.scrub")
 
 FORMAT_VERSION = 1
 FORMAT_VERSION_WITH_ATTACHMENTS = 2
@@ -77,8 +82,7 @@ class SnapshotInfo:
 
 def compute_snapshot_info(index: int, term: int, payload: bytes) -> SnapshotInfo:
     """Compute the `SnapshotInfo` of a snapshot payload."""
-    manifest, _ = attachments.read_manifest(lambda at, length: payload[at : at + length])
-    length = len(payload) + attachments.total_size(manifest)
+    length = len(payload) + attachments.total_size(list_attachments(payload))
     return SnapshotInfo(index, term, length, hashlib.sha256(payload).digest())
 
 
@@ -247,6 +251,19 @@ def _read_payload(file: ReadableFile, info: SnapshotInfo) -> bytes:
     return file.read(HEADER_BYTES, _read_payload_length(file, info))
 
 
+def _read_verified_payload(file: ReadableFile, info: SnapshotInfo) -> bytes:
+    """Read a payload and hash those very bytes, because a failing disk may answer two reads differently."""
+    payload = _read_payload(file, info)
+    if hashlib.sha256(payload).digest() != info.digest:
+        raise SnapshotFileError("the snapshot is corrupt: its payload does not match its SHA-256")
+    return payload
+
+
+def list_attachments(payload: bytes) -> Manifest:
+    """Return the manifest of a snapshot's payload, or raise `SnapshotFileError`."""
+    return attachments.read_manifest(lambda at, length: payload[at : at + length])[0]
+
+
 def _read_manifest(file: ReadableFile) -> Manifest:
     return attachments.read_manifest(lambda at, length: file.read(HEADER_BYTES + at, length))[0]
 
@@ -382,22 +399,23 @@ class SnapshotReader:
     """A reader of a snapshot's payload and attachments as one stream, which keeps working if the files are removed."""
 
     def __init__(
-        self, info: SnapshotInfo, file: File, attached: attachments.AttachmentReader | None = None
+        self,
+        info: SnapshotInfo,
+        payload: bytes,
+        attached: attachments.AttachmentReader | None = None,
     ) -> None:
         self.info = info
-        self._file = file
+        self._payload = payload
         self._attached = attached
-        self._payload_length = _read_payload_length(file, info)
 
     def read(self, offset: int, length: int) -> bytes:
         """Read up to `length` bytes at `offset` within the stream."""
-        if offset >= self._payload_length and self._attached is not None:
-            return self._attached.read(offset - self._payload_length, length)
-        return self._file.read(HEADER_BYTES + offset, min(length, self._payload_length - offset))
+        if offset >= len(self._payload) and self._attached is not None:
+            return self._attached.read(offset - len(self._payload), length)
+        return self._payload[offset : offset + length]
 
     def close(self) -> None:
         """Close the snapshot's files."""
-        self._file.close()
         if self._attached is not None:
             self._attached.close()
 
@@ -415,6 +433,10 @@ class SnapshotStore:
         """The size of the current snapshot's attachments."""
         self.manifest: Manifest = ()
         """The current snapshot's attachments."""
+        self.damaged_history: frozenset[attachments.AttachedFile] = frozenset()
+        """The expendable attachments that the last complete scrub found damaged."""
+        self._contents: tuple[SnapshotHeader, bytes] | None = None
+        """The header and the payload of the current snapshot."""
         self.suspicions = self.verified_suspicions = 0
         """The number of calls of `suspect`, and of those that a complete scrub has followed."""
         self._files = files
@@ -454,11 +476,56 @@ class SnapshotStore:
         names = filter(_ATTACHMENTS_PATTERN.fullmatch, self._files.list_files())
         return [self._files.path / name for name in names if not is_temporary(name)]
 
-    def set_newest(self, info: SnapshotInfo) -> None:
-        """Make an existing snapshot the current one."""
-        with closing(self._files.open(file_name(info.index))) as file:
-            self.newest, self.attached_bytes = info, HEADER_BYTES + info.length - file.size()
-            self.manifest = _read_manifest(file)
+    def set_newest(self, header: SnapshotHeader, payload: bytes) -> None:
+        """Make an existing snapshot the current one, and save its membership; raise `SnapshotError` if the disk fails."""
+        self.newest, self.attached_bytes = header.info, header.info.length - len(payload)
+        self._contents, self.manifest = (header, payload), list_attachments(payload)
+        (members,) = self.list_rewritable_files()
+        try:
+            if not members.is_intact(self.read_members_file()):
+                members.rewrite()
+        except OSError as error:
+            problem = f"{self._files.path / members.name} cannot be written: {error}"
+            if error.errno not in disk.ERRNOS_OF_FULL_DISK:
+                raise SnapshotError(f"{problem}; check the disk") from error
+            log.warning("scrub_failed", extra={"reason": problem})  # the next scrub writes it
+
+    def forget_newest(self) -> None:
+        """Continue without a snapshot, because the state was rebuilt from the whole log. The next snapshot removes the files."""
+        self.newest, self.attached_bytes, self._contents, self.manifest = None, 0, None, ()
+
+    def list_rewritable_files(self) -> list[disk.RewritableFile]:
+        """Return the file `members`, for the scrub."""
+        if self._contents is None:
+            return []
+        header, payload = self._contents
+        data = members_file.encode(header.info.index, header.info.term, payload)
+        return [disk.RewritableFile.with_contents(self._files, members_file.NAME, data)]
+
+    def read_members_file(self) -> bytes:
+        """Return the contents of the file `members`, which count as empty if it is missing or unreadable."""
+        try:
+            return disk.read_file(self._files, members_file.NAME)
+        except OSError:
+            return b""
+
+    def rewrite_newest(self, reason: object) -> None:
+        """Replace the current snapshot's file, which is damaged for `reason`, by the copy in memory, or raise `OSError`."""
+        if self._contents is not None:
+            header, payload = self._contents
+            path = self.path(header.info.index)
+            log.error("file_damaged", extra={"reason": f"{path}: {reason}"})
+            disk.replace_file(self._files, path.name, encode_header(header) + payload)
+            log.info("file_rewritten", extra={"file": str(path)})
+
+    def find_file_damage(self) -> str | None:
+        """Return what is wrong with the current snapshot's file, apart from its attachments, or None."""
+        try:
+            if self.newest is not None:
+                self.load(self.newest.index, checks_attachments=False)
+        except SnapshotFileError as error:
+            return str(error)
+        return None
 
     def snapshot_indices(self) -> list[int]:
         """Return the log indexes of the completed snapshots, newest first."""
@@ -478,7 +545,7 @@ class SnapshotStore:
         try:
             with closing(self._files.open(file_name(index))) as file:
                 header = verify_snapshot_file(file)
-                payload, manifest = _read_payload(file, header.info), _read_manifest(file)
+                payload = _read_verified_payload(file, header.info)
         except OSError as error:
             if error.errno in attachments.ERRNOS_WITHOUT_DAMAGE:
                 raise SnapshotError(f"{self.path(index)} cannot be read: {error}") from error
@@ -493,19 +560,26 @@ class SnapshotStore:
             )
         if checks_attachments:
             directory = self.attachments_path(file_name(index))
-            attachments.verify_directory(directory, manifest)
+            attachments.verify_directory(directory, list_attachments(payload))
         return header, payload
 
-    def open_reader(self, info: SnapshotInfo) -> SnapshotReader:
-        """Open a snapshot for sending in chunks, leaving verification to the receiver."""
-        name = file_name(info.index)
+    def open_reader(self, info: SnapshotInfo, *, skips_damage: bool = False) -> SnapshotReader:
+        """Open a snapshot for sending in chunks, leaving the verification of its attachments to the receiver.
+
+        With `skips_damage`, the reader has a snapshot of the same state in which the files of `damaged_history` are empty. Its
+        receiver cannot open that history, and salvages it.
+        """
+        name, contents = file_name(info.index), self._contents
         try:
-            with ExitStack() as stack:
-                file = stack.enter_context(closing(self._files.open(name)))
-                manifest, directory = _read_manifest(file), self.attachments_path(name)
-                attached = attachments.AttachmentReader(directory, manifest) if manifest else None
-                stack.pop_all()
-                return SnapshotReader(info, file, attached)
+            is_in_memory = contents is not None and contents[0].info == info
+            payload = contents[1] if contents and is_in_memory else self.read_payload(name, info)
+            manifest, directory = list_attachments(payload), self.attachments_path(name)
+            if skips_damage and not self.damaged_history.isdisjoint(manifest):
+                payload = attachments.empty_files(payload, self.damaged_history)
+                info = compute_snapshot_info(info.index, info.term, payload)
+                manifest = tuple(each for each in manifest if each not in self.damaged_history)
+            attached = attachments.AttachmentReader(directory, manifest) if manifest else None
+            return SnapshotReader(info, payload, attached)
         except (OSError, SnapshotFileError) as error:
             raise SnapshotError(f"{self.path(info.index)} cannot be read: {error}") from error
 
@@ -521,17 +595,16 @@ class SnapshotStore:
         header = SnapshotHeader(info, self._cluster, installed=True)
         return SnapshotWriter(self._files, self.new_temporary_name(info.index), header, source)
 
-    def read_payload(self, complete: SnapshotWriter) -> bytes:
-        """Read the payload of a finished snapshot that still has its temporary name."""
+    def read_payload(self, name: str, info: SnapshotInfo) -> bytes:
+        """Read and verify the payload of the finished snapshot file `name`, or raise `SnapshotError`."""
         try:
-            with closing(self._files.open(complete.name)) as file:
-                return _read_payload(file, complete.info)
-        except OSError as error:
-            where = self._files.path / complete.name
-            raise SnapshotError(f"{where} cannot be read: {error}") from error
+            with closing(self._files.open(name)) as file:
+                return _read_verified_payload(file, info)
+        except (OSError, SnapshotFileError) as error:
+            raise SnapshotError(f"{self._files.path / name} cannot be read: {error}") from error
 
-    def commit_temporary(self, name: str, info: SnapshotInfo) -> None:
-        """Rename a finished temporary file durably, making it the current snapshot.
+    def commit_temporary(self, name: str, info: SnapshotInfo, payload: bytes | None = None) -> None:
+        """Rename a finished temporary file durably, making it the current snapshot. Its payload is read unless it is given.
 
         Raises:
             SnapshotFileError: The file does not match `info`. Nothing was changed.
@@ -541,13 +614,13 @@ class SnapshotStore:
             with closing(self._files.open(name)) as file:
                 header = decode_header(file.read(0, HEADER_BYTES))
                 size, length = file.size(), _read_payload_length(file, header.info)
-                manifest = _read_manifest(file)
             if (header.info, header.cluster) != (info, self._cluster):
                 raise SnapshotFileError(f"{name} contains another snapshot than the one expected")
             if size != HEADER_BYTES + length:
                 raise SnapshotFileError(
                     f"the snapshot file has {size} bytes, {HEADER_BYTES + length} were expected"
                 )
+            payload = self.read_payload(name, info) if payload is None else payload
             if header.has_attachments:
                 final = attachments_name(file_name(info.index))
                 self._remove_matching(final.__eq__, in_background=False)  # of a damaged snapshot
@@ -560,8 +633,7 @@ class SnapshotStore:
             raise SnapshotError(
                 f"snapshot {where} cannot be renamed to its final name: {error}; check the disk"
             ) from error
-        self.newest, self.attached_bytes = info, info.length - length
-        self.manifest = manifest
+        self.set_newest(header, payload)
 
     def remove_older_snapshots(self) -> None:
         """Remove all snapshots older than the current one, with their attachments; trim or reset the journal first."""

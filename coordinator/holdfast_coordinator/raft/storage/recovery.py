@@ -45,10 +45,15 @@ _RECOVERY_ADVICE = (
 class RestoredSnapshot:
     """The snapshot loaded at startup, from which the journal continues."""
 
-    info: SnapshotInfo
+    header: SnapshotHeader
     payload: bytes
     replaces_journal: bool = False
     """Whether the snapshot's installation was interrupted, so that the journal still holds the superseded log."""
+
+    @property
+    def info(self) -> SnapshotInfo:
+        """The snapshot's log position, length and digest."""
+        return self.header.info
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +64,7 @@ class DamagedSnapshot:
     """The snapshot's last entry or, if its file is missing, the journal's first."""
     reason: str
     payload: bytes | None
-    """The payload, if only attachments are damaged."""
+    """The payload if only attachments are damaged, or else as much of it as names the members, if that is known."""
 
 
 def find_repairable_damage(journal: Any, store: SnapshotStore) -> DamagedSnapshot | None:
@@ -90,12 +95,12 @@ def recover_from_snapshot(journal: Any, store: SnapshotStore) -> RestoredSnapsho
     """Load the snapshot that `select_snapshot` chooses, durably reconcile the journal with it, and remove unused files."""
     restored = select_snapshot(journal, store)
     if restored is not None:
+        store.set_newest(restored.header, restored.payload)
         if restored.replaces_journal:
             log.info(
                 "finishing the interrupted installation of %s", store.path(restored.info.index)
             )
             reset_log_to_snapshot(journal, restored.info)
-        store.set_newest(restored.info)
     store.remove_temporary_files()
     store.remove_orphaned_attachments()
     store.remove_older_snapshots()
@@ -122,7 +127,7 @@ def select_snapshot(journal: Any, store: SnapshotStore) -> RestoredSnapshot | No
             continue
         is_continued = _is_continued_by_journal(journal, store, header, damaged)
         _log_damaged_snapshots(damaged)
-        return RestoredSnapshot(header.info, payload, replaces_journal=not is_continued)
+        return RestoredSnapshot(header, payload, replaces_journal=not is_continued)
     if damaged and not (len(journal) and journal[0][1] == 1):
         raise SnapshotError(
             f"{damaged[0]}; the journal no longer has the entries needed to rebuild this snapshot. {_RECOVERY_ADVICE}"
@@ -163,7 +168,7 @@ def _is_continued_by_journal(
             f"the journal begins at entry {first}, but the newest usable snapshot, {where}, ends at "
             f"entry {info.index}{because}. {_RECOVERY_ADVICE}"
         )
-    if info.index <= last and message_filter.term_at(journal, info.index) == info.term:
+    if message_filter.has_entry(journal, info.index, info.term):
         return True
     if not header.installed or damaged:
         found = f"ends at entry {last}" if info.index > last else "contradicts its last entry"

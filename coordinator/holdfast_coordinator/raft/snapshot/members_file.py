@@ -1,0 +1,49 @@
+"""The file `members`: a second copy of the membership in the newest snapshot, which survives the loss of that snapshot.
+
+A node that starts in repair needs it to accept its peers and to count a quorum. The file names its snapshot's last entry, and is
+valid only while the journal has that entry, and so every later change. A file that an older version left behind is thus ignored.
+
+    CRC-32C of the rest, index and term of the snapshot                             20 bytes, little-endian
+    the membership as in a snapshot's payload; nothing if it has never changed
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import TYPE_CHECKING, Final
+
+from crc32c import crc32c
+
+from holdfast_coordinator.raft.core import message_filter
+from holdfast_coordinator.raft.membership import configuration
+from holdfast_coordinator.raft.snapshot import attachments
+
+if TYPE_CHECKING:
+    from holdfast_coordinator.raft.membership.configuration import Configuration
+
+NAME: Final = "members"
+_CHECKSUM: Final = struct.Struct("<I")
+_POSITION: Final = struct.Struct("<QQ")
+
+
+def read_members(payload: bytes) -> Configuration | None:
+    """Return the membership in a snapshot's payload, or None for the initial members, without copying the state."""
+    _, start = attachments.read_manifest(lambda at, length: payload[at : at + length])
+    beginning = payload[start : start + 2 * configuration.PACKED_BYTES_MAX]
+    return configuration.split_snapshot_payload(beginning)[0]
+
+
+def encode(index: int, term: int, payload: bytes) -> bytes:
+    """Return the contents of the file for the snapshot with this last entry and payload."""
+    members = configuration.build_snapshot_payload(read_members(payload), b"")
+    body = _POSITION.pack(index, term) + members
+    return _CHECKSUM.pack(crc32c(body)) + body
+
+
+def decode(data: bytes, journal: message_filter.Log) -> bytes | None:
+    """Return the membership as a payload for `read_members`, or None if the file is damaged or the journal does not continue it."""
+    body = data[_CHECKSUM.size :]
+    if len(body) < _POSITION.size or data[: _CHECKSUM.size] != _CHECKSUM.pack(crc32c(body)):
+        return None
+    is_continued = message_filter.has_entry(journal, *_POSITION.unpack_from(body))
+    return body[_POSITION.size :] if is_continued else None
