@@ -177,16 +177,16 @@ class Engine:
     @property
     def rejection_counts(self) -> Counter[str]:
         """Counts of rejected frames and dropped messages from peers, by reason."""
-        if self._resources.network is None:
+        if (stats := self._resources.stats) is None or self._resources.network is None:
             return Counter()
-        return self.stats.frames_rejected + self.stats.kernel.dropped
+        return stats.frames_rejected + stats.kernel.dropped
 
     @property
     def storage_status(self) -> StorageStatus:
         """Journal and snapshot statistics; all zero before `start` and after `stop`."""
         resources = self._resources
         journal, kernel, store = resources.journal, resources.kernel, resources.snapshots
-        if journal is None or kernel is None or store is None:
+        if journal is None or kernel is None or store is None or resources.stats is None:
             return StorageStatus()
         newest, now = store.newest, self._clock()
         scrub = ScrubStats(now) if resources.scrubber is None else resources.scrubber.stats
@@ -198,7 +198,7 @@ class Engine:
             snapshot_bytes=0 if newest is None else newest.length - store.attached_bytes,
             store_bytes=store.attached_bytes,
             refused_directories=resources.refused_directories,
-            snapshots=self.stats.snapshots.counts_by_outcome(),
+            snapshots=resources.stats.snapshots.counts_by_outcome(),
             snapshots_sent=kernel.stats.snapshots_sent,
             snapshots_installed=kernel.stats.snapshots_installed,
             is_without_cluster=self.registry.is_without_cluster,

@@ -61,6 +61,7 @@ class EngineResources:
         self.guard: RollbackGuard | None = None
         self.network: PeerNetwork | None = None
         self.compactor: Compactor | None = None
+        self.stats: EngineStats | None = None
         self.scrubber: Scrubber | None = None
         self._file_owners: list[FileOwner] = []
         """The owners of the small files, from a successful start until `close`."""
@@ -130,12 +131,12 @@ class EngineResources:
                 fail=self._fail,
             )
             self.network = self._create_network(self.book, receiver, new_nonce)
-            stats = EngineStats(self.kernel.stats, self.network.stats, self.journal)
+            self.stats = stats = EngineStats(self.kernel.stats, self.network.stats, self.journal)
             await self._start_listening(self.network)
         except BaseException:
             await self.close()
             raise
-        owners = (directory, self.journal, self.book, self.guard, self.limits)
+        owners = (directory, self.journal, self.book, self.guard, self.limits, self.snapshots)
         self._file_owners = [each for each in owners if each is not None]
         if config.compaction is not None:
             self.compactor = Compactor(
@@ -199,6 +200,7 @@ class EngineResources:
         if not owners or directory is None or journal is None or self.healthy_kernel is None:
             return
         small_files = [file for owner in owners for file in owner.list_rewritable_files()]
+        small_files += self.snapshots.list_newest_file() if self.snapshots else []
         rewrite_damaged_files(directory.files, journal, small_files, self._clock)
 
     def _disconnect_all(self) -> None:

@@ -147,15 +147,15 @@ class MemoryDisk:
             found += [(path, name)] if below is None else self.list_tree(below)
         return found
 
-    def is_durable(self, path: Path, name: str) -> bool:
-        """Return whether a file, or a subdirectory with all its contents, would survive a power cut unchanged."""
+    def is_durable(self, path: Path, name: str, *, ignored: str = "") -> bool:
+        """Return whether a file, or a subdirectory with all its contents but the file `ignored`, would survive a power cut unchanged."""
         inode, below = self._seen.names[path][name], self.find_subdirectory(path, name)
         return (
             self._safe.names[path].get(name) == inode
             and self._safe.bytes[inode] == self._seen.bytes[inode]
             and (
                 below is None
-                or all(self.is_durable(below, each) for each in self._seen.names[below])
+                or all(self.is_durable(below, each) for each in self._seen.names[below] if each != ignored)
             )
         )
 

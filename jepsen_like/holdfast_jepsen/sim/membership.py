@@ -100,6 +100,11 @@ class ChangingCluster(Cluster):
             self.invariants.highest_committed
         )
 
+    @property
+    def is_changing(self) -> bool:
+        """Return whether the operator still waits for a membership change."""
+        return self._change is not None
+
     def may_change(self, *, adds: bool) -> bool:
         """Return whether the operator may now start to add a member (if `adds` is true) or to remove one.
 

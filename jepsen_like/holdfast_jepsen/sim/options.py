@@ -47,6 +47,8 @@ class RunOptions:
     """The name of the workload, or empty to draw it from the seed."""
     pace: int = 0
     """The factor on every period, or 0 to draw it from the seed."""
+    fault_stretch: int = 1
+    """The factor on the length of the fault phase."""
     kinds: tuple[str, ...] = ()
     """The only kinds of fault to inject, in quick succession, or empty to draw them from the seed."""
     only: tuple[int, ...] | None = None

@@ -24,7 +24,7 @@ from holdfast_coordinator.raft.core import (
     slow_leader,
     sync_history,
 )
-from holdfast_coordinator.raft.snapshot import scrub
+from holdfast_coordinator.raft.snapshot import repair, scrub
 from holdfast_coordinator.raft.transport import peer_connection
 from holdfast_coordinator.raft.transport import peer_network as transport
 
@@ -54,6 +54,7 @@ PERIODS: tuple[tuple[ModuleType, tuple[str, ...]], ...] = (
     (peer_connection, ("HANDSHAKE_SECONDS", "PING_SECONDS", "IDLE_TIMEOUT_SECONDS")),
     (transport, ("DIAL_SECONDS", "REDIAL_SECONDS", "REFUSED_REDIAL_SECONDS")),
     (scrub, ("FIRST_PASS_SECONDS",)),
+    (repair, ("RECHECK_SECONDS",)),
     (scheduler, ("JOURNAL_TIMER_SECONDS",)),
     (admin, ("STEP_DOWN_TIMEOUT_SECONDS", "COMMIT_TIMEOUT_SECONDS", "BACKUP_SYNC_TIMEOUT_SECONDS")),
 )

@@ -39,6 +39,7 @@ from holdfast_jepsen.sim.checker.availability import AvailabilityChecker, Availa
 from holdfast_jepsen.sim.client import SimClient
 from holdfast_jepsen.sim.cluster import Cluster, session_ref
 from holdfast_jepsen.sim.membership import ChangingCluster
+from holdfast_jepsen.sim.nemesis.disasters import DISASTERS
 from holdfast_jepsen.sim.nemesis.nemesis import Nemesis
 from holdfast_jepsen.sim.net import codec, http_stack
 from holdfast_jepsen.sim.net.proxy import PROXIES
@@ -79,7 +80,7 @@ NEEDS_OLD_VERSIONS = ("upgrade",)
 """Faults that need a node which runs an older version."""
 NEEDS_MESSAGES = ("lost-chunks", "duplicates", *schedule.STEERED_KINDS)
 """The faults that act on individual messages, and so cannot run on a network of byte streams."""
-NEEDS_CHANGES = (*schedule.MEMBERSHIP_KINDS, schedule.MOVE, "truncated-members")
+NEEDS_CHANGES = (*schedule.MEMBERSHIP_KINDS, schedule.MOVE, "truncated-members", DISASTERS)
 """Faults that need a cluster whose members can change."""
 STREAM_ENGINE_SHARE = 0.5
 """The share of the runs that use the product's Raft driver and transport on byte streams, if their faults allow it."""
@@ -222,7 +223,7 @@ def run_without_history(
 def _run(seed: int, run_options: RunOptions, keep_trace: bool, faults: int) -> RunResult:
     is_outage = run_options.is_outage_run(seed)
     pace = 1 if is_outage else run_options.pace or paces.draw(Rng(seed, "pace"))
-    faults *= OUTAGE_STRETCH if is_outage else pace
+    faults *= OUTAGE_STRETCH if is_outage else pace * run_options.fault_stretch
     with contextlib.ExitStack() as stack:
         stack.enter_context(simulated_stores())
         stack.enter_context(simulated_scrub(pace))

@@ -31,7 +31,7 @@ from holdfast.table import deadlocks as blocking
 from holdfast.table import snapshot as table_snapshot
 from holdfast.table.limits import DEADLOCK_STEPS_MAX, ELAPSED_MS_MAX, Quota
 from holdfast_coordinator.node import batch_delay, batcher, forwarding, node, orphans
-from holdfast_coordinator.raft.core import apply, replication
+from holdfast_coordinator.raft.core import apply, follower, replication
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
 from holdfast_coordinator.raft.snapshot import attachments, snapshot_transfer, snapshots
 from holdfast_coordinator.raft.transport import peer_connection
@@ -90,6 +90,7 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((generations,), "RETAIN_MS", (SHIPPED,)),
     ((attempts,), "KEPT_BYTES_MIN", (SHIPPED,)),
     ((attempts,), "KEPT_BYTES_PER_KEY", (SHIPPED,)),
+    ((follower,), "SKIPPED_BYTES_MAX", (SHIPPED,)),
 )
 """For each threshold: the modules that read it, its name, and the values to draw from (minimal, small and shipped)."""
 LIMIT_CHOICES: Final[dict[str, tuple[int, ...]]] = {

@@ -509,13 +509,20 @@ class SnapshotStore:
         except OSError:
             return b""
 
+    def list_newest_file(self) -> list[disk.RewritableFile]:
+        """Return the current snapshot's file, if there is one. It may be too large to verify on the event loop."""
+        if self._contents is None:
+            return []
+        header, payload = self._contents
+        name, data = file_name(header.info.index), encode_header(header) + payload
+        return [disk.RewritableFile.with_contents(self._files, name, data)]
+
     def rewrite_newest(self, reason: object) -> None:
         """Replace the current snapshot's file, which is damaged for `reason`, by the copy in memory, or raise `OSError`."""
-        if self._contents is not None:
-            header, payload = self._contents
-            path = self.path(header.info.index)
+        for file in self.list_newest_file():
+            path = self._files.path / file.name
             log.error("file_damaged", extra={"reason": f"{path}: {reason}"})
-            disk.replace_file(self._files, path.name, encode_header(header) + payload)
+            file.rewrite()
             log.info("file_rewritten", extra={"file": str(path)})
 
     def find_file_damage(self) -> str | None:

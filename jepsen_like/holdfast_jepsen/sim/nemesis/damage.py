@@ -140,7 +140,7 @@ class DamageFaults:
                 )
 
         self._context.count(fault.kind)
-        self._mark_damaged(server, fault.kind)
+        self.mark_damaged(server, fault.kind)
         self._world.after(0, check)
 
     # Damage that the node has to find.
@@ -158,11 +158,7 @@ class DamageFaults:
             for each in store.manifest
             if each.size and not each.path.startswith("history/")
         ]
-        # Without its snapshot file a node knows no members and cannot lead, so the others must be a quorum with its entries.
-        may_lose_members = 2 * copies > len(self._cluster.servers)
-        if not may_lose_members or (files and rng.chance(0.6)):
-            if not files:
-                return False
+        if files and rng.chance(0.6):
             path = rng.choice(files)
         if fault.kind == STORE_FLIP_AT_REST:
             server.kill()
@@ -171,12 +167,13 @@ class DamageFaults:
         data = bytearray(server.disk.file_contents(directory, path.name))
         data[rng.below(len(data))] ^= 1 << rng.below(8)
         server.disk.corrupt_file(directory, path.name, bytes(data))
-        self._mark_damaged(server, str(path))
+        self.mark_damaged(server, str(path))
         return True
 
     # The time until the repair.
 
-    def _mark_damaged(self, server: Server, what: str) -> None:
+    def mark_damaged(self, server: Server, what: str) -> None:
+        """Count a node as damaged until it runs on intact files, and check that it serves nobody while it is in repair."""
         self._world.note(f"{server.name} is damaged: {what}")
         server.has_store_damage = True
         self._world.after(POLL_INTERVAL * self._world.pace, self._watch, server)
@@ -196,6 +193,8 @@ def _has_intact_files(server: Server) -> bool:
     """Return whether every snapshot on the node's disk, with its store, matches its checksums."""
     root: Any = MemoryPath(server.disk, DATA_DIR)
     try:
+        if (store := server.engine and server.engine.store) and store.find_file_damage():
+            return False
         for path in root.iterdir():
             if snapshots.parse_snapshot_index(path.name):
                 snapshots.read_verified_snapshot(path)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING
 
+from holdfast_coordinator.raft.snapshot.snapshots import ATTACHMENTS_PREFIX
 from holdfast_jepsen.nemesis.schedule import ROLLBACK, SUSPENSION_NS_MIN
 from holdfast_jepsen.sim.nemesis.rollback import Rollbacks
 from holdfast_jepsen.sim.node import disk_faults
@@ -187,7 +188,7 @@ class MachineFaults:
             server.crash(loses_power=rng.chance(0.8))
 
         call, steps_max = rng.choice((("create", 60), ("rename", 5), ("rename", 15)))
-        server.set_disk_error(disk_faults.CrashInStore(call, rng.below(steps_max), die))
+        server.set_disk_error(disk_faults.CrashAt(call, ATTACHMENTS_PREFIX, rng.below(steps_max), die))
         return None
 
     def _stall_store(self, fault: Fault, rng: Rng) -> bool:

@@ -13,6 +13,7 @@ from holdfast_jepsen.nemesis.schedule import SUSPENSION_NS_MIN
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.nemesis.context import FaultContext
 from holdfast_jepsen.sim.nemesis.damage import DamageFaults
+from holdfast_jepsen.sim.nemesis.disasters import Disasters
 from holdfast_jepsen.sim.nemesis.leadership import LeadershipScripts
 from holdfast_jepsen.sim.nemesis.limits import LimitChanges
 from holdfast_jepsen.sim.nemesis.machines import MachineFaults
@@ -87,8 +88,10 @@ class Nemesis(FaultContext):
             | MembershipFaults(self).actions
             | LimitChanges(self).actions
         )
-        self._actions |= Outages(self).actions | DamageFaults(self).actions
+        damage = DamageFaults(self)
+        self._actions |= Outages(self).actions | damage.actions
         self._scripts = ScriptRunner(self)
+        self._actions |= Disasters(self, self._scripts, damage).actions
         self._actions |= Steering(self, self._scripts).actions
         self._actions |= LeadershipScripts(self, self._scripts).actions
         for fault in plan:

@@ -11,7 +11,6 @@ import errno
 import os
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.raft.snapshot.snapshots import ATTACHMENTS_PREFIX
 from holdfast_jepsen.doubles.memory_disk import SUBDIRECTORIES, MemoryDisk, Write
 
 if TYPE_CHECKING:
@@ -65,22 +64,22 @@ class DiskFault:
         raise OSError(self._error_number, os.strerror(self._error_number))
 
 
-class CrashInStore(DiskFault):
-    """A fault that crashes a node while it works on the files of its RocksDB store.
+class CrashAt(DiskFault):
+    """A fault that crashes a node while it works on certain files, such as those of its RocksDB store.
 
-    The fault waits for the first disk operation of kind `call` on a store directory. Starting with that one, it lets `steps`
+    The fault waits for the first disk operation of kind `call` on a name with `prefix`. Starting with that one, it lets `steps`
     operations succeed, and calls `die` before the next.
     """
 
-    def __init__(self, call: str, steps: int, die: Callable[[], None]) -> None:
+    def __init__(self, call: str, prefix: str, steps: int, die: Callable[[], None]) -> None:
         super().__init__(STEPS, errno.EIO, once=True, on_fire=die, successes_first=steps)
-        self._first_call = call
+        self._first_call, self._prefix = call, prefix
         self._has_begun = False
 
     def before(self, step: DiskOperation) -> None:
-        """Crash the node before this disk operation if it is due. Counting starts at the first matching operation on a store."""
+        """Crash the node before this disk operation if it is due. Counting starts at the first matching operation."""
         self._has_begun |= step.call == self._first_call and step.name.startswith(
-            ATTACHMENTS_PREFIX
+            self._prefix
         )
         if self._has_begun:
             super().before(step)

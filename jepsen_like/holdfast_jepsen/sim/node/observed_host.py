@@ -158,6 +158,13 @@ class ObservedHost:
         yield from self._node.load_snapshot(index, term, payload, attachments)
         self._current_index, self._revision = index, self._node.machine.event_log.last_revision
 
+    def rebuild(
+        self, payload: bytes | None, attachments: Path | None, entries: Sequence[bytes]
+    ) -> Generator[None, None, None]:
+        """Rebuild the node's state from its own files. The following entries are compared with the other nodes as usual."""
+        yield from self._node.rebuild(payload, attachments, entries)
+        self._revision = self._node.machine.event_log.last_revision
+
 
 class ObservedStoreHost(ObservedHost):
     """An `ObservedHost` for a node that keeps its records in RocksDB, and so a `raft.ports.AttachmentHost`.

@@ -78,7 +78,8 @@ class ObservedJournal(Journal):
         """Report a violation if the log that is about to be written begins after the newest durable snapshot."""
         first = self[0][1] if len(self) else 0
         _, safe_names = self._directory_entries
-        if first > 1 and first > max(map(parse_snapshot_index, safe_names)):
+        newest = max(map(parse_snapshot_index, safe_names))
+        if first > max(1, newest) and not self._server.has_store_damage:
             self._invariants.report_violation(
                 f"{self._server.name} writes a log from entry {first}, and no durable snapshot reaches that far"
             )
@@ -91,7 +92,8 @@ class ObservedJournal(Journal):
             (self._current_segment_file, begin, self._offset),
             (self._opened_vote_file._file, 0, None),
         ):
-            inode = names[file.name]
+            if (inode := names.get(file.name)) is None:
+                continue  # a fault has removed the file
             written, kept = seen[inode][first:last], safe.get(inode, b"")[first:last]
             if written != kept or safe_names.get(file.name) != inode:
                 self._invariants.report_unsynced_file(self._server.name, file.name)

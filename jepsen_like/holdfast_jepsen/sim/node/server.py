@@ -19,6 +19,7 @@ from holdfast.table.operations import Acquire
 from holdfast_coordinator.node import Node, compaction
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.snapshot.attachments import DAMAGE_FILE
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig
 from holdfast_coordinator.raft.snapshot.snapshots import PREFIX as SNAPSHOT_PREFIX
 from holdfast_coordinator.raft.snapshot.snapshots import attachments_name
@@ -499,7 +500,7 @@ class Server:
 
     def _check_store_is_durable(self, name: str) -> None:
         """Report a violation if a snapshot's database directory `name` is not durable just before the snapshot is committed."""
-        if self.disk.find_subdirectory(DATA_DIR, name) and not self.disk.is_durable(DATA_DIR, name):
+        if self.disk.find_subdirectory(DATA_DIR, name) and not self.disk.is_durable(DATA_DIR, name, ignored=DAMAGE_FILE):
             self.invariants.report_unsynced_file(self.name, name)
 
     def _block_in_sync(self) -> None:

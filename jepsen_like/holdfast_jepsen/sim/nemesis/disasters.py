@@ -1,0 +1,304 @@
+"""Disasters: several kinds of damage on several nodes at once, combined with lagging, lost, joining and leaving nodes.
+
+The property: when the faults end, and a quorum of journals and one copy of the records are intact, the cluster serves again without
+an operator, and every running node ends with intact files. The node with that copy, the *keeper*, suffers only faults that pass or
+that spare its records.
+
+    time 0  members may change, and a node may fall behind the others' journals
+    time 1  a minority may be lost, and each remaining node is harmed in one way
+    time 2  journals, votes and small files are damaged; the scrub or a clean stop rewrites them, and the power may fail meanwhile
+    time 3  the faults end, except that one snapshot transfer is interrupted
+    time 4  the remaining nodes must serve; then the lost nodes return, and must serve too
+
+Each choice comes from a shuffled deck, so that one run meets every harm.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+from holdfast_coordinator.raft.snapshot import members_file, snapshots
+from holdfast_jepsen.doubles.memory_disk import Unlink
+from holdfast_jepsen.doubles.memory_paths import MemoryPath
+from holdfast_jepsen.sim.checker.stores import check_files
+from holdfast_jepsen.sim.membership import ChangingCluster
+from holdfast_jepsen.sim.nemesis.scripts import Script, Step, submit_barriers
+from holdfast_jepsen.sim.node import disk_faults
+from holdfast_jepsen.sim.node.server import DATA_DIR
+from holdfast_jepsen.units import MILLISECOND, SECOND
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast_jepsen.nemesis.schedule import Fault
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.nemesis.context import FaultContext
+    from holdfast_jepsen.sim.nemesis.damage import DamageFaults
+    from holdfast_jepsen.sim.nemesis.scripts import ScriptRunner
+    from holdfast_jepsen.sim.node.server import Server
+
+T = TypeVar("T")
+
+DISASTERS: Final = "disasters"
+RECOVERY_TIMEOUT: Final = 30 * SECOND
+"""The time for a recovery: a scrub, a recheck, the election of a damaged node, a hand-over and two transfers, with repeats."""
+
+
+class Disasters:
+    """Runs one disaster after another until the fault phase ends. It needs `StreamEngine` nodes with stores."""
+
+    def __init__(self, context: FaultContext, scripts: ScriptRunner, damage: DamageFaults) -> None:
+        self._context = context
+        self._cluster = cast("ChangingCluster", context.cluster)
+        self._scripts = scripts
+        self._mark_damaged = damage.mark_damaged
+        self._decks: dict[str, list[Any]] = {}
+        self._passing = contextlib.ExitStack()
+        """The ends of the faults that pass."""
+
+    @property
+    def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
+        """Return the function that starts the series of disasters."""
+        return {DISASTERS: lambda fault, rng: self._scripts.submit(self._run_series(rng))}
+
+    def _deal(self, deck: str, *cards: T) -> T:
+        """Return the next card of a shuffled deck, which is filled with `cards` whenever it is empty."""
+        if not self._decks.get(deck):
+            self._decks[deck] = self._rng.sample(cards, len(cards))
+        card: T = self._decks[deck].pop()
+        self._cluster.world.note(f"disaster: {deck}: {getattr(card, '__name__', card)}")
+        return card
+
+    def _run_series(self, rng: Rng) -> Script:
+        self._rng = rng
+        while True:  # the heal closes the script
+            yield from self._expect_service(lambda: self._cluster.servers, "with all nodes")
+            with self._passing:
+                yield from self._run_disaster()
+            self._context.count(DISASTERS)
+
+    def _run_disaster(self) -> Script:
+        cluster, rng = self._cluster, self._rng
+        change = self._deal("members", "unchanged", "changed", "changed", "changing")
+        if change == "changed":
+            self._change_members(adds=len(cluster.servers) <= 3)
+            yield from self._expect_service(lambda: cluster.servers, "after a change of members")
+        keeper, *others = rng.sample(cluster.servers, len(cluster.servers))
+        laggard = others[0] if self._deal("laggard", True, False) else None
+        if laggard is not None:
+            laggard.kill()
+        yield from self._take_snapshots(keeper)
+        if change == "changing":
+            self._change_members(adds=True)
+        elif self._deal("lost minority", True, True, False):
+            for _ in range(len(others) // 2):
+                others.pop().kill()
+        self._harm(keeper, others, laggard)
+        remaining = [each for each in cluster.servers if each.actor or each in (keeper, *others)]
+        for server in remaining:
+            server.start()
+        yield rng.choice((100, 100, 4_500)) * MILLISECOND
+        if self._deal("rewrite", True, False):
+            yield from self._damage_rewritable_files(rng.sample(remaining, rng.between(1, 2)))
+        self._passing.close()
+        self._interrupt_transfer(others[0])
+        yield from self._expect_service(lambda: remaining, f"from the records of {keeper.name}")
+        self._passing.close()
+        rng.choice(remaining).lose_power(rng)  # what was repaired must be durable
+        for server in cluster.servers:
+            server.start()
+
+    def _change_members(self, *, adds: bool) -> None:
+        cluster = self._cluster
+        if cluster.may_change(adds=adds):
+            server = self._rng.choice(cluster.spares if adds else cluster.servers)
+            if adds:
+                server.kill()
+                cluster.replace_disk(server)
+                server.peers = cluster.names  # its cluster.yml is up to date
+            cluster.begin_change(server, adds=adds)
+
+    def _take_snapshots(self, keeper: Server) -> Script:
+        """Have the running nodes trim their journals, and wait until the keeper's log reaches all that any may still trim."""
+        running = [each for each in self._cluster.servers if each.actor]
+        wanted = 3 + max(_engine(each).last_index for each in running)
+        yield Step(
+            lambda: all(_engine(each).applied_index >= wanted for each in running),
+            RECOVERY_TIMEOUT,
+            "a healthy majority does not commit",
+        )
+        for server in running:
+            server.take_snapshot()
+        yield Step(
+            lambda: all(
+                each._resources.snapshot_index >= wanted
+                and each.applied_index <= _engine(keeper).commit_index
+                for each in map(_engine, running)
+            ),
+            RECOVERY_TIMEOUT,
+            "healthy nodes take no snapshot",
+        )
+
+    def _expect_service(self, servers: Callable[[], list[Server]], when: str) -> Script:
+        cluster = self._cluster
+        yield Step(
+            lambda: all(
+                each.node and each.node.is_ready and not each.needs_repair for each in servers()
+            )
+            and not cluster.is_changing,
+            RECOVERY_TIMEOUT,
+            f"the cluster does not recover {when}",
+        )
+        submit_barriers(servers())
+        for server in servers():
+            for wrong in check_files([each.name for each in _root(server).iterdir()]):
+                cluster.invariants.report_violation(f"{server.name}: {wrong}")
+
+    # Harm to snapshots and stores.
+
+    def _harm(self, keeper: Server, others: list[Server], laggard: Server | None) -> None:
+        passing = self._fail_reads, self._hide_files_at_start
+        mild = (*passing, self._spoil_history, self._spoil_snapshot_file)
+        severe = (*passing, self._spoil_records, self._spoil_records, self._lose_snapshot, self._lose_snapshot)  # fmt: skip
+        self._deal(f"keeper{' of a laggard' if laggard else ''}", *mild)(keeper)
+        self._mark_damaged(keeper, "as the keeper")
+        for server in others:
+            if server is not laggard:
+                self._deal("other", *severe)(server)
+            elif _list_snapshots(server) and self._deal("laggard forgets the members", True, False):
+                self._lose_snapshot(server)  # it need not lead, so it can do without them
+                self._spoil(server, _root(server) / members_file.NAME)
+            self._mark_damaged(server, "in a disaster")
+
+    def _fail_reads(self, server: Server) -> None:
+        self._passing.callback(self._flip(server, self._choose_table(server, "records", "order")))
+        self._report_damage(server)
+
+    def _hide_files_at_start(self, server: Server) -> None:
+        server.kill()
+        files = _list_snapshots(server)[-1], self._choose_table(server, "records", "order")
+        self._passing.callback(self._flip(server, files[self._deal("hidden file", 0, 1)]))
+
+    def _spoil_history(self, server: Server) -> None:
+        self._spoil(server, self._choose_table(server, "history"))
+
+    def _spoil_snapshot_file(self, server: Server) -> None:
+        self._spoil(server, _list_snapshots(server)[-1])
+        self._deal("finder", self._report_damage, _stop_cleanly, lambda server: None)(server)
+
+    def _spoil_records(self, server: Server) -> None:
+        self._spoil(server, self._choose_table(server, "records", "order"))
+        self._report_damage(server)
+
+    def _lose_snapshot(self, server: Server) -> None:
+        server.kill()
+        self._spoil(server, _list_snapshots(server)[-1])
+
+    def _report_damage(self, server: Server) -> None:
+        world = self._cluster.world
+        world.at(world.now, _engine(server).report_damage, "a failed read", actor=server.actor)
+
+    def _choose_table(self, server: Server, *folders: str) -> MemoryPath:
+        store = _root(server) / snapshots.attachments_name(_list_snapshots(server)[-1].name)
+        return self._rng.choice([file for each in folders for file in (store / each).glob("*.sst")])
+
+    def _spoil(self, server: Server, path: MemoryPath) -> None:
+        """Flip a bit of a file for good, or remove the file."""
+        if self._deal("spoiled file", "flipped", "removed") == "flipped":
+            self._flip(server, path)
+            return
+        removal = Unlink(path.parent.resolve_directory(), path.name)
+        server.disk._seen.apply_change(removal)
+        server.disk._safe.apply_change(removal)
+
+    def _flip(self, server: Server, path: MemoryPath) -> Callable[[], None]:
+        """Flip a bit of a file, and return the function that flips it back, under whatever name the file has by then."""
+        inode = server.disk._seen.names[path.parent.resolve_directory()][path.name]
+        data = server.disk._safe.bytes.get(inode) or path.read_bytes()
+        offset = self._rng.choice([at for at, byte in enumerate(data) if byte])
+
+        def flip() -> None:
+            for state in (server.disk._seen, server.disk._safe):
+                if offset < len(state.bytes.get(inode, b"")):
+                    state.bytes[inode][offset] ^= 1
+
+        flip()
+        return flip
+
+    # Harm to what a node has in memory, and to a transfer.
+
+    def _damage_rewritable_files(self, servers: list[Server]) -> Script:
+        """Damage the journal and a small file of each node, have them rewritten, and restart the node from them."""
+        for server in servers:
+            engine, root = _engine(server), _root(server)
+            name = self._deal("small file", "vote", "vote", "peers", "boot", members_file.NAME)
+            if name != members_file.NAME or engine.store.newest is not None:
+                self._spoil(server, root / name)
+            segment = self._rng.choice(root.glob("journal-*.segment"))
+            self._flip(server, segment)
+            self._passing.callback(_stop_and_start_if_running, server, engine)
+            ending = self._deal("rewriter", "scrub", "clean stop", "power cut")
+            if ending == "scrub":
+                engine._resources.scrubber._rewritable_due_at = 0.0
+                failure = f"{server.name} keeps its damaged journal"
+                yield Step(partial(_is_gone, segment), RECOVERY_TIMEOUT, failure)
+            elif ending == "power cut":
+                die = partial(server.crash, loses_power=True)
+                server.set_disk_error(disk_faults.CrashAt("remove", "journal-", 0, die))
+            if ending != "scrub" or not engine._resources.scrubber.stats.damaged_files:
+                _stop_cleanly(server)
+            server.clear_disk_errors()
+            if ending == "scrub" and engine.store.find_file_damage() is None:
+                server.lose_power(self._rng)
+            server.start()
+        yield 100 * MILLISECOND
+
+    def _interrupt_transfer(self, server: Server) -> None:
+        """Crash a node while it receives a snapshot, and perhaps damage a file from which it will resume."""
+
+        def restart() -> None:
+            parts = _root(server) / snapshots.PARTS_NAME
+            files = [each for each in parts.iterdir() if any(each.read_bytes())] if parts.is_dir() else []
+            if files and self._deal("damaged part", True, False):
+                self._flip(server, self._rng.choice(files))
+                self._mark_damaged(server, "in a received file")
+            server.start()
+
+        def die() -> None:
+            server.clear_disk_errors()
+            self._context.after(100 * MILLISECOND * server.world.pace, restart)
+            server.crash(loses_power=self._rng.chance(0.3))
+
+        steps = self._rng.between(8, 40)
+        server.set_disk_error(disk_faults.CrashAt("create", snapshots.PARTS_NAME, steps, die))
+        self._passing.callback(server.clear_disk_errors)
+
+
+def _engine(server: Server) -> Any:
+    return server.engine
+
+
+def _root(server: Server) -> MemoryPath:
+    return MemoryPath(server.disk, DATA_DIR)
+
+
+def _list_snapshots(server: Server) -> list[MemoryPath]:
+    return [each for each in _root(server).iterdir() if snapshots.parse_snapshot_index(each.name)]
+
+
+def _is_gone(path: MemoryPath) -> bool:
+    return not path.exists()
+
+
+def _stop_cleanly(server: Server) -> None:
+    server.try_call(_engine(server)._resources._rewrite_damaged_files)
+    server.kill()
+
+
+def _stop_and_start_if_running(server: Server, engine: object) -> None:
+    """Stop the process of `engine` cleanly if it still runs, so that no later kill meets its damaged journal."""
+    if server.engine is engine:
+        _stop_cleanly(server)
+        server.start()
