@@ -24,6 +24,7 @@ class Scrubbed:
     def __init__(self, node):
         self.node, self.now, self.host = node, 0.0, self
         self.damage, self.stats = None, SimpleNamespace(repairs=0)
+        self.repair = SimpleNamespace(damage_to_recheck=None)
         self.found, self.failures, self.failed_snapshots = [], [], 0
         self.scrubber = Scrubber(
             node.snapshots,
@@ -45,7 +46,7 @@ class Scrubbed:
     def on_attachment_damaged(self, path, reason):
         self.found.append(path)
 
-    suspend = can_repair_from = report_damage
+    suspend = rebuild = can_repair_from = report_damage
 
     async def run_at(self, now):
         self.now = now
@@ -97,11 +98,15 @@ async def test_scrub_names_the_damaged_attachment(scrubbed, harm):
     assert scrubbed.scrubber.stats.damaged_files == 1
 
 
-async def test_corrupt_snapshot_file_starts_a_repair_and_the_pass_does_not_count(scrubbed):
+@pytest.mark.parametrize("harm", [flip_last_bit, os.unlink], ids=["flipped", "missing"])
+async def test_damaged_snapshot_file_is_rewritten_from_memory_without_a_repair(scrubbed, harm):
     store = scrubbed.node.snapshots
-    flip_last_bit(store.path(store.newest.index))
-    assert await scrubbed.run_at(FIRST_PASS_SECONDS) == 0
-    assert "SHA-256" in scrubbed.damage
+    path = store.path(store.newest.index)
+    before = path.read_bytes()
+    harm(path)
+    assert await scrubbed.run_at(FIRST_PASS_SECONDS) == 1
+    assert (path.read_bytes(), scrubbed.damage) == (before, None)
+    assert scrubbed.scrubber.stats.damaged_files == 1
 
 
 async def test_snapshots_that_replace_the_files_during_a_pass_are_no_damage(scrubbed, monkeypatch):

@@ -155,7 +155,11 @@ class MemoryDisk:
             and self._safe.bytes[inode] == self._seen.bytes[inode]
             and (
                 below is None
-                or all(self.is_durable(below, each) for each in self._seen.names[below] if each != ignored)
+                or all(
+                    self.is_durable(below, each)
+                    for each in self._seen.names[below]
+                    if each != ignored
+                )
             )
         )
 

@@ -80,6 +80,9 @@ class Host:
     def suspend(self, reason):
         self.files, self.is_suspended = {}, True
 
+    def rebuild(self, payload, attachments, entries):
+        raise AssertionError("this node has no scrub")
+
     def can_repair_from(self, peer):
         return True
 

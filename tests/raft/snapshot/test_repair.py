@@ -25,6 +25,9 @@ class RepairableListHost(ListHost):
     def suspend(self, reason):
         self.is_suspended, self.state = True, []
 
+    def rebuild(self, payload, attachments, entries):
+        raise AssertionError("these nodes have no scrub")
+
     def can_repair_from(self, peer):
         return self.understands_repairs
 

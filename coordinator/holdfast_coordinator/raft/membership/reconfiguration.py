@@ -361,7 +361,9 @@ class Membership:
             contacts |= {member.name: member for member in self._resolve_addresses(each)}
         if self._registry is not None:
             self._registry.voters = configuration.voters
-            self._registry.members = frozenset(contacts).union(self._registry.known if is_lost else ())
+            self._registry.members = frozenset(contacts).union(
+                self._registry.known if is_lost else ()
+            )
         contacts.pop(node, None)
         if contacts != self.contacts:
             self.contacts = contacts

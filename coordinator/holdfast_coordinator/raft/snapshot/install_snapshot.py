@@ -186,7 +186,9 @@ class SnapshotInstaller:
         directory = self._store.attachments_path(snapshot.name)
         members, steps = begin_restore(self._replica.host, snapshot.info, payload, directory)
         term = self._replica.raft.term if term is None else term
-        self.installation = PendingInstallation(snapshot, payload, members, steps, peer, term, stamp)
+        self.installation = PendingInstallation(
+            snapshot, payload, members, steps, peer, term, stamp
+        )
 
     def load_next_part(self) -> None:
         """Load the next part of the received snapshot, and install and acknowledge it once fully loaded."""

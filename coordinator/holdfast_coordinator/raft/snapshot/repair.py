@@ -33,10 +33,14 @@ from holdfast_coordinator.raft.snapshot import attachments, snapshots
 if TYPE_CHECKING:
     from collections.abc import Generator
 
-    from holdfast_coordinator.raft.membership.reconfiguration import Membership
     from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
     from holdfast_coordinator.raft.core.replica import Replica
-    from holdfast_coordinator.raft.snapshot.snapshots import SnapshotHeader, SnapshotInfo, SnapshotStore
+    from holdfast_coordinator.raft.membership.reconfiguration import Membership
+    from holdfast_coordinator.raft.snapshot.snapshots import (
+        SnapshotHeader,
+        SnapshotInfo,
+        SnapshotStore,
+    )
 
 log = logging.getLogger("holdfast_coordinator.raft.repair")
 
@@ -53,13 +57,21 @@ WAITING_FOR_COPY: Final = (
     "no healthy copy is reachable. Check this node's disk, and start or reconnect the other nodes: the node resumes by "
     "itself once its own files or a peer's are intact. Keep it running with its data directory, whose journal the cluster needs"
 )
+_MEMBERS_UNKNOWN: Final = (
+    ". The file `members` is unusable too, so this node cannot lead, and reaches only the nodes that its cluster.yml listed "
+    "at its start"
+)
 
 
 class StoreRepair:
     """The component that suspends a damaged node's state machine and asks the leader for a snapshot."""
 
     def __init__(
-        self, replica: Replica, transfer: LeadershipTransfer, membership: Membership, store: SnapshotStore | None
+        self,
+        replica: Replica,
+        transfer: LeadershipTransfer,
+        membership: Membership,
+        store: SnapshotStore | None,
     ) -> None:
         self._replica = replica
         self._transfer = transfer
@@ -123,7 +135,8 @@ class StoreRepair:
             replica.send(leader, RepairRequest(replica.raft.term, damage.index_min))
         if self.is_waiting and now >= self._remind_at:
             self._remind_at = now + REMINDER_SECONDS
-            log.error("store_repair_waiting", extra={"reason": WAITING_FOR_COPY})
+            reason = WAITING_FOR_COPY + ("" if damage.knows_members else _MEMBERS_UNKNOWN)
+            log.error("store_repair_waiting", extra={"reason": reason})
 
     def record_progress(self) -> None:
         """Note that a peer has sent a part of a snapshot."""

@@ -268,11 +268,17 @@ class Scrubber:
             header, payload = await asyncio.to_thread(
                 partial(store.load, index, checks_attachments=False)
             )
-            vital = [each for each in snapshots.list_attachments(payload) if not each.is_expendable]
+            vital = [
+                each
+                for each in snapshots.list_attachments(payload)
+                if each.has_data and not each.is_expendable
+            ]
             for file in sorted(vital, key=lambda each: each != self._last_damaged):
                 self._last_damaged, digest = file, hashlib.sha256()
                 for offset in range(0, file.size + 1, PIECE_BYTES):
-                    digest.update(await asyncio.to_thread(_read_from_disk, directory / file.path, offset))
+                    digest.update(
+                        await asyncio.to_thread(_read_from_disk, directory / file.path, offset)
+                    )
                 if digest.digest() != file.digest or repair.damage_to_recheck is not damage:
                     return None
         except (SnapshotFileError, OSError) as error:

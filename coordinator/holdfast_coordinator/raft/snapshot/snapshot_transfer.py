@@ -100,7 +100,7 @@ class SnapshotSender:
     offer_every_s: float
     transfers: dict[str, _PeerTransfer] = field(default_factory=dict)
     wanted_index: int = 0
-    """The index of a snapshot that a peer waits for, if it is above the newest one's."""
+    """The lowest index of a snapshot that a peer waits for, if it is above the newest one's."""
     _refusals: dict[str, _Refusal] = field(default_factory=dict)
     _advanced_at: dict[str, float] = field(default_factory=dict)
 
@@ -121,7 +121,9 @@ class SnapshotSender:
                 if now < refusal.retry_at + LATER_SNAPSHOT_SECONDS:
                     index_min = max(index_min, refusal.index + 1)
             if newest is None or newest.index < index_min:
-                self.wanted_index = max(self.wanted_index, index_min)
+                # The lowest wish comes first: a later snapshot may need the vote of the peer that waits for this one.
+                if not (newest.index if newest else 0) < self.wanted_index < index_min:
+                    self.wanted_index = index_min
                 return None
             try:
                 reader = self.store.open_reader(newest, skips_damage=refusal is not None)

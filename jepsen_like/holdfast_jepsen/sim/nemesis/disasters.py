@@ -144,10 +144,12 @@ class Disasters:
     def _expect_service(self, servers: Callable[[], list[Server]], when: str) -> Script:
         cluster = self._cluster
         yield Step(
-            lambda: all(
-                each.node and each.node.is_ready and not each.needs_repair for each in servers()
-            )
-            and not cluster.is_changing,
+            lambda: (
+                all(
+                    each.node and each.node.is_ready and not each.needs_repair for each in servers()
+                )
+                and not cluster.is_changing
+            ),
             RECOVERY_TIMEOUT,
             f"the cluster does not recover {when}",
         )
@@ -168,8 +170,11 @@ class Disasters:
             if server is not laggard:
                 self._deal("other", *severe)(server)
             elif _list_snapshots(server) and self._deal("laggard forgets the members", True, False):
-                self._lose_snapshot(server)  # it need not lead, so it can do without them
+                self._lose_snapshot(
+                    server
+                )  # it need not lead, so the nodes of its cluster.yml suffice
                 self._spoil(server, _root(server) / members_file.NAME)
+                server.peers = tuple(name for name in self._cluster.names if name != server.name)
             self._mark_damaged(server, "in a disaster")
 
     def _fail_reads(self, server: Server) -> None:
@@ -260,7 +265,11 @@ class Disasters:
 
         def restart() -> None:
             parts = _root(server) / snapshots.PARTS_NAME
-            files = [each for each in parts.iterdir() if any(each.read_bytes())] if parts.is_dir() else []
+            files = (
+                [each for each in parts.iterdir() if any(each.read_bytes())]
+                if parts.is_dir()
+                else []
+            )
             if files and self._deal("damaged part", True, False):
                 self._flip(server, self._rng.choice(files))
                 self._mark_damaged(server, "in a received file")

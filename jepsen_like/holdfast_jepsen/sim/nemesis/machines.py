@@ -188,7 +188,9 @@ class MachineFaults:
             server.crash(loses_power=rng.chance(0.8))
 
         call, steps_max = rng.choice((("create", 60), ("rename", 5), ("rename", 15)))
-        server.set_disk_error(disk_faults.CrashAt(call, ATTACHMENTS_PREFIX, rng.below(steps_max), die))
+        server.set_disk_error(
+            disk_faults.CrashAt(call, ATTACHMENTS_PREFIX, rng.below(steps_max), die)
+        )
         return None
 
     def _stall_store(self, fault: Fault, rng: Rng) -> bool:

@@ -78,9 +78,7 @@ class CrashAt(DiskFault):
 
     def before(self, step: DiskOperation) -> None:
         """Crash the node before this disk operation if it is due. Counting starts at the first matching operation."""
-        self._has_begun |= step.call == self._first_call and step.name.startswith(
-            self._prefix
-        )
+        self._has_begun |= step.call == self._first_call and step.name.startswith(self._prefix)
         if self._has_begun:
             super().before(step)
 

@@ -500,7 +500,9 @@ class Server:
 
     def _check_store_is_durable(self, name: str) -> None:
         """Report a violation if a snapshot's database directory `name` is not durable just before the snapshot is committed."""
-        if self.disk.find_subdirectory(DATA_DIR, name) and not self.disk.is_durable(DATA_DIR, name, ignored=DAMAGE_FILE):
+        if self.disk.find_subdirectory(DATA_DIR, name) and not self.disk.is_durable(
+            DATA_DIR, name, ignored=DAMAGE_FILE
+        ):
             self.invariants.report_unsynced_file(self.name, name)
 
     def _block_in_sync(self) -> None:

@@ -9,14 +9,14 @@ from holdfast_coordinator.raft.snapshot.repair import StoreRepair
 from holdfast_jepsen.nemesis import schedule
 from holdfast_jepsen.sim.nemesis import damage
 from holdfast_jepsen.sim.nemesis.disasters import DISASTERS
+from holdfast_jepsen.sim.node.server import NodeSettings
+from holdfast_jepsen.sim.node.stores import StoreSettings
+from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.pace import STRETCH
-from holdfast_jepsen.sim.sizes import SHIPPED, SIZES
-from holdfast_jepsen.sim.node.server import NodeSettings
-from holdfast_jepsen.sim.node.stream_engine import StreamEngine
-from holdfast_jepsen.sim.node.stores import StoreSettings
 from holdfast_jepsen.sim.probes import Probe
 from holdfast_jepsen.sim.reach.storage import STORE_THRESHOLDS, build_store_scenario, in_turn
+from holdfast_jepsen.sim.sizes import SHIPPED, SIZES
 
 if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
@@ -25,7 +25,12 @@ OTHER_FAULTS: Final = (
     "kill", "power", "kill-at-point", "crash-at-step", "isolate", "isolate-leader", "pause", "hand-over", "wipe",
 )  # fmt: skip
 MEMBERSHIP_SHARE: Final = 0.4
-DISASTER_THRESHOLDS: Final = {"SNAPSHOT_CHUNK_BYTES": 3_000, "SMALL_FILE_BYTES": 100, "EVENT_BLOCK_RECORDS": 3, "SEGMENT_BLOCKS_MAX": 9}
+DISASTER_THRESHOLDS: Final = {
+    "SNAPSHOT_CHUNK_BYTES": 3_000,
+    "SMALL_FILE_BYTES": 100,
+    "EVENT_BLOCK_RECORDS": 3,
+    "SEGMENT_BLOCKS_MAX": 9,
+}
 
 
 def _draw_faults(rng: Rng, begin: int, end: int, pace: int) -> list[schedule.Fault]:
@@ -43,7 +48,9 @@ def _build_disasters(skipped_bytes_max: int) -> RunOptions:
     """Return the options of a long series of disasters under a light load, in which a damaged node's log is full at this size."""
     return RunOptions(
         settings=lambda drawn: replace(
-            NodeSettings.at_pace(STRETCH, remembered={"trail_blocks_max": 1}, engine_class=StreamEngine),
+            NodeSettings.at_pace(
+                STRETCH, remembered={"trail_blocks_max": 1}, engine_class=StreamEngine
+            ),
             store=StoreSettings(retention_ms=10_000 * STRETCH),
             compact_after=200,
             compact_keep=1,
@@ -54,9 +61,13 @@ def _build_disasters(skipped_bytes_max: int) -> RunOptions:
         workload="done",
         model_checked_share=0.0,
         parameters=lambda drawn, rng: replace(drawn, clients=1, crowd=0, think_ms=(200, 900)),
-        thresholds={name: SHIPPED for _, name, _ in SIZES} | DISASTER_THRESHOLDS | {"SKIPPED_BYTES_MAX": skipped_bytes_max},
+        thresholds={name: SHIPPED for _, name, _ in SIZES}
+        | DISASTER_THRESHOLDS
+        | {"SKIPPED_BYTES_MAX": skipped_bytes_max},
         kinds=("wall-jump",),
-        more_faults=lambda rng, begin, end, pace: [schedule.Fault(begin, DISASTERS, end - begin, rng.bits())],
+        more_faults=lambda rng, begin, end, pace: [
+            schedule.Fault(begin, DISASTERS, end - begin, rng.bits())
+        ],
     )
 
 
