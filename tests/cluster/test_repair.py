@@ -106,3 +106,37 @@ async def test_damaged_nodes_heal_and_no_payment_or_lock_is_lost(new_cluster):
             assert [each["token"] for each in json.loads(held)["holders"]] == [grant.token]
         assert sorted(charges) == list(range(PAYMENTS))
         assert not any("node_failed" in cluster.log(name) for name in cluster.names)
+
+
+@pytest.mark.parametrize("does_fault_pass", [True, False], ids=["passing fault", "whole journal"])
+async def test_node_without_a_peer_resumes_from_its_own_files(new_cluster, does_fault_pass):
+    settings = "snapshots: {keep_entries: 1}" if does_fault_pass else ""
+    async with (
+        new_cluster(nodes=1, settings=settings) as cluster,
+        aiohttp.ClientSession() as http,
+        holdfast.connect(cluster.endpoints, ttl=120, timeout=60) as client,
+    ):
+
+        @client.once("payments/{number}")
+        async def charge(number):
+            return os.urandom(20).hex()
+
+        async def charge_all(count):
+            return [await charge(number) for number in range(count)]
+
+        receipts = await charge_all(10)
+        async with http.post(f"{cluster.url('n1')}/v1/cluster/backup") as snapshot:
+            await snapshot.read()
+        receipts.append(await charge(10))  # only the journal has this one
+        for is_at_start in (False, True) if does_fault_pass else (False,):
+            overwrite_first_block(cluster.data_dir("n1"))
+            if is_at_start:
+                await cluster.kill("n1")
+                await cluster.start_without_waiting("n1")
+            repeating = asyncio.create_task(charge_all(11))
+            await until(lambda: readiness(http, cluster.url("n1")), lambda status: status == 503)
+            if does_fault_pass:
+                overwrite_first_block(cluster.data_dir("n1"))
+            assert await repeating == receipts
+        assert "store_repaired" in cluster.log("n1")
+        assert "Traceback" not in cluster.log("n1")

@@ -340,3 +340,21 @@ def test_store_file_that_cannot_be_opened_for_lack_of_descriptors_is_not_damage(
     monkeypatch.setattr("hashlib.file_digest", fail)
     with pytest.raises(OSError, match="Too many open files"):
         attachments.find_damage(node.store_path, node.snapshots.manifest, thoroughly=False)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "gaps"), [("*.sst", ALL_ON_DISK), ("MANIFEST-*", []), ("CATALOG", [])]
+)
+def test_snapshot_sent_without_a_damaged_file_has_all_records_and_is_salvaged(node, pattern, gaps):
+    store, lost = node.snapshots, find(node, pattern)
+    lost.unlink()
+    store.damaged_history = frozenset(f for f in store.manifest if f.path == f"history/{lost.name}")
+    with closing(store.open_reader(store.newest, skips_damage=True)) as reader:
+        writer = store.create_writer(reader.info)
+        while not writer.is_complete:
+            writer.write(reader.read(writer.received, 5_000))
+    writer.verify_and_close()
+    node.store.close()
+    node.commit_snapshot(writer.name, writer.info)
+    assert node.machine.closure(name_key(0)).result == "paid"
+    assert salvage(node) == gaps

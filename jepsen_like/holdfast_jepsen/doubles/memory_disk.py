@@ -148,7 +148,7 @@ class MemoryDisk:
         return found
 
     def is_durable(self, path: Path, name: str, *, ignored: str = "") -> bool:
-        """Return whether a file, or a subdirectory with all its contents but the file `ignored`, would survive a power cut unchanged."""
+        """Return whether a file, or a subdirectory with all its contents but `ignored`, would survive a power cut unchanged."""
         inode, below = self._seen.names[path][name], self.find_subdirectory(path, name)
         return (
             self._safe.names[path].get(name) == inode

@@ -164,7 +164,9 @@ def _check_restored(
     history = _verify_event_log(before.event_log)
     yield from _check_continuity(after, history, max(highest_token, before.last_token))
     if before.event_log.archive is not None:
-        export = export_event_log(after.event_log, CLUSTER, 0, across_restores=True)
+        export = export_event_log(
+            after.event_log, CLUSTER, 0, across_restores=True, across_gaps=True
+        )
         first = verifying.verify(b"".join(export).splitlines()).first_revision
         if history[0].last_revision >= history[0].first_revision < first:
             yield f"the history begins at revision {first}, not at {history[0].first_revision}"
@@ -200,7 +202,7 @@ def _find_restore_errors(before: State, after: State, *, keep_holds: bool) -> It
 
 def _verify_event_log(event_log: EventLog) -> tuple[verifying.Verified, str]:
     """Export and verify an event log. Return the result, and the hash that its last block will have if nothing is appended."""
-    lines = b"".join(export_event_log(event_log, CLUSTER, 0)).splitlines()
+    lines = b"".join(export_event_log(event_log, CLUSTER, 0, across_gaps=True)).splitlines()
     found = verifying.verify(lines)
     opened = [
         verifying._read_hashed_fields(reader, revision)

@@ -54,7 +54,7 @@ def test_snapshot_file_round_trips(files: MemoryDirectory) -> None:
     header, payload = made.load(12)
     assert (header, payload) == (SnapshotHeader(made.newest, "c", installed=False), PAYLOAD)
     assert made.open_reader(made.newest).read(4, 5) == b"state"
-    assert files.list_files() == [file_name(12)]
+    assert files.list_files() == ["members", file_name(12)]
 
 
 def test_every_bit_flip_and_truncation_is_detected(files: MemoryDirectory) -> None:
@@ -102,7 +102,7 @@ def test_files_with_non_snapshot_names_are_ignored(files: MemoryDirectory) -> No
         files.create(name)
     made.remove_older_snapshots()
     made.remove_temporary_files()
-    assert files.list_files() == sorted([*strangers, file_name(20)])
+    assert files.list_files() == sorted([*strangers, "members", file_name(20)])
     assert made.snapshot_indices() == [20]
 
 

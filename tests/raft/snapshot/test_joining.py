@@ -380,12 +380,14 @@ class TestRoom:
         assert joined.run()
         joined.assert_has("xyz")
 
-    def test_damaged_node_accepts_entries_only_while_its_disk_has_room(self, joined):
+    def test_damaged_node_accepts_entries_only_for_its_repair_or_while_its_disk_has_room(
+        self, joined
+    ):
         joined.kernel.report_damage("a wrong block")
-        for free, last_index in ((SPARE, 10), (FILE, 11)):
+        for free, committed, last_index in ((SPARE, 10, 11), (SPARE, 11, 11), (FILE, 11, 12)):
             joined.leave_free(free)
             joined.kernel.run_housekeeping()
-            joined.exchange([Append(1, 10, 10, 1, 999, ((1, b"\x10x"),))])
+            joined.exchange([Append(1, committed, committed, 1, 999, ((1, b"\x10x"),))])
             assert joined.kernel.last_index == last_index
 
 

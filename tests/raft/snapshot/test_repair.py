@@ -9,6 +9,7 @@ from snapshot_lives import PATH, ListHost, Nodes
 from holdfast_coordinator.raft.core import follower
 from holdfast_coordinator.raft.core.messages import RepairRequest
 from holdfast_coordinator.raft.errors import SnapshotError
+from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig, Compactor
 from holdfast_coordinator.raft.snapshot.repair import WAITING_AFTER_SECONDS
 from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES, file_name
@@ -216,18 +217,6 @@ def test_node_whose_journal_ends_before_its_damaged_snapshot_does_not_start(node
         nodes.cluster.start(nodes.second)
 
 
-def test_leader_whose_snapshot_a_peer_refuses_is_repaired_too(nodes, caplog):
-    nodes.cluster.isolate(nodes.third)
-    nodes.commit(10, nodes.second)
-    name = file_name(nodes.lives[nodes.first].take_snapshot().index)
-    disk = nodes.lives[nodes.first].disk
-    disk.corrupt_file(PATH, name, disk.file_contents(PATH, name)[:-1] + b"x")
-    nodes.cluster.heal_all()
-    nodes.assert_healed(20)
-    assert nodes.lives[nodes.first].kernel.stats.repairs == 1
-    assert caplog.messages.count("snapshot_transfer_refused") == 1
-
-
 def test_damaged_node_stops_accepting_entries_at_its_memory_bound(nodes, monkeypatch):
     monkeypatch.setattr(follower, "SKIPPED_BYTES_MAX", 1_000)
     nodes.damage(nodes.second)
@@ -269,3 +258,26 @@ def test_damage_stops_a_node_whose_host_cannot_be_repaired():
     nodes = Nodes()
     with pytest.raises(SnapshotError, match="a flipped bit"):
         nodes.lives["n1"].kernel.report_damage("a flipped bit")
+
+
+@pytest.mark.parametrize("copy", ["intact", "flipped", "outdated", "missing"])
+def test_node_without_its_snapshot_leads_only_with_a_valid_copy_of_the_membership(nodes, copy):
+    life = nodes.lives[nodes.second]
+    files, outdated = life.directory.files, life.store.read_members_file()
+    nodes.lives[nodes.first].kernel.change_members(adds=False, member=Member(nodes.third))
+    nodes.crash(nodes.third)
+    nodes.commit(10, nodes.second)
+    files.remove(file_name(life.take_snapshot().index))
+    intact = life.store.read_members_file()
+    flipped = intact[:-1] + bytes([intact[-1] ^ 1])
+    replace_file(files, "members", {"flipped": flipped, "outdated": outdated}.get(copy, intact))
+    if copy == "missing":
+        files.remove("members")
+        files.sync()
+    nodes.crash(nodes.second)
+    nodes.cluster.start(nodes.second)
+    kernel, voters = nodes.lives[nodes.second].kernel, {nodes.first, nodes.second}
+    assert kernel._replica.damage.knows_members == (copy == "intact")
+    assert (kernel.latest_membership.voters == voters) == (copy == "intact")
+    nodes.assert_healed(20)
+    assert kernel.latest_membership.voters == voters

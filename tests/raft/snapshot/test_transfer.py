@@ -425,8 +425,7 @@ def test_power_cut_during_snapshot_load_keeps_old_state() -> None:
     assert (again.kernel.last_index, again.names, again.store.newest) == (20, [], None)
 
 
-def test_leader_with_corrupt_snapshot_file_stops_instead_of_retrying() -> None:
-    """The peer refuses what arrives; the leader looks at its file, and says what is wrong with it."""
+def test_leader_with_corrupt_snapshot_file_sends_the_copy_in_its_memory() -> None:
     nodes, leader, away = behind()
     life = nodes.lives[leader]
     name = life.names[0]
@@ -435,9 +434,8 @@ def test_leader_with_corrupt_snapshot_file_stops_instead_of_retrying() -> None:
     data[-10] ^= 1
     life.disk.corrupt_file(path, name, bytes(data))
     nodes.cluster.heal_all()
-    with pytest.raises(EngineFailure, match="SHA-256"):
-        nodes.cluster.run_for(5)
-    assert nodes.lives[away].host.restored == []
+    nodes.cluster.run_for(5)
+    assert nodes.lives[away].host.state == life.host.state
 
 
 def test_follower_is_not_caught_up_until_snapshot_is_installed() -> None:

@@ -10,7 +10,6 @@ import pytest
 from snapshot_lives import PATH, MemoryDisk
 
 from holdfast_coordinator.raft.core.messages import SnapshotOffer, SnapshotResponse
-from holdfast_coordinator.raft.errors import AttachmentsDamaged
 from holdfast_coordinator.raft.snapshot import snapshot_transfer
 from holdfast_coordinator.raft.snapshot.attachments import AttachedFile
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import (
@@ -25,7 +24,6 @@ from holdfast_coordinator.raft.snapshot.snapshots import (
     SnapshotInfo,
     SnapshotStore,
     compute_snapshot_info,
-    file_name,
     write_snapshot,
 )
 from holdfast_coordinator.raft.snapshot.transfer_log import PROGRESS_SECONDS
@@ -158,7 +156,7 @@ class TestTheLeader:
         assert leader.sends(10, stamp=1) == [40]
         assert leader.sends(20, stamp=offer.stamp) == [20, 30, 40, 50]
 
-    def test_refused_snapshot_is_logged_and_only_a_later_one_is_offered(self, caplog) -> None:
+    def test_refused_snapshot_is_logged_and_a_later_one_is_preferred(self, caplog) -> None:
         leader = Leader()
         leader.offer()
         leader.sender.on_refusal("n2", 11, leader.now)
@@ -167,10 +165,25 @@ class TestTheLeader:
         (line,) = logged(caplog, "snapshot_transfer_refused")
         assert (line.levelname, line.peer, line.index) == ("ERROR", "n2", 12)
         assert leader.sends(0) == []
-        assert leader.offer(after=1_000) is None
+        assert leader.offer(after=5) is None
         assert leader.sender.wanted_index == 13
         leader.receive_chunk(13)
         assert leader.offer().index == 13
+
+    def test_refused_snapshot_is_offered_again_if_no_later_one_comes(self) -> None:
+        leader = Leader()
+        leader.offer()
+        leader.sender.on_refusal("n2", 12, leader.now)
+        assert leader.offer(after=6).index == 12
+
+    @pytest.mark.parametrize("wishes", [(14, 20), (20, 14)])
+    def test_lowest_wish_for_a_snapshot_is_served_first(self, wishes) -> None:
+        leader = Leader()
+        for wanted in (14, 20):
+            for index in wishes:
+                leader.sender.next_offer(f"n{index}", term=4, index_min=index, now=0, new_stamp=int)
+            assert leader.sender.wanted_index == wanted
+            leader.receive_chunk(wanted)
 
     def test_pause_doubles_with_each_refusal_up_to_a_limit_and_ends_with_a_success(self) -> None:
         leader = Leader()
@@ -196,14 +209,6 @@ class TestTheLeader:
         assert leader.offer(after=1_000) is None
         leader.store.verified_suspicions = leader.store.suspicions  # as a complete scrub does
         assert leader.offer().index == 13
-
-    def test_refusal_of_a_snapshot_file_that_has_decayed_reports_damage(self) -> None:
-        leader = Leader()
-        leader.offer()
-        whole = leader.files._disk.file_contents(PATH, file_name(12))
-        leader.files._disk.corrupt_file(PATH, file_name(12), whole[:-1] + b"x")
-        with pytest.raises(AttachmentsDamaged, match=r"snapshot-0+12.*SHA-256"):
-            leader.sender.on_refusal("n2", 12, leader.now)
 
     def test_transfer_completes_when_peer_acks_past_snapshot(self) -> None:
         """An entry of the log before that says nothing. One that was not sent whole does not count as sent."""
@@ -241,7 +246,7 @@ class TestTheFollower:
         assert receiver.receive_chunk(12, 40, PAYLOAD[40:]) == len(PAYLOAD)
         writer = receiver.finish_if_complete()
         assert writer is not None
-        assert receiver.store.read_payload(writer) == PAYLOAD
+        assert receiver.store.read_payload(writer.name, writer.info) == PAYLOAD
         assert receiver.finish_if_complete() is None
 
     def test_new_offer_discards_partial_snapshot(self) -> None:

@@ -11,8 +11,8 @@ Consensus-Based Storage", FAST 2018). Only its state machine is suspended:
 A damaged node stands for election only long after the others could have. It may have to, because a healthy node with a
 shorter log cannot get its vote; as the leader, it replicates its log and then hands over.
 
-The fault may pass, and may have struck every node. So meanwhile the scrub verifies the node's own files again and again. If they are
-intact, or if the journal still begins at the first entry, the host rebuilds the state that it had, and needs no peer.
+The fault may pass, and may have struck every node. So meanwhile the scrub verifies the node's own files again and again. If they
+are intact, or if the journal still begins at the first entry, the host rebuilds the state that it had, and needs no peer.
 
 Damage is not recorded on disk. After a restart the node finds it again, and until then checksums guard every read.
 """

@@ -444,6 +444,7 @@ class SnapshotStore:
         self._boot = life
         self._temporary_count = 0
         self._may_have_orphans = True
+        self._replaced_index = 0
 
     @property
     def is_suspect(self) -> bool:
@@ -478,6 +479,7 @@ class SnapshotStore:
 
     def set_newest(self, header: SnapshotHeader, payload: bytes) -> None:
         """Make an existing snapshot the current one, and save its membership; raise `SnapshotError` if the disk fails."""
+        self._replaced_index = 0 if self.newest is None else self.newest.index
         self.newest, self.attached_bytes = header.info, header.info.length - len(payload)
         self._contents, self.manifest = (header, payload), list_attachments(payload)
         (members,) = self.list_rewritable_files()
@@ -648,6 +650,8 @@ class SnapshotStore:
             if self._may_have_orphans:  # the node has started in repair
                 self._remove_directories(self._take_orphans())
             older = [file_name(index) for index in self.snapshot_indices() if index < newest.index]
+            if self._replaced_index < newest.index:
+                older.append(file_name(self._replaced_index))  # a missing file still has its store
             self._remove_matching({*older, *map(attachments_name, older)}.__contains__)
 
     def remove_temporary_files(self) -> None:

@@ -174,7 +174,7 @@ def _ignores_damage(journal: Any, store: SnapshotStore) -> Any:
     for index in store.snapshot_indices():
         with contextlib.suppress(Exception):
             header, payload = store.load(index)
-            return recovery.RestoredSnapshot(header.info, payload)
+            return recovery.RestoredSnapshot(header, payload)
     return None
 
 

@@ -71,6 +71,9 @@ class Disasters:
         self._cluster.world.note(f"disaster: {deck}: {getattr(card, '__name__', card)}")
         return card
 
+    def _toss(self, deck: str) -> bool:
+        return self._deal(deck, True, False)
+
     def _run_series(self, rng: Rng) -> Script:
         self._rng = rng
         while True:  # the heal closes the script
@@ -86,7 +89,7 @@ class Disasters:
             self._change_members(adds=len(cluster.servers) <= 3)
             yield from self._expect_service(lambda: cluster.servers, "after a change of members")
         keeper, *others = rng.sample(cluster.servers, len(cluster.servers))
-        laggard = others[0] if self._deal("laggard", True, False) else None
+        laggard = others[0] if self._toss("laggard") else None
         if laggard is not None:
             laggard.kill()
         yield from self._take_snapshots(keeper)
@@ -100,7 +103,7 @@ class Disasters:
         for server in remaining:
             server.start()
         yield rng.choice((100, 100, 4_500)) * MILLISECOND
-        if self._deal("rewrite", True, False):
+        if self._toss("rewrite"):
             yield from self._damage_rewritable_files(rng.sample(remaining, rng.between(1, 2)))
         self._passing.close()
         self._interrupt_transfer(others[0])
@@ -169,7 +172,7 @@ class Disasters:
         for server in others:
             if server is not laggard:
                 self._deal("other", *severe)(server)
-            elif _list_snapshots(server) and self._deal("laggard forgets the members", True, False):
+            elif _list_snapshots(server) and self._toss("laggard forgets the members"):
                 self._lose_snapshot(
                     server
                 )  # it need not lead, so the nodes of its cluster.yml suffice
@@ -191,7 +194,11 @@ class Disasters:
 
     def _spoil_snapshot_file(self, server: Server) -> None:
         self._spoil(server, _list_snapshots(server)[-1])
-        self._deal("finder", self._report_damage, _stop_cleanly, lambda server: None)(server)
+        finder = self._deal("finder", "scrub", "repair", "clean stop")
+        if finder == "repair":
+            self._report_damage(server)
+        elif finder == "clean stop":
+            _stop_cleanly(server)
 
     def _spoil_records(self, server: Server) -> None:
         self._spoil(server, self._choose_table(server, "records", "order"))
@@ -270,7 +277,7 @@ class Disasters:
                 if parts.is_dir()
                 else []
             )
-            if files and self._deal("damaged part", True, False):
+            if files and self._toss("damaged part"):
                 self._flip(server, self._rng.choice(files))
                 self._mark_damaged(server, "in a received file")
             server.start()

@@ -5,7 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from holdfast_coordinator.raft.core import follower
+from holdfast_coordinator.raft.snapshot import attachments, members_file
+from holdfast_coordinator.raft.snapshot.received_parts import ReceivedParts
 from holdfast_coordinator.raft.snapshot.repair import StoreRepair
+from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
+from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_jepsen.nemesis import schedule
 from holdfast_jepsen.sim.nemesis import damage
 from holdfast_jepsen.sim.nemesis.disasters import DISASTERS
@@ -57,7 +62,7 @@ def _build_disasters(skipped_bytes_max: int) -> RunOptions:
         ),
         size=3,
         pace=STRETCH,
-        fault_stretch=6,
+        fault_stretch=4,
         workload="done",
         model_checked_share=0.0,
         parameters=lambda drawn, rng: replace(drawn, clients=1, crowd=0, think_ms=(200, 900)),
@@ -87,4 +92,14 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=lambda repair, peer, index: repair._replica.journal[-1][1] > index),
     Probe("a leader is damaged", StoreRepair, "advance",
           before=lambda repair: repair._replica.raft.is_leader),
+    Probe("a damaged node resumes from its own files", StoreRepair, "finish",
+          before=lambda repair, peer, index: peer == repair._replica.config.node),
+    Probe("a changed membership outlives its snapshot", members_file, "decode",
+          after=lambda members, data, journal: members),
+    Probe("a snapshot file is rewritten from memory", SnapshotStore, "rewrite_newest"),
+    Probe("a journal is rewritten from memory", Journal, "rewrite"),
+    Probe("a snapshot is sent without its damaged history", attachments, "empty_files"),
+    Probe("a damaged node's log is full", follower, "_is_log_full", after=lambda is_full, *_: is_full),
+    Probe("a transfer finds a kept file damaged", ReceivedParts, "check_next_piece",
+          after=lambda _, parts: parts.wrong_paths),
 )  # fmt: skip
