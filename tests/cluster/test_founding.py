@@ -64,6 +64,8 @@ async def test_interrupted_founding_in_place_of_a_restore_charges_nobody_twice(n
         await start_empty(cluster, "n3")
         with pytest.raises(holdfast.HoldfastError, match=r"holdfast restore.*holdfast found"):
             await deliver(seconds=1)
+        async with aiohttp.request("GET", f"{cluster.url('n1')}/readyz") as response:
+            assert "holdfast found" in await response.text()
         assert await begin_founding(cluster, "n1") == 200
         await cluster.kill("n1")
         await cluster.start_without_waiting("n1")

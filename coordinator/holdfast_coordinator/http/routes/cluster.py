@@ -28,7 +28,7 @@ from holdfast_coordinator.http.routes.report_views import (
     build_node_report_view,
 )
 from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
-from holdfast_coordinator.raft.membership.peers import explain_refusal
+from holdfast_coordinator.node.readiness import why_not_ready
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
@@ -124,8 +124,8 @@ class ClusterHandlers:
         if self._context.node.is_ready:
             return build_response(request, views.ReadinessView(ready=True))
         status = self._context.node.status()
-        if (verdict := status.storage.refused_directories.get(status.node)) is not None:
-            raise Problem(Code.NO_LEADER, f"not ready: {explain_refusal(status.node, verdict)}")
+        if status.storage.is_without_cluster or status.node in status.storage.refused_directories:
+            raise Problem(Code.NO_LEADER, f"not ready: {why_not_ready(self._context.node)}")
         if status.storage.transfer is not None and status.leader is not None:
             code = Code.NO_LEADER if self._context.node.is_damaged else Code.OVERLOADED
             raise Problem(code, f"not ready: {status.storage.transfer}")
