@@ -85,6 +85,7 @@ from holdfast.table.operations import (
     RedisTransaction,
     RedisWrite,
     ReleaseWithError,
+    ReopenSession,
     ResolveWithNewGeneration,
     SetRedisDatabases,
     SetVerification,
@@ -263,6 +264,7 @@ def payment_operations(last_token: int) -> list[Operation]:
         Complete(session, last_token + 5, '"ch_2"', DAY_MS),
         attempt("pay/awaited", "payments/9", reopen=True),  # waits beside the result
         ImportRecords((PortableRecord("pay/moved", "digest", doubt=doubt),), 0, "pay/", "on-call"),
+        ReopenSession(session, 60_000, "worker-j", "0" * 32, ("replaced/",)),
     ]
 
 

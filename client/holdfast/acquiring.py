@@ -19,6 +19,7 @@ from holdfast.connection.transport import Response
 from holdfast.errors import (
     BadRequest,
     ClientClosed,
+    ClusterReplaced,
     NotAllowed,
     SessionLost,
     UnknownOutcome,
@@ -156,6 +157,7 @@ class Acquirer:
                 session = self._sessions.shared_session_if_usable(now)
             if session is None:
                 session = await self._open_session(keys, options, own_ttl, started_at, replaced > 0)
+                _refuse_foreign_attempt(session, options)
             response, is_granted = None, False
             hold = begun or Hold(session, session.lease, self._clock, holder)
             try:
@@ -284,6 +286,15 @@ def check_replacements(replaced: int, now: float, wait_until: float) -> None:
     """Raise `SessionLost` if an acquire whose wait is over has outlived too many sessions."""
     if replaced > SESSION_REPLACEMENTS_MAX and now >= wait_until:
         raise SessionLost("the session ended repeatedly during the acquire; retry, or raise ttl")
+
+
+def _refuse_foreign_attempt(session: Session, options: LockOptions) -> None:
+    """Refuse an attempt in place of a cluster that is too old to do so. The next call checks again, with a new session."""
+    if session.is_foreign and isinstance(options, AttemptOptions):
+        session.stop_accepting_acquires()
+        code, detail = wire.Code.CLUSTER_REPLACED, wire.CLUSTER_REPLACED_DETAIL
+        message = f"{code}: {detail}. Do not restart this worker: the nodes are too old to refuse the next one"
+        raise ClusterReplaced(message, code=code, detail=detail, status=wire.HTTP_STATUS[code])
 
 
 def _may_skip(options: LockOptions, user: object) -> bool:

@@ -260,6 +260,14 @@ class PayloadMismatch(Refused):
     """
 
 
+class ClusterReplaced(Refused):
+    """The cluster has taken the place of another one and lacks its records, so it refuses `once` and `payment`.
+
+    Nothing has run. Leave the message for redelivery: calls succeed again once an operator has brought the records back, or
+    has accepted their loss.
+    """
+
+
 class Pending(HoldfastError):
     """The provider has accepted the work, and will decide later. Raise it in the body of a `once` function, or in `recover`.
 

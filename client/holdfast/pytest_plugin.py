@@ -5,6 +5,7 @@ pytest loads this module wherever Holdfast is installed, so the client is import
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING
 
 import pytest
@@ -26,6 +27,13 @@ def holdfast_cluster() -> Iterator[Cluster]:
 
     with Cluster() as cluster:
         yield cluster
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    """Keep new clients from expecting the cluster that an earlier test had at the same address."""
+    if (module := sys.modules.get("holdfast.sessions.known_cluster")) is not None:
+        module.get_shared_memory.cache_clear()
 
 
 @pytest.hookimpl(tryfirst=True)

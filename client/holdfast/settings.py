@@ -24,6 +24,7 @@ from holdfast.reading.small_files import read_env_variable
 from holdfast.runtime.clock import BootClock, Clock
 from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
 from holdfast.sessions.hold import Hooks
+from holdfast.sessions.known_cluster import KnownCluster, recall_cluster
 from holdfast.stores import capabilities
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.store_address import SqlEngine, SqlUrl, StoreAddress
@@ -66,6 +67,8 @@ class Settings:
     on_renewed: Callable[[float], object] | None = None
     store: StoreAddress | None = None
     """The address of the memory, SQL or Redis store, or None for a cluster."""
+    known_cluster: KnownCluster | None = field(default=None, compare=False, repr=False)
+    """The memory of the cluster, or None for a store. It is here so that it outlasts a fork."""
 
     @property
     def shown_owner(self) -> str:
@@ -174,6 +177,7 @@ def settings_of(
         hooks=hooks,
         on_renewed=on_renewed,
         store=store,
+        known_cluster=recall_cluster(shown, token) if store is None else None,
     )
 
 

@@ -81,8 +81,17 @@ ReleaseOutcome = Literal["failed", "unclean", "no_effect", "unused"]
 AttemptMark = Literal["lookup", "body", "pending", "not_done"]
 """What the holder of an attempt reports about it while it runs."""
 
-VerificationCause = Literal["restore", "failover", "missing_tables", "import", "operator"]
+VerificationCause = Literal[
+    "restore", "failover", "missing_tables", "import", "operator", "replaced"
+]
 """Why a store may lack records."""
+
+CLUSTER_REPLACED_DETAIL: Final = (
+    "a client has used another cluster at this address, whose records this one lacks, so finished work could happen again. "
+    "Restarting workers does not bring them back. Check the endpoints, and start the nodes on their earlier data; if that is "
+    "lost, use `holdfast restore`. To go on without those records, run `holdfast verification start`"
+)
+"""The detail of `cluster_replaced`. The lock table stores it, so rewording it needs a new format level."""
 
 ERROR_RESULT_PREFIX: Final = '{"$holdfast":["$error",'
 """The start of a result that is an error. The name of the error's class follows, as a JSON string."""
@@ -143,6 +152,7 @@ class Code(StrEnum):
     )
     ALREADY_DONE = "already_done"  # 409: the work was completed; `closed.result` is its result
     DECLINED = "declined"  # 409: the work ended with a final error, which `closed.result` holds
+    CLUSTER_REPLACED = "cluster_replaced"  # 409: no attempts until an operator has decided
     PAYLOAD_MISMATCH = "payload_mismatch"  # 409: the key was used with another digest; do not retry
     NO_LONGER_KEPT = "no_longer_kept"  # 410: the events were compacted; read the state again
     CONFLICT = "conflict"  # 409: the same id was used with another body
@@ -173,6 +183,7 @@ HTTP_STATUS: Final[dict[Code, int]] = {
     Code.ALREADY_DONE: 409,
     Code.DECLINED: 409,
     Code.PAYLOAD_MISMATCH: 409,
+    Code.CLUSTER_REPLACED: 409,
     Code.NO_LONGER_KEPT: 410,
     Code.CONFLICT: 409,
     Code.SESSION_EXPIRED: 410,

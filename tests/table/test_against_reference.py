@@ -37,6 +37,7 @@ from holdfast.table.levels import (
     PAYMENTS_LEVEL,
     STORED_RECORDS_LEVEL,
 )
+from holdfast.table.operations import ReopenSession
 from holdfast_jepsen.sim.table import life_cycle, transfers
 from holdfast_jepsen.sim.table.operations import (
     FEW_BYTES,
@@ -323,6 +324,28 @@ def walk_with_missing_records(seed: int, limits: Limits) -> Counter[str]:
             pair.agree_on_reads()
         pair.model.drop_finished_requests()
     return pair.met + Counter(pair.model.totals)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_reports_of_other_clusters_match_the_reference_model(seed, monkeypatch):
+    monkeypatch.setattr(verification, "PERIODS_MAX", (1, 100)[seed % 2])
+    rng = random.Random(seed)  # noqa: S311 -- a reproducible walk
+    pair, names = Pair(WIDE, PAYMENTS_LEVEL), ["0" * 32]
+    pair.may_drop_new_events = True
+    for number in range(100):
+        if number % 10 == 9:
+            pair.restore()
+            names += (pair.model.cluster_id or names[0], f"{number:032}")
+        if number == 70:
+            pair.restore_from_backup(keep_holds=rng.random() < 0.5)
+        step: Operation = life_cycle.draw_next_step(rng, pair.model, rng.choice("aab"))
+        if (chance := rng.random()) < 0.2:
+            prefixes = rng.choice((("",), ("a",), ("a/", "b"), ("b", "c")))
+            step = ReopenSession(f"late-{number}", 300, None, rng.choice(names[-4:]), prefixes)
+        elif chance < 0.4:
+            step = transfers.draw_verification_request(rng)
+        pair.step([("n1", "next", step)], rng.choice((0, 20, 200)), 1)
+        pair.agree()
 
 
 MET_AT_LEVEL_9: Final = """

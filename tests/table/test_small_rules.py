@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import ANY
+
 import pytest
 
 from holdfast.table import (
@@ -76,7 +78,7 @@ def test_session_survives_if_renewed_in_the_entry_in_which_it_would_expire(table
     table.ask(Acquire(("k",), ALICE))
     for _ in range(19):
         table.ask(Barrier(), elapsed_ms=500)
-    assert table.ask(RenewSession(ALICE), elapsed_ms=500) == Renewed(10_000, ())
+    assert table.ask(RenewSession(ALICE), elapsed_ms=500) == Renewed(10_000, (), ANY)
     assert table.refusal(Release(BOB, 9)) == ("not_held", None)
     assert table.refusal(Acquire(("l",), BOB)) == ("session_expired", None)
     assert table.machine.is_key_held_by_token("k", 1)

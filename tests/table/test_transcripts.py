@@ -231,6 +231,7 @@ def write_outcome(outcome: Outcome) -> str:
         for name in ("doubt_first_age_ms", "doubt_note")
         if getattr(outcome, name, None) is None
     }
+    hidden |= {"cluster_id"}
     fields = [name for name in outcome.__struct_fields__ if name not in hidden]
     values = [f"{name}={write_value(getattr(outcome, name))}" for name in fields]
     return " ".join([type(outcome).__name__.lower(), *values])

@@ -10,7 +10,7 @@ from typing import Any, Final
 import holdfast
 from holdfast.cli.finding import Finding
 from holdfast.cli.formatting import format_duration
-from holdfast.wire import Code
+from holdfast.wire import CLUSTER_REPLACED_DETAIL, Code
 
 CHECK: Final = "verification"
 NONE_RUNNING: Final = "no verification period is running"
@@ -61,6 +61,9 @@ def format_period(period: holdfast.VerificationPeriod) -> str:
     """Describe a period in one line: its keys, the time left and its cause."""
     if not period.remaining:
         return f"{format_keys(period.prefix)}: exempt, because their period was ended"
+    if period.cause == "replaced":
+        since = f"a client reported another cluster {format_duration(period.age)} ago"
+        return f"{format_keys(period.prefix)}: once and payment are refused, because {since}"
     by = "" if period.operator is None else f" by {period.operator}"
     reason = "" if period.reason is None else f": {period.reason}"
     cause = f"{_CAUSES.get(period.cause, period.cause)}{by} {format_duration(period.age)} ago"
@@ -86,7 +89,7 @@ def select_periods(
 async def check_periods(
     client: holdfast.AsyncClient,
 ) -> tuple[list[Finding], list[holdfast.VerificationPeriod] | None]:
-    """Return the findings about periods, and the periods if they are known. A period is no fault, so its finding is `ok`."""
+    """Return the findings about periods, and the periods if they are known. Only a period that refuses attempts is a fault."""
     try:
         periods = await client.verification_periods()
     except holdfast.NotAllowed:
@@ -96,7 +99,9 @@ async def check_periods(
             return [], None
         return [Finding(CHECK, "warning", (), f"the periods are unknown: {error}", "retry")], None
     findings = [
-        Finding(CHECK, "ok", (), format_period(each), EFFECT if each.remaining else "")
+        Finding(CHECK, "bad", (), format_period(each), CLUSTER_REPLACED_DETAIL)
+        if each.remaining and each.cause == "replaced"
+        else Finding(CHECK, "ok", (), format_period(each), EFFECT if each.remaining else "")
         for each in periods
     ]
     return findings or [Finding(CHECK, "ok", (), NONE_RUNNING)], periods

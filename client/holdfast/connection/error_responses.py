@@ -43,6 +43,8 @@ def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> error
             "Types count too: a provider's metadata has '5' where the call had 5"
         )
         return errors.PayloadMismatch(message, **common)
+    if code == wire.Code.CLUSTER_REPLACED:
+        return errors.ClusterReplaced(message, **common)
     if status in (401, 403):
         return errors.NotAllowed(message, **common)
     if code == wire.Code.LIMIT_REACHED:

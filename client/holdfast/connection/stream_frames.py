@@ -161,6 +161,10 @@ def is_acknowledgement(response: object, request: Entry) -> bool:
     return type(response) is _ACKNOWLEDGEMENTS[type(request)]
 
 
+def _cluster_field(entry: entries.SessionOpenedEntry | entries.RenewedEntry) -> dict[str, str]:
+    return {} if entry.cluster_id is None else {"cluster_id": entry.cluster_id}
+
+
 _BODY_BUILDERS: Final[dict[type[Entry], Callable[[Any, Any], Any]]] = {
     GrantEntry: lambda entry, request: GrantBody(
         entry,
@@ -181,12 +185,14 @@ _BODY_BUILDERS: Final[dict[type[Entry], Callable[[Any, Any], Any]]] = {
     entries.RenewedEntry: lambda entry, _: {
         "remaining_ms": entry.remaining_ms,
         "forced": list(entry.forced),
+        **_cluster_field(entry),
     },
     entries.SessionClosedEntry: lambda entry, _: {"released": list(entry.released)},
     entries.SessionOpenedEntry: lambda entry, request: {
         "session": request.session,
         "ttl_ms": entry.ttl_ms,
         "remaining_ms": entry.remaining_ms,
+        **_cluster_field(entry),
     },
 }
 

@@ -102,6 +102,7 @@ _TRANSIENT_ERRORS: Final = (
     holdfast.UnknownOutcome,
     holdfast.SessionLost,
     holdfast.LimitReached,
+    holdfast.ClusterReplaced,
     holdfast.LockLost,
     SoftTimeLimitExceeded,
 )

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict, cast
 from holdfast.errors import (
     AlreadyDone,
     ClientClosed,
+    ClusterReplaced,
     NotAcquired,
     PayloadMismatch,
     Pending,
@@ -233,7 +234,9 @@ class KeyLookup:
         if isinstance(error, ArgumentsUnavailable):
             return self._report("no_arguments", str(error))
         if error is not call.user_error:
-            if isinstance(error, Unreachable | UnknownOutcome | Unsuitable | ClientClosed):
+            if isinstance(
+                error, Unreachable | UnknownOutcome | Unsuitable | ClientClosed | ClusterReplaced
+            ):
                 raise error
             if isinstance(error, AlreadyDone) and error.closed.key == self._closed.key:
                 return self._report("changed", "it has been settled meanwhile")

@@ -32,6 +32,7 @@ class OpenSessionBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     ttl_ms: int
     session: str | None = None
     owner: str | None = None
+    cluster_id: str | None = None
 
 
 class SessionBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -59,7 +59,7 @@ CALLS_BY_TYPE: Final[Mapping[type[Request], WriteCallDefinition]] = {
             operations.parse_open_session_request,
             outcomes.SessionOpened,
             lambda outcome: views.SessionOpenedView(
-                outcome.session, outcome.ttl_ms, outcome.remaining_ms
+                outcome.session, outcome.ttl_ms, outcome.remaining_ms, outcome.cluster_id
             ),
             status=201,
         ),
@@ -67,7 +67,9 @@ CALLS_BY_TYPE: Final[Mapping[type[Request], WriteCallDefinition]] = {
             RenewBody,
             _adapt_body_only_builder(operations.parse_renew_session_request),
             outcomes.Renewed,
-            lambda outcome: views.RenewedView(outcome.remaining_ms, list(outcome.forced)),
+            lambda outcome: views.RenewedView(
+                outcome.remaining_ms, list(outcome.forced), outcome.cluster_id
+            ),
         ),
         WriteCallDefinition(
             CloseSessionBody,

@@ -5,6 +5,7 @@ Invalid ranges, lengths and combinations raise a 400 `Problem` that names the fi
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -97,7 +98,12 @@ def parse_open_session_request(
     """Build a validated `OpenSession`, calling `new_session` for an id if the body has none."""
     session = new_session() if body.session is None else fields.validate_session_id(body.session)
     fields.validate_ttl(body.ttl_ms, limits)
-    return operations.OpenSession(session, body.ttl_ms, fields.validate_owner(body.owner))
+    owner = fields.validate_owner(body.owner)
+    if body.cluster_id is None:
+        return operations.OpenSession(session, body.ttl_ms, owner)
+    if not re.fullmatch("[0-9a-f]{32}", body.cluster_id):
+        raise bad_request("cluster_id", "must be the cluster_id of an earlier response")
+    return operations.ReopenSession(session, body.ttl_ms, owner, body.cluster_id)
 
 
 def parse_renew_session_request(body: bodies.SessionBody) -> operations.RenewSession:

@@ -29,12 +29,18 @@ class RequestEntry(Entry, forbid_unknown_fields=True):
     """An entry from a client. A node refuses unknown fields, whereas a client ignores them."""
 
 
-class OpenSessionEntry(RequestEntry, tag=stream_wire.OPEN):
+class ShortOpenSessionEntry(RequestEntry, tag=stream_wire.OPEN):
     """A request to open a session."""
 
     session: str
     ttl_ms: int
     owner: str | None = None
+
+
+class OpenSessionEntry(ShortOpenSessionEntry):
+    """A request to open a session, from a client that knows a cluster."""
+
+    cluster_id: str | None = None
 
 
 class RenewSessionEntry(RequestEntry, tag=stream_wire.RENEW):
@@ -208,6 +214,7 @@ class SessionOpenedEntry(Entry, tag=stream_wire.OPEN):
 
     ttl_ms: int
     remaining_ms: int
+    cluster_id: str | None = None
 
 
 class RenewedEntry(Entry, tag=stream_wire.RENEW):
@@ -215,6 +222,7 @@ class RenewedEntry(Entry, tag=stream_wire.RENEW):
 
     remaining_ms: int
     forced: tuple[int, ...]
+    cluster_id: str | None = None
 
 
 class SessionClosedEntry(Entry, tag=stream_wire.CLOSE):

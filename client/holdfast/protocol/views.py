@@ -146,19 +146,21 @@ class TokenCheckView(msgspec.Struct, frozen=True):
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
 
 
-class SessionOpenedView(msgspec.Struct, frozen=True):
+class SessionOpenedView(msgspec.Struct, frozen=True, omit_defaults=True):
     """The response to opening a session."""
 
     session: str
     ttl_ms: int
     remaining_ms: int
+    cluster_id: str | None = None
 
 
-class RenewedView(msgspec.Struct, frozen=True):
+class RenewedView(msgspec.Struct, frozen=True, omit_defaults=True):
     """The response to a lease renewal. `forced` lists force-released tokens until the client releases them."""
 
     remaining_ms: int
     forced: list[int]
+    cluster_id: str | None = None
 
 
 class SessionClosedView(msgspec.Struct, frozen=True):

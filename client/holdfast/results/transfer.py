@@ -23,7 +23,7 @@ class VerificationPeriod:
         prefix: The prefix of the keys. For a key below several, the longest decides.
         age: Seconds since the period began.
         remaining: Seconds until it ends. With 0, the keys are exempt from the period of a shorter prefix.
-        cause: `restore`, `failover`, `missing_tables`, `import` or `operator`.
+        cause: `restore`, `failover`, `missing_tables`, `import`, `operator`, or `replaced`, during which `once` is refused.
         reason: The operator's reason, or what the store has noticed.
         operator: Who started the period or the import.
     """

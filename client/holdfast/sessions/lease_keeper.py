@@ -42,6 +42,7 @@ class SessionProtocol(Protocol):
     """The part of a session that its background tasks use."""
 
     ended: asyncio.Future[str]
+    on_cluster_id: Callable[[str | None], None]
 
     @property
     def id(self) -> str:
@@ -146,6 +147,7 @@ class LeaseKeeper:
                 lease.record_renewal(response.sent_at, remaining_lease_seconds(response))
                 self._callbacks.spawn_callbacks(self._on_renewed, left)
                 self.is_at_risk = False
+                session.on_cluster_id(response.body.get("cluster_id"))
                 if forced := response.body.get("forced"):
                     session.handle_forced_releases(map(int, forced))
                 if session.ended.done():  # an end that this task causes does not cancel it

@@ -11,26 +11,30 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.connection.error_responses import error_from_response
-from holdfast.errors import ClientClosed
+from holdfast.errors import ClientClosed, Refused
 from holdfast.exits import terminated
 from holdfast.protocol.bodies import OpenSessionBody
+from holdfast.protocol.requests import ListPeriodsBody
 from holdfast.runtime.background import BackgroundTasks
 from holdfast.sessions import cleanup
 from holdfast.sessions.holds import describe_grants, describe_holder
 from holdfast.sessions.lease import Lease
 from holdfast.sessions.lease_keeper import remaining_lease_seconds
 from holdfast.sessions.session import Session
-from holdfast.wire import MS_PER_SECOND
+from holdfast.wire import MS_PER_SECOND, Code
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
 
-    from holdfast.connection.requester import Requester
+    from holdfast.connection.requester import FinalResponse, Requester
+    from holdfast.protocol.requests import Request
     from holdfast.sessions.hold import Hold
     from holdfast.sessions.holds import HoldRegistry
+    from holdfast.sessions.known_cluster import KnownCluster
     from holdfast.settings import Ports, Settings
 
 log: logging.Logger = logging.getLogger("holdfast")
@@ -73,6 +77,8 @@ class SessionPool:
     def shared_session_if_usable(self, now: float) -> Session | None:
         """Return the shared session if it is usable without waiting, or None."""
         shared = self._shared
+        if shared is not None and shared.is_foreign:
+            return None  # only the general path refuses its attempts
         is_ready = shared is not None and shared.is_open and now < shared.lease.deadline
         return shared if is_ready else None
 
@@ -107,13 +113,54 @@ class SessionPool:
             self._opening = None
 
     async def _open_session(self, ttl: float) -> Session:
+        """Open a session, and make sure that every cluster which has it was told of the known cluster."""
+        if (known := self._settings.known_cluster) is None:
+            return (await self._request_session(ttl, None))[0]
+        named = known.id
+        try:
+            session, final = await self._request_session(ttl, named)
+        except Refused as refusal:
+            if named is None or refusal.code not in (Code.BAD_REQUEST, Code.CONFLICT):
+                raise
+            return await self._open_at_older_cluster(ttl, known)
+        told = final.response.body.get("cluster_id")
+        session.on_cluster_id = partial(known.learn, named)
+        session.on_cluster_id(told)
+        if named is None and known.id is not None and (final.may_have_acted or told != known.id):
+            # The endpoints may lead to two clusters, and a hedge may have opened this session at both.
+            session.stop_accepting_acquires()
+            return await self._open_session(ttl)
+        if named is not None and told is None:
+            known.report_replacement(final.response.endpoint)
+        return session
+
+    async def _open_at_older_cluster(self, ttl: float, known: KnownCluster) -> Session:
+        """Open a session after a node has refused the known id. A period on all keys shows a restore or an operator's consent."""
+        periods = (await self._send(ListPeriodsBody())).response.body.get("periods", ())
+        session, final = await self._request_session(ttl, None)
+        told = final.response.body.get("cluster_id")
+        if told is None and any(each["prefix"] == "" for each in periods):
+            known.id = None
+        session.on_cluster_id = partial(known.learn, None)
+        session.is_foreign = told != known.id
+        if session.is_foreign:
+            known.report_replacement(final.response.endpoint)
+        return session
+
+    async def _send(self, request: Request) -> FinalResponse:
+        give_up_at = self._requester.clock.now() + self._settings.timeout
+        return await self._requester.send_and_retry(request, give_up_at=give_up_at)
+
+    async def _request_session(
+        self, ttl: float, cluster_id: str | None
+    ) -> tuple[Session, FinalResponse]:
         self._loop = asyncio.get_running_loop()
         session_id = self._new_session_id()
         request = OpenSessionBody(
-            round(ttl * MS_PER_SECOND), session_id, self._settings.shown_owner
+            round(ttl * MS_PER_SECOND), session_id, self._settings.shown_owner, cluster_id
         )
-        give_up_at = self._requester.clock.now() + self._settings.timeout
-        response = (await self._requester.send_and_retry(request, give_up_at=give_up_at)).response
+        final = await self._send(request)
+        response = final.response
         if response.code is not None:
             raise error_from_response(response)
         session = Session(
@@ -129,7 +176,7 @@ class SessionPool:
             await self._close_session(session)
             raise ClientClosed("the client was closed")
         self._track_open_session(session)
-        return session
+        return session, final
 
     def _track_open_session(self, session: Session) -> None:
         self._open[session] = None

@@ -67,7 +67,9 @@ It is well below a node's limit for a session.
 
 ENDED_BY_OPERATOR: Final = "ended by an operator"
 
-FINAL_REFUSAL_CODES: Final = NOT_ACQUIRED_CODES | SESSION_GONE_CODES | {wire.Code.NOT_HELD}
+FINAL_REFUSAL_CODES: Final = (
+    NOT_ACQUIRED_CODES | SESSION_GONE_CODES | {wire.Code.NOT_HELD, wire.Code.CLUSTER_REPLACED}
+)
 """The error codes with which the lock table itself refuses an acquire; they cover all attempts of the request."""
 
 
@@ -107,6 +109,10 @@ class Session:
         self._attempt_seconds = min(HEDGED_ATTEMPT_SECONDS, request_timeout)
         self.is_open: bool = True
         """Whether the session accepts new acquires while its lease lasts."""
+        self.is_foreign: bool = False
+        """Whether the session is at another cluster than the known one, which is too old to refuse attempts itself."""
+        self.on_cluster_id: Callable[[str | None], None] = lambda _: None
+        """A callback for the cluster's id in each renewal. A cluster may get its id during a session, in an upgrade."""
         self._waits: set[PendingCall] = set()
         """The fast-path acquires that wait at the cluster, to be woken when the session ends."""
         self._start_tasks()

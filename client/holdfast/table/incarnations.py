@@ -23,6 +23,7 @@ from holdfast.table.redis_rules import end_key
 from holdfast.table.rules import end_session, withdraw_all_waiters
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.steps import run_all_steps
+from holdfast.table.succession import retire_cluster_id
 from holdfast.table.transfer_rules import start_period_after_restore
 
 if TYPE_CHECKING:
@@ -52,6 +53,7 @@ def begin_incarnation(machine: Machine, incarnation: int, *, keep_holds: bool) -
     state.last_token = first
     state.last_term = None
     state.origins.last.clear()
+    retire_cluster_id(state)
     state.wall_ms = _newest_event_wall_ms(state)
     state.event_log.reset_to_revision(first + 1)
     out: OutcomeList = []

@@ -17,7 +17,8 @@ also in their snapshots; and a version that does not know a level never reads da
            new idempotency keys (`generations.py`); the history has the results that an operator changes; verification periods
            (`verification.py`) and imports (`transfer.py`); a quota counts every lock in a Redis database (`quotas.py`);
            Redis values of up to 256 KiB
-    9      attempts of payments: a doubt has a note and the time of its first grant, and a lookup can reopen a done key
+    9      attempts of payments: a doubt has a note and the time of its first grant, and a lookup can reopen a done key;
+           the cluster has an id, and notices clients of another cluster (`succession.py`)
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
@@ -69,6 +70,9 @@ LARGE_REDIS_VALUES_LEVEL: Final = 8
 PAYMENTS_LEVEL: Final = 9
 """The format level from which an attempt can be that of a payment."""
 
+CLUSTER_ID_LEVEL: Final = 9
+"""The format level from which a cluster has an id."""
+
 OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.ForceReleaseWithin: 3,
     operations.SetLease: 3,
@@ -87,6 +91,7 @@ OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.SetVerification: DOUBT_DETAILS_LEVEL,
     operations.ImportRecords: DOUBT_DETAILS_LEVEL,
     operations.MarkWithNote: PAYMENTS_LEVEL,
+    operations.ReopenSession: CLUSTER_ID_LEVEL,
 }
 """The minimum format level of each operation type that was added after level 1."""
 

@@ -64,6 +64,7 @@ from holdfast.table.table import migrate_to_stored_records, visible_holds_on
 
 HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | None]]] = {
     operations.OpenSession: rules.open_session,
+    operations.ReopenSession: rules.open_session,
     RenewSession: rules.renew_session,
     operations.CloseSession: rules.close_session,
     operations.Acquire: rules.acquire,

@@ -122,6 +122,13 @@ class OpenSession(_ArrayEncodedStruct, tag=1, frozen=True):
     owner: str | None = None
 
 
+class ReopenSession(OpenSession, tag=31, frozen=True):
+    """The opening of a session by a client that has used the cluster `cluster_id`, and may acquire the keys below `prefixes`."""
+
+    cluster_id: str = ""
+    prefixes: tuple[str, ...] = ("",)
+
+
 class RenewSession(_ArrayEncodedStruct, tag=2, frozen=True):
     """An operation that restarts the lease of a session."""
 
@@ -412,6 +419,7 @@ class Malformed(_ArrayEncodedStruct, tag=9, frozen=True):
 
 Operation = (
     OpenSession
+    | ReopenSession
     | RenewSession
     | CloseSession
     | Acquire

@@ -177,6 +177,7 @@ class SessionOpened(ImmutableRecord, frozen=True, gc=False):
     ttl_ms: int
     remaining_ms: int
     created: bool  # False if the session was already open with the same TTL
+    cluster_id: str | None = None
 
 
 class Renewed(ImmutableRecord, frozen=True, gc=False):
@@ -184,6 +185,7 @@ class Renewed(ImmutableRecord, frozen=True, gc=False):
 
     remaining_ms: int
     forced: tuple[int, ...] = ()
+    cluster_id: str | None = None
 
 
 class Closed(ImmutableRecord, frozen=True, gc=False):

@@ -10,7 +10,16 @@ from collections.abc import Sequence
 from typing import cast
 
 from holdfast import wire
-from holdfast.table import attempts, done_records, doubts, outcomes, quotas, redis_rules, refusals
+from holdfast.table import (
+    attempts,
+    done_records,
+    doubts,
+    outcomes,
+    quotas,
+    redis_rules,
+    refusals,
+    succession,
+)
 from holdfast.table.closed_views import build_refusal_view
 from holdfast.table.deadlines import Expiring
 from holdfast.table.deadlocks import find_deadlock_cycle
@@ -112,8 +121,9 @@ def open_session(state: State, origin: Origin, operation: OpenSession, out: Outc
         state.deadlines.schedule_session_expiry(session)
         if state.limits.quotas:
             quotas.adjust_session_usage(state, session, 1)
+    cluster_id = succession.compare_cluster_ids(state, operation)
     opened = outcomes.SessionOpened(
-        session.id, session.ttl_ms, remaining_lease_ms(state, session), created
+        session.id, session.ttl_ms, remaining_lease_ms(state, session), created, cluster_id
     )
     out.append((origin, opened))
 
@@ -126,7 +136,8 @@ def renew_session(state: State, origin: Origin, operation: RenewSession, out: Ou
         return
     if session.deadline_ms is not None:
         session.deadline_ms = state.cluster_time_ms + session.ttl_ms
-    out.append((origin, Renewed(session.ttl_ms, tuple(session.forced or ()))))
+    cluster_id = succession.tell_cluster_id(state, session.id)
+    out.append((origin, Renewed(session.ttl_ms, tuple(session.forced or ()), cluster_id)))
 
 
 def close_session(
@@ -320,6 +331,12 @@ def _grant_or_enqueue(
 ) -> Refused | None:
     """Grant or queue a new acquire request, or return its refusal."""
     keys, terms = operation.keys, operation.terms
+    if (
+        state.periods
+        and terms.attempt
+        and succession.is_refusing_attempts(state, terms.attempt.key)
+    ):
+        return succession.REFUSAL
     owner = operation.owner
     if owner is None and session is not None:
         owner = session.owner

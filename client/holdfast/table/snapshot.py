@@ -72,6 +72,7 @@ def encode_state(state: State, stored: StoredPart = "all") -> bytes:
     """Serialize the state as a snapshot, with the given part of its stored records."""
     history, totals, event_log = state.history, state.totals, state.event_log
     knows_levels, has_store = state.level > 1, state.level >= STORED_RECORDS_LEVEL
+    succession = (state.cluster_id, state.predecessors)
     return pack(
         [
             VERSION if knows_levels else LEVEL_1_VERSION,
@@ -83,6 +84,7 @@ def encode_state(state: State, stored: StoredPart = "all") -> bytes:
                 history.horizon,
                 event_log.before,
                 event_log.open_first,
+                *(succession if any(succession) else ()),  # older versions expect the level last
                 *((state.level,) if knows_levels else ()),
             ],
             [
@@ -189,7 +191,9 @@ def _decode_sections_in_steps(
     state.level, state.records.is_enabled = level, has_store
     history, counted, event_log = state.history, state.totals, state.event_log
     state.cluster_time_ms, state.last_term, state.last_token = numbers[:3]
-    state.next_waiter, history.horizon, event_log.before, event_log.open_first = numbers[3:]
+    state.next_waiter, history.horizon, event_log.before, event_log.open_first = numbers[3:7]
+    state.cluster_id, predecessors = numbers[7:] or (None, ())
+    state.predecessors = [(name, prefix) for name, prefix in predecessors]
     counted.grants, counted.releases, counted.expired_holds = totals[:3]
     counted.expired_sessions, counted.wait_timeouts = totals[3:5]
     counted.forced_holds, counted.deadlocks = totals[5:]

@@ -78,6 +78,7 @@ class State:
         "attachments",
         "checkpoints",
         "closures",
+        "cluster_id",
         "cluster_time_ms",
         "deadlines",
         "done",
@@ -96,6 +97,7 @@ class State:
         "occupants",
         "origins",
         "periods",
+        "predecessors",
         "queues",
         "records",
         "recoveries",
@@ -125,6 +127,8 @@ class State:
         self.recoveries: dict[str, Closure] = {}  # the doubts that running attempts have inherited
         self.generations: OrderedDict[str, tuple[int, int]] = OrderedDict()  # with their deadlines
         self.periods: Mapping[str, VerificationPeriod] = {}  # see `verification.py`
+        self.cluster_id: str | None = None  # see `succession.py`
+        self.predecessors: list[tuple[str, str]] = []  # cluster ids, each with a key prefix
         self.records = StoredRecords()
         # The remaining done keys of each completed hold, by token; empty from format level 7 on.
         self.done: dict[int, tuple[Closure, ...]] = {}

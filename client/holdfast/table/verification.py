@@ -75,6 +75,15 @@ def start_after_loss(
     return start_period(periods, "", period)
 
 
+def fill_gaps(periods: Periods, prefixes: tuple[str, ...], period: VerificationPeriod) -> Periods:
+    """Return the periods after `period` has begun for those keys below the prefixes that have no running one."""
+    changed = dict(periods)
+    for name in (*periods, *prefixes):
+        if name.startswith(prefixes) and find_period(periods, name, period.started_ms) is None:
+            changed[name] = period
+    return drop_needless_periods(changed, period.started_ms)
+
+
 def end_period(periods: Periods, prefix: str, deadline_ms: int, now_ms: int) -> Periods:
     """Return the periods after those of all keys below a prefix were made to end by `deadline_ms`."""
     changed = dict(periods)

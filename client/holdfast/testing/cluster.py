@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 from holdfast.blocking import Client
@@ -79,6 +80,7 @@ class Cluster:
         """
         hooks = build_hooks(on_at_risk, on_lost)
         settings = settings_of(ENDPOINTS, ttl=ttl, owner=owner, timeout=timeout, hooks=hooks)
+        settings = replace(settings, known_cluster=None)  # all test clusters have these endpoints
         link = LinkState(VirtualClock(self._time), losses=self._losses)
         client = AsyncClient(settings, self._build_client_dependencies(link))
         self._link_states[client] = link
@@ -107,6 +109,7 @@ class Cluster:
         """
         hooks = build_hooks(wrap_threaded_callback(on_at_risk), wrap_threaded_callback(on_lost))
         settings = settings_of(ENDPOINTS, ttl=ttl, owner=owner, timeout=timeout, hooks=hooks)
+        settings = replace(settings, known_cluster=None)  # all test clusters have these endpoints
         link = LinkState(VirtualClock(self._time), losses=self._losses)
         client = Client(settings, lambda: self._build_client_dependencies(link))
         self._link_states[client] = link

@@ -25,6 +25,7 @@ import {
 } from "./once.js";
 import { checkNames, checkRange, toList } from "./options.js";
 import { createHeartbeatWriter } from "./heartbeat.js";
+import { type KnownCluster, recallCluster } from "./known.js";
 import { reconcile, type ReconciledKey, type ReconcileOptions } from "./reconcile.js";
 import { Hold, Session } from "./session.js";
 import { type TlsOptions, Transport } from "./transport.js";
@@ -64,6 +65,7 @@ export class Client {
   readonly #ttlMs: number;
   readonly #owner: string;
   readonly #core: Core;
+  readonly #recallCluster: () => KnownCluster;
   readonly #closed = new AbortController();
   readonly #running = new Set<Promise<unknown>>();
   /** The holds of `acquireLock` by key, oldest first. A lost one stays until its caller releases it. */
@@ -91,6 +93,8 @@ export class Client {
     );
     this.#ttlMs = checkRange("ttlMs", ttlMs, 1_000, DAY_MS);
     this.#owner = options.owner ?? `${hostname()}:${process.pid}`;
+    let known: KnownCluster | undefined;
+    this.#recallCluster = () => (known ??= recallCluster(urls, readToken()));
     this.#core = { transport: this.#transport, acquire: this.#acquire.bind(this) };
     setMaxListeners(0, this.#closed.signal);
   }
@@ -308,7 +312,8 @@ export class Client {
 
   async #openSession(subject: string, wasRequested: boolean): Promise<Session> {
     const open = async () => {
-      const session = await new Session(this.#transport, this.#ttlMs).open(this.#owner);
+      const known = this.#recallCluster();
+      const session = await new Session(this.#transport, this.#ttlMs, known).open(this.#owner);
       void this.#session?.retire();
       if (this.#closed.signal.aborted) await session.retire();
       return (this.#session = session);

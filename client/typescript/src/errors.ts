@@ -52,6 +52,9 @@ export class UnknownOutcome extends HoldfastError {}
 /** Another worker may hold the lock by now. Stop the work. */
 export class LockLost extends HoldfastError {}
 
+/** The cluster has taken the place of another one and lacks its records. Nothing has run; leave the message for redelivery. */
+export class ClusterReplaced extends Refused {}
+
 /** The client was closed. Connect again. */
 export class ClientClosed extends HoldfastError {}
 
@@ -89,6 +92,7 @@ const REFUSALS = new Map([
   ["declined", AlreadyDone],
   ["in_doubt", InDoubt],
   ["payload_mismatch", PayloadMismatch],
+  ["cluster_replaced", ClusterReplaced],
 ]);
 
 export function errorFromProblem(problem: Problem, subject: string): HoldfastError {

@@ -5,6 +5,7 @@ export type { ClientOptions, LockOptions } from "./client.js";
 export {
   AlreadyDone,
   ClientClosed,
+  ClusterReplaced,
   HoldfastError,
   InDoubt,
   LockLost,

@@ -9,6 +9,7 @@ import { now } from "./clock.js";
 import {
   AlreadyDone,
   ClientClosed,
+  ClusterReplaced,
   errorFromProblem,
   InDoubt,
   NotAcquired,
@@ -360,7 +361,9 @@ function judgeError(call: OnceCall, error: unknown): Verdict {
   if (error instanceof ArgumentUnavailable) return ["no_arguments", error.message];
   if (error !== call.userError) {
     if (
-      [Unreachable, UnknownOutcome, Unsuitable, ClientClosed].some((each) => error instanceof each)
+      [Unreachable, UnknownOutcome, Unsuitable, ClientClosed, ClusterReplaced].some(
+        (each) => error instanceof each,
+      )
     )
       throw error;
     if (error instanceof AlreadyDone && error.problem.closed?.key === call.key)

@@ -8,6 +8,7 @@ import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { now } from "./clock.js";
 import { errorFromProblem, HoldfastError, LockLost, UnknownOutcome } from "./errors.js";
+import type { KnownCluster } from "./known.js";
 import { type PostOptions, type Response, SILENCE_MS, type Transport } from "./transport.js";
 import * as wire from "./wire.js";
 
@@ -17,6 +18,12 @@ const RENEW_FRACTION = 1 / 3;
 /** The cluster stores 10,000 outcomes of a session, and frees none that follow a waiting acquire. */
 const UNSETTLED_IDS_MAX = 1_000;
 const RETRY_PAUSE_MS = 200;
+const FOREIGN_CLUSTER: wire.Problem = {
+  code: "cluster_replaced",
+  status: 409,
+  detail:
+    "this process has used another cluster at this address, whose records this one lacks, so finished work could happen again. Do not restart this worker: the nodes are too old to refuse the next one. Check the endpoints, and start the nodes on their earlier data; if that is lost, use `holdfast restore`. To go on without those records, run `holdfast verification start`",
+};
 
 export interface AcquireRequest {
   keys: readonly string[];
@@ -35,23 +42,43 @@ export class Session {
   #deadline = Infinity;
   #expiry: NodeJS.Timeout | undefined;
   #isRetired = false;
+  #namedCluster: string | undefined;
+  /** Whether the session is at another cluster than the known one, which is too old to refuse attempts itself. */
+  #isForeign = false;
 
   constructor(
     readonly transport: Transport,
     private readonly ttlMs: number,
+    private readonly known: KnownCluster,
   ) {
     setMaxListeners(0, this.#ended.signal);
   }
 
-  async open(owner: string): Promise<this> {
-    const body = { session: this.id, ttl_ms: this.ttlMs, owner };
-    const { data, problem, sentAt } = await this.transport.post<wire.Renewed>(
-      "sessions",
-      () => body,
-    );
+  /** Return an open session. Every cluster that has it was told of the known cluster. */
+  async open(owner: string): Promise<Session> {
+    const { known, transport, ttlMs } = this;
+    const body = () => ({ session: this.id, ttl_ms: ttlMs, owner, cluster_id: this.#namedCluster });
+    const named = (this.#namedCluster = known.id);
+    let response = await transport.post<wire.Renewed>("sessions", body);
+    if (named && ["bad_request", "conflict"].includes(response.problem?.code ?? "")) {
+      // The node is too old for the id. A period on all keys shows a restore or an operator's consent.
+      const listed = await transport.post<wire.Periods>("verification", () => undefined);
+      const isAccepted = listed.data?.periods.some((each) => each.prefix === "");
+      this.#namedCluster = undefined;
+      response = await transport.post<wire.Renewed>("sessions", body);
+      if (isAccepted && response.data && !response.data.cluster_id) known.id = undefined;
+      this.#isForeign = response.data?.cluster_id !== known.id;
+    }
+    const { data, problem, sentAt, mayHaveActed } = response;
     if (problem) throw errorFromProblem(problem, "no session could be opened");
     this.#extendLease(sentAt, data);
     this.#keepRenewing(sentAt).catch((cause) => this.#end("the renewal failed", cause));
+    if (!named && known.id && (mayHaveActed || data.cluster_id !== known.id)) {
+      // The endpoints may lead to two clusters, and a hedge may have opened this session at both.
+      void this.retire();
+      return new Session(transport, ttlMs, known).open(owner);
+    }
+    if (this.#isForeign || (this.#namedCluster && !data.cluster_id)) known.reportReplacement();
     return this;
   }
 
@@ -73,6 +100,10 @@ export class Session {
   /** Return a valid hold or a refusal, or undefined if the request must be repeated on another session. */
   async acquire(request: AcquireRequest): Promise<Hold | wire.Problem | undefined> {
     const { keys, waitUntil, attempt, signals } = request;
+    if (attempt && this.#isForeign) {
+      await this.retire(); // the next call checks again
+      return FOREIGN_CLUSTER;
+    }
     const id = ++this.#lastRequestId;
     const identity = { session: this.id, request_id: id };
     const body = () => {
@@ -192,6 +223,7 @@ export class Session {
       throw new HoldfastError(
         "the response has no lease; check that the endpoints are Holdfast nodes",
       );
+    this.known.learn(this.#namedCluster, renewed.cluster_id);
     this.#deadline = sentAt + renewed.remaining_ms * LEASE_FRACTION;
     this.#watchDeadline();
     for (const token of renewed.forced ?? [])

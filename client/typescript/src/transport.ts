@@ -74,8 +74,12 @@ export class Transport {
     this.#tlsAgent = new https.Agent({ ...(tls as https.AgentOptions), keepAlive: true });
   }
 
-  /** Send a request to one node after another until a response is definite. Silent attempts stay open meanwhile. */
-  async post<T>(path: string, body: () => object, options: PostOptions = {}): Promise<Response<T>> {
+  /** Send a request to one node after another until a response is definite. Silent attempts stay open meanwhile. Without a body it is a GET. */
+  async post<T>(
+    path: string,
+    body: () => object | undefined,
+    options: PostOptions = {},
+  ): Promise<Response<T>> {
     const { giveUpAt = now() + this.timeoutMs, signals = [], isBackground = false } = options;
     const count = this.#endpoints.length;
     const open = new Set<Exchange>();
@@ -157,7 +161,7 @@ export class Transport {
   #send(
     node: number,
     path: string,
-    body: object,
+    body: object | undefined,
     isBackground: boolean,
     end: (ending: Ending) => void,
   ): Exchange {
@@ -167,7 +171,7 @@ export class Transport {
     const token = this.#token();
     if (token !== undefined) headers.authorization = `Bearer ${token}`;
     const request = (isTls ? https : http).request(url, {
-      method: "POST",
+      method: body ? "POST" : "GET",
       path: `${url.pathname.replace(/\/$/, "")}/v1/${path}`,
       agent: isTls ? this.#tlsAgent : this.#plainAgent,
       headers,

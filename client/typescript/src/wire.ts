@@ -52,6 +52,11 @@ export interface Grant {
 export interface Renewed {
   remaining_ms: number;
   forced?: number[];
+  cluster_id?: string;
+}
+
+export interface Periods {
+  periods: { prefix: string }[];
 }
 
 export interface ClosedPage {

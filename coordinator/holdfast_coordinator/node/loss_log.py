@@ -12,6 +12,7 @@ import structlog
 
 from holdfast.table import incarnation_of
 from holdfast.table.verification import Periods, find_period
+from holdfast.wire import CLUSTER_REPLACED_DETAIL
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
@@ -23,6 +24,7 @@ log = structlog.get_logger("holdfast.records")
 POLL_INTERVAL_SECONDS: Final = 0.5
 """The interval between checks. A shorter period may appear only in the audit log."""
 
+_REPLACED_EFFECT: Final = f"once and payment are refused: {CLUSTER_REPLACED_DETAIL}"
 _PERIOD_EFFECT: Final = (
     "records may be missing: once functions with verify=True run recover before a first attempt, "
     "and others may repeat finished work; see `holdfast verification`"
@@ -78,7 +80,7 @@ class LossLog:
                     operator=period.operator,
                     age_ms=now_ms - period.started_ms,
                     remaining_ms=period.deadline_ms - now_ms,
-                    effect=_PERIOD_EFFECT,
+                    effect=_REPLACED_EFFECT if period.cause == "replaced" else _PERIOD_EFFECT,
                 )
 
 

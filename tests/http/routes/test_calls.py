@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import ANY
 
 import msgspec
 import pytest
@@ -82,11 +83,21 @@ async def test_a_session_is_opened_renewed_and_closed(caller, node):
     """Its id may be the client's own; closing tells which holds ended."""
     opened = await caller.post("/v1/sessions", {"session": ALICE, "ttl_ms": 10_000, "owner": "a"})
     assert opened.status == 201
-    assert opened.body == {"session": ALICE, "ttl_ms": 10_000, "remaining_ms": 10_000}
+    assert opened.body == {
+        "session": ALICE,
+        "ttl_ms": 10_000,
+        "remaining_ms": 10_000,
+        "cluster_id": ANY,
+    }
     await caller.acquire("k", session=ALICE)
     node.advance(4_000)
     renewed = await caller.post("/v1/sessions/renew", {"session": ALICE})
-    assert (renewed.status, renewed.body) == (200, {"remaining_ms": 10_000, "forced": []})
+    assert renewed.status == 200
+    assert renewed.body == {
+        "remaining_ms": 10_000,
+        "forced": [],
+        "cluster_id": opened.body["cluster_id"],
+    }
     closed = await caller.post("/v1/sessions/close", {"session": ALICE})
     assert (closed.status, closed.body) == (200, {"released": [1]})
 

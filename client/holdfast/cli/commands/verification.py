@@ -18,6 +18,7 @@ from holdfast.cli.connection import (
 )
 from holdfast.cli.options import json_option, operator_option, prefix_option, reason_option
 from holdfast.cli.output import print_json, print_line, print_notice
+from holdfast.wire import CLUSTER_REPLACED_DETAIL
 
 _DURATION = DurationType(1, int(wire.VERIFICATION_MS_MAX / wire.MS_PER_SECOND))
 
@@ -170,7 +171,9 @@ def _print_periods(found: list[holdfast.VerificationPeriod], prefix: str, as_jso
         return
     for period in selected:
         print_line(periods.format_period(period))
-    if any(each.remaining for each in selected):
+    if any(each.remaining and each.cause == "replaced" for each in selected):
+        print_line(f"  -> {CLUSTER_REPLACED_DETAIL}")
+    elif any(each.remaining for each in selected):
         print_line(f"  -> {periods.EFFECT}")
     elif not selected:
         print_line(periods.NONE_RUNNING + (f" for {periods.format_keys(prefix)}" if prefix else ""))

@@ -4,7 +4,7 @@ import { code, li, p, span, strong, ul } from "./elements.js";
 import { key, notice, person } from "./components.js";
 import { count, duration } from "./format.js";
 
-const CAUSES = { restore: "after a restore", import: "after an import", operator: "started" };
+const CAUSES = { restore: "after a restore", import: "after an import", operator: "started", replaced: "refused since a client reported another cluster" };
 const LISTED_MAX = 5;
 
 // An older node lacks the call, and an identity may lack the right to read. Neither has periods to show.
@@ -20,10 +20,14 @@ export async function loadPeriods() {
 export function verificationNotice(periods) {
   if (!periods.some((each) => each.remaining_ms > 0)) return null;
   const hidden = periods.length - LISTED_MAX;
+  const list = ul(periods.slice(0, LISTED_MAX).map((each) => li({ key: each.prefix }, describe(each))), hidden > 0 ? li(`and ${count(hidden)} more`) : null);
+  if (periods.some((each) => each.remaining_ms > 0 && each.cause === "replaced")) {
+    return notice("bad", p(strong("This cluster lacks the records of an earlier one, and refuses payments.")), list, p(strong("Do: "), "follow the advice of ", code("holdfast doctor"), "."));
+  }
   return notice(
     "wait",
     p(strong("Verification period: records may be missing. "), "Functions with ", code("verify=True"), " ask the provider before a first attempt. Others may repeat work that was done."),
-    ul(periods.slice(0, LISTED_MAX).map((each) => li({ key: each.prefix }, describe(each))), hidden > 0 ? li(`and ${count(hidden)} more`) : null),
+    list,
     p(strong("Do: "), "hold back old messages for those other functions. When no old message can return, end the period with ", code("holdfast verification end"), "."),
   );
 }

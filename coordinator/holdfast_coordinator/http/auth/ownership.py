@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from holdfast.table import operations
 from holdfast.table.outcomes import Granted, SessionOpened
+from holdfast_coordinator.access import Right
 
 if TYPE_CHECKING:
     from holdfast.table.operations import Operation
@@ -53,10 +54,16 @@ def derive_scoped_session_id(identity: Identity, session: str) -> str:
 
 
 def scope_session_id(identity: Identity, operation: O) -> O:
-    """Return the operation with the client's session id replaced by the identity-scoped id."""
+    """Return the operation with the client's session id replaced by the identity-scoped id.
+
+    The report of another cluster is confined to the keys that the identity may acquire.
+    """
     if identity.name is None or not isinstance(operation, _SESSION_OPERATION_TYPES):
         return operation
     session = derive_scoped_session_id(identity, operation.session)
+    if isinstance(operation, operations.ReopenSession):
+        prefixes = identity.permitted_prefixes(Right.ACQUIRE, "")
+        return cast("O", replace(operation, session=session, prefixes=prefixes))
     return cast("O", replace(cast("Any", operation), session=session))
 
 

@@ -24,11 +24,11 @@ from msgspec.structs import replace
 
 from holdfast.protocol import fields, stream_entries, stream_wire
 from holdfast.protocol.problems import Problem, bad_request
-from holdfast.table.operations import Acquire, CloseSession, RenewSession
+from holdfast.table.operations import Acquire, CloseSession, RenewSession, ReopenSession
 from holdfast.table.outcomes import Granted, Outcome, Renewed
 from holdfast.wire import Code
 from holdfast_coordinator.http.auth.authentication import get_identity
-from holdfast_coordinator.http.auth.ownership import derive_scoped_session_id
+from holdfast_coordinator.http.auth.ownership import derive_scoped_session_id, scope_session_id
 from holdfast_coordinator.http.auth.rights import (
     authorize,
     is_always_authorized,
@@ -293,7 +293,9 @@ class StreamConnection:
             tracked = _TrackedSession(derive_scoped_session_id(identity, name))
             if len(self._sessions) < TRACKED_SESSIONS_MAX:
                 self._sessions[name] = tracked
-        if tracked.session != name:
+        if type(operation) is ReopenSession:
+            operation = scope_session_id(identity, operation)
+        elif tracked.session != name:
             operation = replace(operation, session=tracked.session)
         if shared.rates.has_rates and type(operation) is Acquire:
             enforce_rate_limits(shared.rates, machine, operation)

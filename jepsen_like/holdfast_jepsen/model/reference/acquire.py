@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from holdfast.table import Acquire, Detached, Origin, Queued, Refused
 from holdfast_jepsen.model.reference import attempts
+from holdfast_jepsen.model.reference.periods import period_of
 from holdfast_jepsen.model.reference.records import ModelRequest, ModelSession, refused
 from holdfast_jepsen.model.reference.wait_graph import build_wait_edges, would_deadlock
 
@@ -118,11 +119,17 @@ def apply_new_request(
     request.owner, request.context, request.since = op.owner, op.context, table.now
     if request.owner is None and session is not None:
         request.owner = session.owner
-    for key in op.keys:
+    attempt = op.terms.attempt
+    period = None if attempt is None else period_of(table.orders, attempt.key, table.now)
+    is_replaced = period is not None and period.cause == "replaced"
+    for key in () if is_replaced else op.keys:
         table.delete_lapsed_record(key)
     queued = any(table.queue(key) for key in op.keys)
     is_grantable = not queued and all(table.is_available(key, op.terms) for key in op.keys)
-    if is_grantable:
+    refusal: Refused | None
+    if is_replaced:
+        refusal = refused("cluster_replaced")
+    elif is_grantable:
         refusal = table.check_options_allow_grant(request)
     else:
         refusal = check_may_wait(table, op) or check_deadlock(table, origin, op, session, request)

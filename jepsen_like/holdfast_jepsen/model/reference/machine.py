@@ -49,6 +49,7 @@ from holdfast.table.operations import (
     MarkWithNote,
     RedisTransaction,
     ReleaseWithError,
+    ReopenSession,
     ResolveWithNewGeneration,
     SetLimits,
     SetVerification,
@@ -62,6 +63,7 @@ from holdfast_jepsen.model.reference import (
     periods,
     redis_keys,
     resolve,
+    succession,
     transfer,
 )
 from holdfast_jepsen.model.reference.acquire import (
@@ -88,7 +90,9 @@ ATTEMPTS_LEVEL = 5
 def required_format_level(op: Operation) -> int:
     """Return the lowest format level (the cluster-wide version of the log format) that supports the operation."""
     attempt = op.terms.attempt if isinstance(op, Acquire) else None
-    if isinstance(op, MarkWithNote) or (attempt and (attempt.payment or attempt.reopen)):
+    if isinstance(op, MarkWithNote | ReopenSession) or (
+        attempt and (attempt.payment or attempt.reopen)
+    ):
         return doubts.PAYMENTS_LEVEL
     imported = [each.doubt for each in op.records] if isinstance(op, ImportRecords) else []
     if any(each and (each.first_age_ms, each.note) != (None, None) for each in imported):
@@ -269,9 +273,11 @@ class ReferenceModel(Table):
             operation = Malformed("")
         match operation:
             case OpenSession(name, ttl, owner):
-                self.emit(origin, self.open_session(name, ttl, owner))
+                opened = self.open_session(name, ttl, owner)
+                self.emit(origin, succession.add_cluster_id(self, operation, opened))
             case RenewSession(name):
-                self.emit(origin, self.renew_session(name))
+                renewed = self.renew_session(name)
+                self.emit(origin, succession.add_cluster_id(self, operation, renewed))
             case CloseSession(name):
                 self.close_session(origin, name)
             case Acquire(ttl_ms=int()) if (

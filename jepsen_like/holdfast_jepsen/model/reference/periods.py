@@ -25,6 +25,7 @@ class Order(NamedTuple):
     prefix: str
     deadline: int
     starts: VerificationPeriod | None = None
+    spares_running: bool = False
 
 
 def order_start(prefix: str, period: VerificationPeriod) -> Order:
@@ -43,7 +44,8 @@ def period_of(orders: Sequence[Order], key: str, now: int) -> VerificationPeriod
     """Return the running period of a key, which is named after the last order that has started one."""
     named, until = None, 0
     for order in orders:
-        if key.startswith(order.prefix):
+        is_spared = order.spares_running and order.starts and until > order.starts.started_ms
+        if key.startswith(order.prefix) and not is_spared:
             named = order.starts or named
             until = max(until, order.deadline) if order.starts else min(until, order.deadline)
     return replace(named, deadline_ms=until) if named and until > now else None

@@ -74,6 +74,8 @@ class Table:
     """How long a restore or an import is followed by a verification period."""
     periods_max: int = 100
     was_restored: bool = False
+    cluster_id: str | None = None
+    predecessors: tuple[tuple[str, str], ...] = ()
     revisions_skipped: int = 0
     """The revision after which `event_log` begins."""
     notes: dict[str, StoredCheckpoint] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Deliberate client bugs (mutants) in hedged requests and in the per-thread connections of the blocking client.
+"""Deliberate client bugs (mutants) in hedged requests, the memory of the cluster, and the blocking client's connections.
 
 Each mutant names the simulator scenario in `sim/reach/clients.py` that must detect it.
 """
@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.blocking import driver
 from holdfast.connection.requester import FinalResponse, Requester
+from holdfast.sessions.known_cluster import KnownCluster
+from holdfast.sessions.pool import SessionPool
 from holdfast.sessions.request_ids import RequestIdAllocator
 from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
     from holdfast.connection.transport import Response
 
 _decode_acquire = driver._decode_acquire
+_send = SessionPool._send
 _exchange = driver.BlockingDriver._exchange
 
 
@@ -37,6 +40,10 @@ def _exchange_and_restart_lease(self: driver.BlockingDriver, entry: Entry, now: 
     return sent and (sent[0], self._now(), sent[2])
 
 
+async def _send_and_forget_other_attempts(pool: SessionPool, request: Any) -> FinalResponse:
+    return FinalResponse((await _send(pool, request)).response, may_have_acted=False)
+
+
 CLIENT_MUTANTS: Final = (
     AttributeMutant("hedge-refusal-is-final", "a refused hedge counts as definite while the first attempt is open",
            Requester, "_conclude", _conclude_without_open_attempts, "hedged-locks"),
@@ -46,4 +53,8 @@ CLIENT_MUTANTS: Final = (
            driver, "_decode_acquire", _forget_unanswered_acquire, "blocking-threads"),
     AttributeMutant("direct-lease-from-receipt", "a lease counts from the response on a direct stream",
            driver.BlockingDriver, "_exchange", _exchange_and_restart_lease, "blocking-threads"),
+    AttributeMutant("cluster-forgotten", "a client does not remember its cluster",
+           KnownCluster, "learn", lambda *_: None, "hedged-payments"),
+    AttributeMutant("session-at-two-clusters", "a client keeps a first session that another cluster may have opened too",
+           SessionPool, "_send", _send_and_forget_other_attempts, "hedged-payments"),
 )  # fmt: skip

@@ -24,13 +24,14 @@ from holdfast.protocol import bodies
 from holdfast.sessions import cleanup
 from holdfast.sessions.lease_keeper import LeaseKeeper
 from holdfast.sessions.session import Session
-from holdfast.table import doubts, holder_rules, repeats, rules
+from holdfast.table import doubts, holder_rules, repeats, rules, succession
 from holdfast.wire import Code
 from holdfast_jepsen.history.payments import PREFIX
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.sim.nemesis.requests import RequestNemesis
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.probes import Probe
+from holdfast_jepsen.sim.replacement import check_replacements
 from holdfast_jepsen.sim.workload.operator import Operator
 from holdfast_jepsen.threads.workload import check_seeds
 from holdfast_jepsen.units import MILLISECOND, SECOND
@@ -142,6 +143,8 @@ def _probe_lookup(situation: str, *outcomes: str) -> Probe:
 
 # fmt: off
 PROBES: Final[tuple[Probe, ...]] = (
+    Probe("a cluster refuses an attempt because it has replaced another", succession, "is_refusing_attempts",
+          after=lambda is_refusing, *_: is_refusing),
     Probe("a request is hedged a second time", Hedger, "try_hedge",
           after=lambda is_hedged, _, attempts, since: is_hedged and attempts.state.hedges == 2),
     Probe("an earlier attempt responds after its hedge was sent", Requester, "_conclude",
@@ -211,6 +214,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         parameters=_payment_parameters,
         older_backup_share=1.0,
         on_restore=_start_request_faults,
+        also_check=check_replacements,
     ),
     "hedged-locks": replace(
         _HEDGED,

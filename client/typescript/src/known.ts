@@ -1,0 +1,47 @@
+// A client's memory of its cluster, which it names whenever it opens a session. Another cluster then refuses attempts.
+
+const SHARED_MEMORIES_MAX = 256;
+const LOCAL_PLAINTEXT = /^http:\/\/(localhost|127[.\d]+|\[::1\])[:/]/;
+const shared = new Map<string, KnownCluster>();
+
+export class KnownCluster {
+  id: string | undefined;
+  #reportedId: string | undefined;
+
+  /** Remember the id that a cluster has `told` to a session, if that session has `named` the known one to it. */
+  learn(named: string | undefined, told: string | undefined): void {
+    if (!told || told === named || named !== this.id) return;
+    this.id = told;
+    if (named)
+      process.emitWarning(
+        "the cluster was restored or replaced, so records may be missing; see `holdfast verification`. Without a restore or an import, its fences began again",
+        "HoldfastWarning",
+      );
+  }
+
+  reportReplacement(): void {
+    if (this.#reportedId === this.id) return;
+    this.#reportedId = this.id;
+    process.emitWarning(
+      "this is not the cluster that this process has used before: its records are missing, and fences began again. Locks work, but once is refused. Check the endpoints, and run `holdfast doctor`",
+      "HoldfastWarning",
+    );
+  }
+}
+
+/**
+ * Return the memory for a new client. The clients of a process share it, because a program may make one for each message.
+ *
+ * An unprotected cluster on this machine is the exception: test suites start one after another on the same ports.
+ */
+export function recallCluster(endpoints: URL[], token: string | undefined): KnownCluster {
+  const addresses = endpoints.map((each) => each.href).toSorted();
+  if (!token && addresses.every((each) => LOCAL_PLAINTEXT.test(each))) return new KnownCluster();
+  const key = JSON.stringify([addresses, token]);
+  const known = shared.get(key) ?? new KnownCluster();
+  shared.delete(key);
+  shared.set(key, known);
+  const [oldest = key] = shared.keys();
+  if (shared.size > SHARED_MEMORIES_MAX) shared.delete(oldest);
+  return known;
+}

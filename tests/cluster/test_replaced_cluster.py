@@ -1,0 +1,228 @@
+"""Workers outlive their cluster, an empty one takes its addresses, and the messages are delivered again."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import sys
+from collections import Counter
+from subprocess import PIPE
+
+import pytest
+from click.testing import CliRunner
+
+import holdfast
+from holdfast.cli.app import command
+from kit.disasters import found_again, take_data_away
+from kit.waiting import until
+
+ALARM = "records are missing, and fences began again"
+TOKENS = {"pay": "p" * 40, "mail": "m" * 40}
+ACCESS = "access:\n  identities:\n" + "".join(
+    f"    - {{name: {name}, bearer_sha256: [{hashlib.sha256(token.encode()).hexdigest()}],"
+    f" may: [{{rights: [acquire], prefixes: [{name}/]}}]}}\n"
+    for name, token in TOKENS.items()
+)
+BLOCKING_WORKER = """
+import os, sys, holdfast
+hf = holdfast.connect_sync(sys.argv[1], ttl=600)
+pay = hf.once("pay/{order}")(lambda order: print("charged", flush=True))
+pay(1)
+pay(1)
+print("ready", flush=True)
+input()
+if sys.argv[2] == "forked" and os.fork():
+    sys.exit(os.wait()[1])
+for _ in range(2):
+    try:
+        pay(1)
+    except holdfast.ClusterReplaced:
+        print("refused", flush=True)
+"""
+
+
+class Worker:
+    """Handlers of each kind, for a provider that charges for every request."""
+
+    def __init__(self, client, charges):
+        async def send(order: int) -> holdfast.Outcome:
+            charges[order] += 1
+            return holdfast.Paid("receipt")
+
+        async def find(order: int) -> holdfast.Outcome | None:
+            return holdfast.Paid("receipt") if charges[order] else None
+
+        async def book(order: int, outcome: holdfast.Outcome) -> None:
+            pass
+
+        async def charge(order: int) -> str:
+            charges[order] += 1
+            return "receipt"
+
+        async def recover(order: int) -> str | holdfast.NotDone:
+            return "receipt" if charges[order] else holdfast.NOT_DONE
+
+        self.plain = client.once("pay/plain/{order}")(charge)
+        self.verifying = client.once("pay/verify/{order}", recover=recover, verify=True)(charge)
+        self.payment = client.payment(
+            "pay/payment/{order}", find=find, book=book, resend_for=3_600
+        )(send)
+        self.handlers = (self.plain, self.verifying, self.payment)
+
+    async def deliver(self, first=0):
+        for order, handler in enumerate(self.handlers, first):
+            await handler(order)
+
+    async def expect_refusals(self):
+        for order, handler in enumerate(self.handlers):
+            with pytest.raises(holdfast.ClusterReplaced, match="Restarting workers does not"):
+                await handler(order)
+
+
+async def run(*arguments, succeeds=True):
+    result = await asyncio.to_thread(CliRunner().invoke, command, list(map(str, arguments)))
+    assert (result.exit_code == 0) == succeeds, result.output
+    return result.output
+
+
+async def restore(cluster, *source):
+    await take_data_away(cluster)
+    cluster.config_path.write_text(f"{cluster.config_path.read_text()}incarnation: 1\n")
+    await run("restore", *source, "--config", cluster.config_path)
+    await cluster.start(*cluster.names)
+
+
+async def test_empty_cluster_refuses_all_workers_until_the_records_are_back(
+    new_cluster, tmp_path, caplog
+):
+    charges, backup = Counter(), tmp_path / "the.backup"
+    async with (
+        new_cluster() as cluster,
+        holdfast.connect(cluster.endpoints) as client,
+        holdfast.connect(cluster.endpoints) as restarted,
+    ):
+        worker, late_worker = Worker(client, charges), Worker(restarted, charges)
+        await worker.deliver()
+        await run("backup", "--endpoints", cluster.endpoints, backup)
+
+        old = await found_again(cluster)
+        async with holdfast.connect(cluster.endpoints) as other:
+            for _ in range(10):  # the new tokens overtake the old ones
+                async with other.lock("plain"):
+                    pass
+        await worker.expect_refusals()
+        await late_worker.expect_refusals()
+        with pytest.raises(holdfast.ClusterReplaced):
+            await client.settle(worker.payment, 2)
+        await client.reconcile(worker.payment)
+        async with client.lock("plain", ttl=5):
+            assert caplog.text.count(ALARM) == 1
+        assert "payment are refused" in await run(
+            "doctor", "--endpoints", cluster.endpoints, succeeds=False
+        )
+
+        await take_data_away(cluster)
+        old.rename(cluster.data_dir("n1").parent)
+        await cluster.start(*cluster.names)
+        await late_worker.deliver()
+        await worker.deliver(3)
+        assert not await client.verification_periods()
+
+        await restore(cluster, backup, "--holds", "drop")
+        await worker.deliver()
+        await worker.verifying(4)
+        await worker.payment(5)
+        await client.end_verification(reason="all redelivered", operator="olga")
+        await late_worker.deliver(6)
+        assert not await client.verification_periods()
+    assert charges == Counter(range(9))
+    assert caplog.text.count(ALARM) == 1
+
+
+@pytest.mark.parametrize("kind", ["same process", "forked"])
+async def test_blocking_worker_is_refused_at_its_first_call(new_cluster, kind):
+    async with new_cluster(nodes=1) as cluster:
+        worker = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", BLOCKING_WORKER, cluster.endpoints, kind, stdin=PIPE, stdout=PIPE
+        )
+        try:
+            async with asyncio.timeout(60):
+                assert await worker.stdout.readuntil(b"ready\n") == b"charged\nready\n"
+                await found_again(cluster)
+                assert (await worker.communicate(b"\n"))[0] == b"refused\n" * 2
+        finally:
+            if worker.returncode is None:
+                worker.kill()
+                await worker.wait()
+
+
+@pytest.mark.parametrize("stream", [True, False])
+async def test_client_for_each_message_stops_only_the_keys_of_its_identity(new_cluster, stream):
+    async def send(number: int) -> int:
+        return number
+
+    async with new_cluster(nodes=1, settings=ACCESS) as cluster:
+        async with holdfast.connect(
+            cluster.endpoints, token=TOKENS["pay"], stream=stream
+        ) as client:
+            await Worker(client, Counter()).deliver()
+        await found_again(cluster)
+        async with holdfast.connect(
+            cluster.endpoints, token=TOKENS["pay"], stream=stream
+        ) as client:
+            await Worker(client, Counter()).expect_refusals()
+        async with holdfast.connect(cluster.endpoints, token=TOKENS["mail"]) as client:
+            assert await client.once("mail/{number}")(send)(1) == 1
+
+
+async def test_new_client_trusts_a_new_unprotected_local_cluster(new_cluster):
+    """Test suites reuse ports in this way."""
+    async with new_cluster(nodes=1) as cluster:
+        async with holdfast.connect(cluster.endpoints) as client:
+            await Worker(client, Counter()).deliver()
+        await found_again(cluster)
+        async with holdfast.connect(cluster.endpoints) as client:
+            await Worker(client, Counter()).deliver()
+
+
+@pytest.mark.parametrize("settings", ["", "format_level_max: 8"])
+async def test_session_from_before_an_upgrade_notices_an_empty_cluster_that_an_operator_then_accepts(
+    new_cluster, settings
+):
+    charges, renewals = Counter(), []
+    async with (
+        new_cluster(nodes=1, settings="format_level_max: 8") as cluster,
+        holdfast.connect(cluster.endpoints, ttl=3, on_renewed=renewals.append) as client,
+    ):
+        worker = Worker(client, charges)
+        await worker.verifying(1)
+        await cluster.kill("n1")
+        cluster.config_path.write_text(
+            cluster.config_path.read_text().replace("format_level_max: 8", "")
+        )
+        await cluster.start("n1")
+        await worker.payment(2)
+        renewals.clear()
+        await until(lambda: renewals)
+
+        await found_again(cluster, settings)
+        async with client.lock("plain"):
+            await worker.expect_refusals()
+        await client.start_verification(reason="no backup", operator="olga")
+        await worker.verifying(1)
+        await worker.verifying(0)
+    assert charges == Counter(range(3))
+
+
+async def test_worker_that_met_an_empty_cluster_goes_on_after_a_restore_without_backup(new_cluster):
+    charges = Counter()
+    async with new_cluster(nodes=1) as cluster, holdfast.connect(cluster.endpoints) as client:
+        worker = Worker(client, charges)
+        await worker.deliver()
+        await found_again(cluster)
+        await worker.expect_refusals()
+        await restore(cluster, "--without-backup")
+        await worker.verifying(1)
+        await worker.payment(2)
+        await worker.deliver(3)
+    assert charges == Counter(range(6))
