@@ -44,8 +44,8 @@ DISPENSABLE = {
     "identity.json": "flipped all stopped",
     "boot": "removed all stopped",
     "lock": "removed all stopped",
-    "runs": "flipped all stopped",
-    "evidence": "emptied all stopped",
+    "runs": "removed all stopped",
+    "evidence": "removed all running",
     "initial-limits": "removed all stopped",
     "store-*/*/CURRENT": "emptied all stopped",
     "store-*/*/rocksdict-config.json": "flipped all stopped",
@@ -158,7 +158,8 @@ async def wait_for_whole_scrub(cluster, name, http):
 
 async def check_case(cluster, receipts, kind, harm, scope, state):
     victims = cluster.names if scope == "all" else cluster.names[:1]
-    are_records_lost = kind in RECORDS and scope == "all"
+    is_in_memory = (kind, state) == ("snapshot-*", "running")
+    are_records_lost = kind in RECORDS and scope == "all" and not is_in_memory
     async with aiohttp.ClientSession() as http:
         if state == "running":
             await cluster.start(*cluster.names)

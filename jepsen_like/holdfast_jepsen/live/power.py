@@ -15,6 +15,7 @@ import os
 import time
 from typing import TYPE_CHECKING, Final
 
+from holdfast_coordinator.raft.snapshot.snapshots import is_temporary
 from holdfast_coordinator.raft.storage.disk import OsDisk
 from holdfast_jepsen.live.store_power import lose_unsynced_store_files
 
@@ -79,6 +80,12 @@ class VolatileDirectory:
 
     def create(self, name: str) -> VolatileFile:
         """Create an empty file, which has a temporary name on the real disk until the directory is synced."""
+        if is_temporary(
+            name
+        ):  # the store reads a received snapshot by its path, and a start removes it anyway
+            real = self._real.create(name)
+            self._writes[self._inode(name)] = []
+            return self._file(name, name, real)
         self._made += 1
         unnamed = f"{self._made}{UNSYNCED_NAME_SUFFIX}"
         real = self._real.create(unnamed)

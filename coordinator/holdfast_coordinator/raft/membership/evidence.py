@@ -108,7 +108,14 @@ class EvidenceFile:
     def save(self, *, sync: bool) -> None:
         """Write the evidence. Without `sync`, it survives the process but perhaps not a power cut."""
         self._generation += 1
-        with closing(self._files.open(EVIDENCE_FILE)) as file:
+        try:
+            file = self._files.open(EVIDENCE_FILE)
+        except FileNotFoundError:  # it was removed while the node runs
+            replace_file(
+                self._files, EVIDENCE_FILE, self._encode_slot().ljust(SLOT_BYTES, b"\0") * 2
+            )
+            return
+        with closing(file):
             file.write(self._writable_slot * SLOT_BYTES, self._encode_slot())
             if sync:
                 file.sync()

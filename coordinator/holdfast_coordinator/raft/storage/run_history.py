@@ -3,8 +3,8 @@
 Each start adds its boot counter, a random id and the position from which the node started, before any peer hears of the run. A
 copy of the directory lacks the later runs. Restarting the copy adds runs with other ids, so it never regains the lost ones.
 
-The file is msgpack and its CRC-32C, replaced atomically. A damaged file proves nothing, so the history then starts over. Versions
-that predate the file leave it unchanged.
+The file is msgpack and its CRC-32C, replaced atomically. A damaged or lost file proves nothing, so the history starts over.
+Versions that predate the file leave it unchanged.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ RUN_ID_BYTES: Final = 8
 RUNS_MAX: Final = 100_000
 """The number of runs that are kept: about 3 MB, or six days of a restart every five seconds."""
 _CRC_BYTES: Final = 4
+_LATER_FILE: Final = "evidence"
+"""A file that is created after `runs`. It tells a lost history from a copy of the directory that never had one."""
 
 
 class Position(msgspec.Struct, array_like=True, frozen=True):
@@ -88,8 +90,8 @@ def read_last_boot(files: Directory) -> int | None:
 
 
 def _load(files: Directory, boot: int) -> RunHistory:
-    if RUNS_FILE not in files.list_files():
-        return RunHistory(1, [])
+    if RUNS_FILE not in (names := files.list_files()):
+        return RunHistory(boot if _LATER_FILE in names else 1, [])
     data = read_file(files, RUNS_FILE)
     body = data[:-_CRC_BYTES]
     if body and data[-_CRC_BYTES:] == _checksum(body):
