@@ -41,6 +41,7 @@ RECORDS = {
 }
 """The kinds of which one copy must be left."""
 DISPENSABLE = {
+    "members": "flipped all stopped",
     "identity.json": "flipped all stopped",
     "boot": "removed all stopped",
     "lock": "removed all stopped",
@@ -61,6 +62,7 @@ if os.environ.get("HOLDFAST_TEST_ALL_FILE_FAULTS"):
             KINDS, ("removed", "flipped", "emptied"), ("one", "all"), ("running", "stopped")
         )
     )
+CASES += [(kind, "removed", "all", "stopping") for kind in ("journal-*.segment", "snapshot-*")]
 PAYMENTS = 300  # enough events for a table file of the history
 
 
@@ -158,14 +160,16 @@ async def wait_for_whole_scrub(cluster, name, http):
 
 async def check_case(cluster, receipts, kind, harm, scope, state):
     victims = cluster.names if scope == "all" else cluster.names[:1]
-    is_in_memory = (kind, state) == ("snapshot-*", "running")
+    is_in_memory = kind == "snapshot-*" and state != "stopped"
     are_records_lost = kind in RECORDS and scope == "all" and not is_in_memory
     async with aiohttp.ClientSession() as http:
-        if state == "running":
+        if state != "stopped":
             await cluster.start(*cluster.names)
             victims = victims if scope == "all" else [await leader_of(cluster, http)]
         for name in victims:
             damage_files(cluster.data_dir(name), kind, harm)
+        if state == "stopping":
+            await cluster.stop()
         if state == "running" and not are_records_lost:
             await asyncio.gather(*(wait_for_whole_scrub(cluster, name, http) for name in victims))
             assert await pay(cluster, PAYMENTS, victims) == receipts
