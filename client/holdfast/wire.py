@@ -81,6 +81,9 @@ ReleaseOutcome = Literal["failed", "unclean", "no_effect", "unused"]
 AttemptMark = Literal["lookup", "body", "pending", "not_done"]
 """What the holder of an attempt reports about it while it runs."""
 
+FOUNDER: Final = "holdfast found"
+"""The operator of the period with which a founded cluster begins. That period shows no decision to go on without lost records."""
+
 VerificationCause = Literal[
     "restore", "failover", "missing_tables", "import", "operator", "replaced"
 ]

@@ -106,3 +106,19 @@ async def test_founding_happens_once_and_a_restart_does_not_renew_its_period(new
             await start_empty(cluster, "n1")
             refused = await found(cluster, *bundle)
             assert (refused.exit_code, reason in refused.stderr) == (1, True), refused.output
+
+
+async def test_second_founding_refuses_a_running_worker_that_does_not_verify(new_cluster):
+    charges = []
+    async with new_cluster(nodes=1) as cluster, holdfast.connect(cluster.endpoints) as hf:
+
+        @hf.once("pay/{order}")
+        async def charge(order: str) -> None:
+            charges.append(order)
+
+        await charge("1")
+        await start_empty(cluster, "n1")
+        assert (await found(cluster)).exit_code == 0
+        with pytest.raises(holdfast.ClusterReplaced):
+            await charge("1")
+    assert charges == ["1"]

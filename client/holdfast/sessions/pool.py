@@ -25,7 +25,7 @@ from holdfast.sessions.holds import describe_grants, describe_holder
 from holdfast.sessions.lease import Lease
 from holdfast.sessions.lease_keeper import remaining_lease_seconds
 from holdfast.sessions.session import Session
-from holdfast.wire import MS_PER_SECOND, Code
+from holdfast.wire import FOUNDER, MS_PER_SECOND, Code
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine
@@ -139,7 +139,8 @@ class SessionPool:
         periods = (await self._send(ListPeriodsBody())).response.body.get("periods", ())
         session, final = await self._request_session(ttl, None)
         told = final.response.body.get("cluster_id")
-        if told is None and any(each["prefix"] == "" for each in periods):
+        deliberate = [each["prefix"] for each in periods if each.get("operator") != FOUNDER]
+        if told is None and "" in deliberate:
             known.id = None
         session.on_cluster_id = partial(known.learn, None)
         session.is_foreign = told != known.id

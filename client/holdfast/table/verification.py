@@ -76,11 +76,13 @@ def start_after_loss(
 
 
 def fill_gaps(periods: Periods, prefixes: tuple[str, ...], period: VerificationPeriod) -> Periods:
-    """Return the periods after `period` has begun for those keys below the prefixes that have no running one."""
+    """Return the periods after `period` has begun for those keys below the prefixes that have none, or only the founder's."""
     changed = dict(periods)
     for name in (*periods, *prefixes):
-        if name.startswith(prefixes) and find_period(periods, name, period.started_ms) is None:
-            changed[name] = period
+        running = find_period(periods, name, period.started_ms)
+        if name.startswith(prefixes) and (running is None or running.operator == wire.FOUNDER):
+            deadline_ms = max((running or period).deadline_ms, period.deadline_ms)
+            changed[name] = replace(period, deadline_ms=deadline_ms)
     return drop_needless_periods(changed, period.started_ms)
 
 

@@ -63,7 +63,9 @@ export class Session {
     if (named && ["bad_request", "conflict"].includes(response.problem?.code ?? "")) {
       // The node is too old for the id. A period on all keys shows a restore or an operator's consent.
       const listed = await transport.post<wire.Periods>("verification", () => undefined);
-      const isAccepted = listed.data?.periods.some((each) => each.prefix === "");
+      const isAccepted = listed.data?.periods.some(
+        (each) => each.prefix === "" && each.operator !== "holdfast found",
+      );
       this.#namedCluster = undefined;
       response = await transport.post<wire.Renewed>("sessions", body);
       if (isAccepted && response.data && !response.data.cluster_id) known.id = undefined;

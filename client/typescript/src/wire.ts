@@ -56,7 +56,7 @@ export interface Renewed {
 }
 
 export interface Periods {
-  periods: { prefix: string }[];
+  periods: { prefix: string; operator?: string | null }[];
 }
 
 export interface ClosedPage {

@@ -42,7 +42,7 @@ FIRST_OPERATION: Final = SetVerification(
     "",
     wire.RETAIN_MS_MAX,
     "a new cluster has no record of work that was done before it",
-    "holdfast found",
+    wire.FOUNDER,
 )
 
 

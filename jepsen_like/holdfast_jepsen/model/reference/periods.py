@@ -42,10 +42,12 @@ def read_request(op: SetVerification, next_token: int, now: int) -> Order:
 
 def period_of(orders: Sequence[Order], key: str, now: int) -> VerificationPeriod | None:
     """Return the running period of a key, which is named after the last order that has started one."""
-    named, until = None, 0
+    named: VerificationPeriod | None = None
+    until = 0
     for order in orders:
         is_spared = order.spares_running and order.starts and until > order.starts.started_ms
-        if key.startswith(order.prefix) and not is_spared:
+        is_founders = named is not None and named.operator == "holdfast found"
+        if key.startswith(order.prefix) and (is_founders or not is_spared):
             named = order.starts or named
             until = max(until, order.deadline) if order.starts else min(until, order.deadline)
     return replace(named, deadline_ms=until) if named and until > now else None

@@ -64,7 +64,10 @@ INVALID_RECORDS: Final = (
 def draw_verification_request(rng: random.Random) -> SetVerification:
     """Draw a request to start or shorten a period. A few are invalid."""
     action = rng.choice(("start", "end"))
-    request = SetVerification(action, rng.choice(PREFIXES), rng.choice(DURATIONS_MS), "why", "olga")  # type: ignore[arg-type]
+    operator = rng.choice(("olga", "holdfast found"))
+    request = SetVerification(
+        action, rng.choice(PREFIXES), rng.choice(DURATIONS_MS), "why", operator
+    )  # type: ignore[arg-type]
     if rng.random() >= INVALID_SHARE:
         return request
     invalid = (
