@@ -67,6 +67,7 @@ EXIT_FAILED = 1
 EXIT_CONFIGURATION = 2
 EXIT_TEMPORARY = 75
 """EX_TEMPFAIL of sysexits.h. Service managers restart the node after it, unlike after `EXIT_CONFIGURATION`."""
+PASSING_DISK_ERRNOS = (errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.ENFILE, errno.ENOMEM)
 
 
 def run(
@@ -78,7 +79,7 @@ def run(
 ) -> int:
     """Run a node until SIGTERM or SIGINT, and return the process exit code. SIGHUP reloads the configuration.
 
-    The code is 0 after a graceful stop, 1 after a fatal error, 75 if a listen address is unavailable for now, and 2 if
+    The code is 0 after a graceful stop, 1 after a fatal error, 75 if a listen address or the disk is unavailable for now, and 2 if
     the node could not start for another reason; the reason is on standard error. With `bootstrap`, a new data directory
     forms a new cluster with its peers instead of waiting for an operator. `environ` is what `config` was loaded with.
     """
@@ -212,6 +213,9 @@ def choose_start_exit_code(failure: Exception) -> int:
 
     At boot, an address may not be assigned or resolvable yet, and the previous process may still hold the port.
     """
+    # The store's errors have only a text, and so has the summary of several damaged files.
+    if any(os.strerror(number) in str(failure) for number in PASSING_DISK_ERRNOS):
+        return EXIT_TEMPORARY
     cause = failure.__cause__
     # asyncio reports "could not bind on any address" as a plain `OSError` without a number.
     is_temporary = isinstance(cause, socket.gaierror) or (

@@ -29,7 +29,6 @@ RAFT_STATE = {
     "journal-*.segment": "flipped all running",
     "vote": "removed all stopped",
     "peers": "flipped one stopped",
-    "limits": "removed all stopped",
 }
 """The kinds that only the memory of a running node can replace, each with its default case."""
 RECORDS = {
@@ -47,6 +46,7 @@ DISPENSABLE = {
     "lock": "removed all stopped",
     "runs": "removed all stopped",
     "evidence": "removed all running",
+    "limits": "flipped all stopped",
     "initial-limits": "removed all stopped",
     "store-*/*/CURRENT": "emptied all stopped",
     "store-*/*/rocksdict-config.json": "flipped all stopped",
@@ -197,9 +197,7 @@ async def check_case(cluster, receipts, kind, harm, scope, state):
             assert kind in RAFT_STATE
             assert state == "stopped"
             assert await asyncio.wait_for(cluster.wait_for_exit(name), 1) == 2
-            assert re.search(
-                f"cannot start: .*{file_name}.*(backup --data-dir|another node)", cluster.log(name)
-            )
+            assert re.search(f"cannot start: .*{file_name}.*backup --data-dir", cluster.log(name))
     if cluster.running:
         serving = set(victims) & set(cluster.running) or cluster.running
         assert await pay(cluster, PAYMENTS, serving) == receipts

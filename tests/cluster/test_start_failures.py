@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import socket
 from typing import TYPE_CHECKING
 
@@ -12,6 +13,7 @@ from holdfast_coordinator import server
 from holdfast_coordinator.config import load
 from holdfast_coordinator.http import HttpListenError
 from holdfast_coordinator.local_cluster import find_free_ports
+from holdfast_coordinator.raft.storage.disk import OsFile
 from holdfast_coordinator.service_manager import SystemdNotifier
 
 if TYPE_CHECKING:
@@ -37,6 +39,24 @@ async def test_port_in_use_exits_with_retryable_code_75(tmp_path, ports, listene
     with socket.create_server(("127.0.0.1", ports[listener])):
         assert await start_node(tmp_path, ports) == 75
     assert f"127.0.0.1:{ports[listener]}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "name", ["identity.json", "boot", "peers", "vote", "journal", "limits", "runs"]
+)
+async def test_read_error_exits_with_retryable_code_75(tmp_path, ports, name, monkeypatch, capsys):
+    with socket.create_server(("127.0.0.1", ports["raft"])):
+        await start_node(tmp_path, ports)  # writes the files
+    read = OsFile.read
+
+    def read_or_fail(file, offset, length):
+        if file.name.startswith(name):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return read(file, offset, length)
+
+    monkeypatch.setattr(OsFile, "read", read_or_fail)
+    assert await start_node(tmp_path, ports) == 75
+    assert os.strerror(errno.EIO) in capsys.readouterr().err
 
 
 async def test_unusable_data_directory_exits_with_permanent_code_2(tmp_path, ports):

@@ -141,6 +141,7 @@ async def test_startup_fails_on_changed_state_machine_limits_if_only_their_hash_
     cluster = make("n1")
     await cluster.start("n1", THREE)
     await cluster.commit_on_all()
+    await cluster.stop("n1")  # a stop would write the file again
     file = cluster.path / "n1" / LIMITS_FILE
     file.unlink()
     if copy is not None:
