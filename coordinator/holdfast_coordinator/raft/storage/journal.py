@@ -72,7 +72,6 @@ The file system must record the first write to a preallocated block, which would
 COMMAND_BYTES_MAX = 64 << 20
 """The maximum size of a log entry's command; a larger one indicates a bug in the caller."""
 
-_SEGMENT_PREFIX, _SEGMENT_SUFFIX = "journal-", ".segment"
 _RECOVERY_ADVICE = (
     "Nothing was changed. Restore the file from a copy of this node's disk made after it last ran. Or, "
     + REPLACEMENT_ADVICE
@@ -417,7 +416,7 @@ class Journal(list[Entry]):
             self._segment_number + 1, self._next_group, self._disk_next_index, self._chain_crc
         )
         data = segments.encode_segment_header(header, self._directory_id)
-        path = self._files.path / _segment_name(header.number)
+        path = self._files.path / segments.name_segment(header.number)
         replace_file(self._files, path.name, data)
         self._switch_to_segment(header, WrittenSegment(path, len(data), len(data), crc32c(data)))
 
@@ -442,7 +441,7 @@ class Journal(list[Entry]):
             self._disk_first_index, 1
         ):
             with suppress(FileNotFoundError):  # a lost segment that is not needed does no harm
-                self._files.remove(_segment_name(self._segment_starts[0][0]))
+                self._files.remove(segments.name_segment(self._segment_starts[0][0]))
             self._files.sync()
             self._closed_segments.pop(self._segment_starts[0][0], None)
             del self._segment_starts[0]
@@ -473,7 +472,7 @@ class Journal(list[Entry]):
             raise OSError(errno.ENOSPC, f"no room for a copy of the journal ({size:,} bytes)")
         first = self._first_index()
         header = SegmentHeader(self._segment_number + 1, self._next_group, first, self._chain_crc)
-        name = _segment_name(header.number)
+        name = segments.name_segment(header.number)
         temporary = name + TEMPORARY_SUFFIX
         file = self._files.create(temporary)
         try:
@@ -510,7 +509,7 @@ class Journal(list[Entry]):
         size = -(-end // self._reserve_bytes) * self._reserve_bytes
         file.preallocate(size)
         file.sync()
-        path = self._files.path / _segment_name(header.number)
+        path = self._files.path / segments.name_segment(header.number)
         return WrittenSegment(path, size, end, checksum), next_group, chain
 
     def _rewrite_vote(self) -> None:
@@ -523,7 +522,7 @@ class Journal(list[Entry]):
             self._record_failure(error)
 
     def _describe_newest_segment(self, *, is_closed: bool) -> WrittenSegment:
-        path = self._files.path / _segment_name(self._segment_number)
+        path = self._files.path / segments.name_segment(self._segment_number)
         return WrittenSegment(path, self._reserved_bytes, self._offset, self._checksum, is_closed)
 
     # -- opening -------------------------------------------------------------------------------
@@ -540,7 +539,7 @@ class Journal(list[Entry]):
 
     def _open_and_replay(self) -> None:
         names = self._files.list_files()
-        numbers = [number for name in names if (number := parse_segment_number(name))]
+        numbers = [number for name in names if (number := segments.parse_segment_number(name))]
         if VOTE_FILE not in names:
             if numbers:
                 self._raise_corruption(
@@ -561,7 +560,7 @@ class Journal(list[Entry]):
         expected = list(range(first, max(last, self._opened_vote_file.last_segment) + 1))
         if missing := sorted(set(expected) - set(numbers)):
             self._raise_corruption(
-                _segment_name(missing[0]), 0, "this segment of the journal is missing"
+                segments.name_segment(missing[0]), 0, "this segment of the journal is missing"
             )
         if numbers:
             self._replay(numbers)
@@ -569,7 +568,9 @@ class Journal(list[Entry]):
             self._begin_segment()
         # Validation is complete, so files may be changed from here on.
         for name in names:
-            if name.endswith(TEMPORARY_SUFFIX) and name.startswith((_SEGMENT_PREFIX, VOTE_FILE)):
+            if name.endswith(TEMPORARY_SUFFIX) and name.startswith(
+                (segments.NAME_PREFIX, VOTE_FILE)
+            ):
                 self._files.remove(name)
         # Rewrite the last group, which may exist only in the page cache. After a kill it is still dirty; after a failed
         # sync it is marked clean, so another sync would skip it and a power failure would lose it. Earlier groups are
@@ -585,13 +586,13 @@ class Journal(list[Entry]):
         if self._vote_file.last_segment < self._segment_number:
             self._write_vote()
         for number in superseded:
-            self._files.remove(_segment_name(number))
+            self._files.remove(segments.name_segment(number))
             self._files.sync()
 
     def _commit_finished_copy(self, names: list[str], numbers: list[int]) -> bool:
         """Give its name to a complete copy that an interrupted `rewrite` has left, and return whether there was one."""
         vote = self._opened_vote_file
-        name = _segment_name(vote.last_segment + 1)
+        name = segments.name_segment(vote.last_segment + 1)
         temporary = name + TEMPORARY_SUFFIX
         if temporary not in names or max(numbers, default=0) > vote.last_segment:
             return False
@@ -601,7 +602,7 @@ class Journal(list[Entry]):
         # Release 0.2.0 could go on after a failed rewrite whose removal was not durable. Such a copy lacks the later groups.
         copied_group, older = copy.groups[0][0].sequence - 1, b""
         with suppress(OSError):  # this may be the damage for which the copy was made
-            older = read_file(self._files, _segment_name(vote.last_segment))
+            older = read_file(self._files, segments.name_segment(vote.last_segment))
         later = segments.find_next_group(older, 0, copied_group, self._directory_id)
         if later is not None or vote.last_group > copied_group:
             return False
@@ -617,7 +618,10 @@ class Journal(list[Entry]):
         """Return how many segments precede the newest one that needs no earlier segment."""
         for position, number in reversed(list(enumerate(numbers))):
             # Only a copy has groups before the vote file records it. From then on, that file reveals lost groups.
-            name, is_recorded = _segment_name(number), number <= self._opened_vote_file.last_segment
+            name, is_recorded = (
+                segments.name_segment(number),
+                number <= self._opened_vote_file.last_segment,
+            )
             if (position or not is_recorded) and (found := self._read_independent_segment(name)):
                 if not is_recorded and not segments.is_complete_copy(found):
                     self._raise_corruption(
@@ -647,16 +651,16 @@ class Journal(list[Entry]):
         if last is None:
             if numbers[0] != 1:
                 self._raise_corruption(
-                    _segment_name(numbers[0]), 0, "earlier journal segments are missing"
+                    segments.name_segment(numbers[0]), 0, "earlier journal segments are missing"
                 )
             return
-        name = _segment_name(numbers[0])
+        name = segments.name_segment(numbers[0])
         if replay.first > last.first_index > 0:
             problem = f"entries {last.first_index} to {replay.first - 1} are missing before this journal segment"
             self._raise_corruption(name, 0, problem)
         if self._next_group <= (group := self._opened_vote_file.last_group):
             problem = f"the journal ends here, but record group {group} was once on disk: data has been lost"
-            self._raise_corruption(_segment_name(numbers[-1]), self._offset, problem)
+            self._raise_corruption(segments.name_segment(numbers[-1]), self._offset, problem)
         self._next_index = self._disk_next_index
         if last.first_index:
             del replay.entries[: last.first_index - replay.first]
@@ -670,7 +674,7 @@ class Journal(list[Entry]):
             self._raise_corruption(VOTE_FILE, 0, problem)
 
     def _replay_segment(self, number: int, replay: LogReplay, *, is_last: bool) -> None:
-        name = _segment_name(number)
+        name = segments.name_segment(number)
         data = read_file(self._files, name)
         try:
             header = segments.decode_segment_header(data, self._directory_id)
@@ -770,14 +774,3 @@ class LogReplay:
             self.next = group.keep_to + 1 + len(entries)
         self.last = group
         return True
-
-
-def _segment_name(number: int) -> str:
-    return f"{_SEGMENT_PREFIX}{number:08d}{_SEGMENT_SUFFIX}"
-
-
-def parse_segment_number(name: str) -> int:
-    """Return the segment number in a file name, or 0 if the file is not a segment."""
-    digits = name.removeprefix(_SEGMENT_PREFIX).removesuffix(_SEGMENT_SUFFIX)
-    is_number = digits.isascii() and digits.isdigit()
-    return int(digits) if is_number and name == _segment_name(int(digits)) else 0

@@ -12,7 +12,6 @@ from holdfast_coordinator.raft.membership.peers import PEERS_FILE_NAME
 from holdfast_coordinator.raft.snapshot import snapshots
 from holdfast_coordinator.raft.storage import segments
 from holdfast_coordinator.raft.storage.disk import read_file
-from holdfast_coordinator.raft.storage.journal import parse_segment_number
 from holdfast_coordinator.raft.storage.run_history import RUNS_FILE
 
 if TYPE_CHECKING:
@@ -34,7 +33,7 @@ class _KnownDirectories(msgspec.Struct):
 def derive_identity(files: Directory) -> DerivedIdentity | None:
     """Return the identity of a directory in which a node has run, or None if its files do not prove one; or raise `OSError`."""
     names = files.list_files()
-    newest = max(filter(parse_segment_number, names), default=None)
+    newest = max(filter(segments.parse_segment_number, names), default=None)
     if newest is None or not {RUNS_FILE, PEERS_FILE_NAME} <= set(names):
         return None
     line, _, checksum = read_file(files, PEERS_FILE_NAME).rstrip(b"\n").rpartition(b" ")

@@ -44,6 +44,7 @@ Entry: TypeAlias = "tuple[bytes, int, int]"
 FORMAT_VERSION = 1
 SEGMENT_MAGIC = b"HFJOURNL"
 GROUP_MAGIC = b"\xf5HFGROUP"  # not UTF-8: no key and no JSON contains it by accident
+NAME_PREFIX, NAME_SUFFIX = "journal-", ".segment"
 GROUPS_OFFSET = 64  # a segment's first group begins here
 
 _SEGMENT_HEADER = struct.Struct("<8sI16sQQQI")
@@ -336,3 +337,15 @@ def _decode_group(
             position, f"record group {number} has extra bytes after its entries", may_be_torn=False
         )
     return header, entries, end, crc
+
+
+def name_segment(number: int) -> str:
+    """Return the file name of a segment."""
+    return f"{NAME_PREFIX}{number:08d}{NAME_SUFFIX}"
+
+
+def parse_segment_number(name: str) -> int:
+    """Return the segment number in a file name, or 0 if the file is not a segment."""
+    digits = name.removeprefix(NAME_PREFIX).removesuffix(NAME_SUFFIX)
+    is_number = digits.isascii() and digits.isdigit()
+    return int(digits) if is_number and name == name_segment(int(digits)) else 0

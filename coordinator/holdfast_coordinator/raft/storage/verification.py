@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING
 from holdfast_coordinator.raft.errors import JournalError
 from holdfast_coordinator.raft.storage import datadir, lost_identity
 from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX, ReadOnlyDirectory
-from holdfast_coordinator.raft.storage.journal import Journal, parse_segment_number
+from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.storage.segments import parse_segment_number
 from holdfast_coordinator.raft.storage.vote import VOTE_FILE, VoteFile
 
 if TYPE_CHECKING:
