@@ -167,7 +167,7 @@ def _check_restored(
         export = export_event_log(
             after.event_log, CLUSTER, 0, across_restores=True, across_gaps=True
         )
-        first = verifying.verify(b"".join(export).splitlines()).first_revision
+        first = _verify_across_gaps(b"".join(export).splitlines()).first_revision
         if history[0].last_revision >= history[0].first_revision < first:
             yield f"the history begins at revision {first}, not at {history[0].first_revision}"
 
@@ -200,10 +200,18 @@ def _find_restore_errors(before: State, after: State, *, keep_holds: bool) -> It
             yield f"nobody knows that token {last.token} of {key} was {last.ended}"
 
 
+def _verify_across_gaps(lines: list[bytes]) -> verifying.Verified:
+    """Verify an export whose history may have been salvaged after a fault."""
+    try:
+        return verifying.verify(lines)
+    except verifying.Incomplete as incomplete:
+        return incomplete.found
+
+
 def _verify_event_log(event_log: EventLog) -> tuple[verifying.Verified, str]:
     """Export and verify an event log. Return the result, and the hash that its last block will have if nothing is appended."""
     lines = b"".join(export_event_log(event_log, CLUSTER, 0, across_gaps=True)).splitlines()
-    found = verifying.verify(lines)
+    found = _verify_across_gaps(lines)
     opened = [
         verifying._read_hashed_fields(reader, revision)
         for reader, revision in _open_records(lines, found)

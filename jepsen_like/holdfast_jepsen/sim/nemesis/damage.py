@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast_coordinator.raft.core.messages import ENTRY_MEMBERS
 from holdfast_coordinator.raft.errors import SnapshotFileError
 from holdfast_coordinator.raft.snapshot import snapshots
 from holdfast_coordinator.store.database import StoreDamaged
@@ -182,11 +183,28 @@ class DamageFaults:
         node = server.node
         if node is not None and server.is_in_repair and (node.is_table_readable or node.is_ready):
             self._cluster.invariants.report_violation(f"{server.name} serves from a damaged store")
+        self._check_membership(server)
         if node is not None and not server.is_in_repair and _has_intact_files(server):
             server.has_store_damage = False
             server.disturbed_at = max(server.disturbed_at, self._world.now)
         else:
             self._world.after(POLL_INTERVAL * self._world.pace, self._watch, server)
+
+    def _check_membership(self, server: Server) -> None:
+        """Check that a node has the latest membership of its log during and after a repair, unless it knows that it may not."""
+        engine, invariants = server.engine, self._cluster.invariants
+        if engine is None or engine.kernel is None or not engine.journal or engine.failure:
+            return
+        damage, found = engine.kernel._replica.damage, engine.kernel.latest_membership.index
+        indexes = [index for command, index, _ in engine.journal[:] if command[:1] == ENTRY_MEMBERS]
+        first = engine.journal[0][1]
+        indexes += [
+            each.index for each in invariants.configurations.committed if each.index <= first
+        ]
+        if found != max(indexes, default=0) and (damage is None or damage.knows_members):
+            invariants.report_violation(
+                f"{server.name} has the members of entry {found}, but its log has {sorted(indexes)}"
+            )
 
 
 def _has_intact_files(server: Server) -> bool:

@@ -24,7 +24,7 @@ from holdfast_jepsen.doubles.memory_disk import Unlink
 from holdfast_jepsen.doubles.memory_paths import MemoryPath
 from holdfast_jepsen.sim.checker.stores import check_files
 from holdfast_jepsen.sim.membership import ChangingCluster
-from holdfast_jepsen.sim.nemesis.scripts import Script, Step, submit_barriers
+from holdfast_jepsen.sim.nemesis.scripts import Script, Step
 from holdfast_jepsen.sim.node import disk_faults
 from holdfast_jepsen.sim.node.server import DATA_DIR
 from holdfast_jepsen.units import MILLISECOND, SECOND
@@ -84,8 +84,8 @@ class Disasters:
 
     def _run_disaster(self) -> Script:
         cluster, rng = self._cluster, self._rng
-        change = self._deal("members", "unchanged", "changed", "changed", "changing")
-        if change == "changed":
+        change = self._deal("members", "unchanged", "changed", "changed", "changed", "changing")
+        if change == "changed" or (change == "changing" and len(cluster.servers) > 3):
             self._change_members(adds=len(cluster.servers) <= 3)
             yield from self._expect_service(lambda: cluster.servers, "after a change of members")
         keeper, *others = rng.sample(cluster.servers, len(cluster.servers))
@@ -95,9 +95,13 @@ class Disasters:
         yield from self._take_snapshots(keeper)
         if change == "changing":
             self._change_members(adds=True)
-        elif self._deal("lost minority", True, True, False):
+        elif laggard is not None or self._deal("lost minority", True, True, False):
             for _ in range(len(others) // 2):
                 others.pop().kill()
+            if laggard is not None:  # nothing commits now, so there will be no later snapshot
+                yield 200 * MILLISECOND
+                keeper.take_snapshot()
+                yield SECOND
         self._harm(keeper, others, laggard)
         remaining = [each for each in cluster.servers if each.actor or each in (keeper, *others)]
         for server in remaining:
@@ -156,8 +160,12 @@ class Disasters:
             RECOVERY_TIMEOUT,
             f"the cluster does not recover {when}",
         )
-        submit_barriers(servers())
+        hashes: dict[int, bytes] = {}
         for server in servers():
+            if (node := server.node) and node.is_table_readable:
+                state = node.machine.state_hash()
+                if hashes.setdefault(_engine(server).applied_index, state) != state:
+                    cluster.invariants.report_violation(f"{server.name} has another state {when}")
             for wrong in check_files([each.name for each in _root(server).iterdir()]):
                 cluster.invariants.report_violation(f"{server.name}: {wrong}")
 
@@ -165,7 +173,7 @@ class Disasters:
 
     def _harm(self, keeper: Server, others: list[Server], laggard: Server | None) -> None:
         passing = self._fail_reads, self._hide_files_at_start
-        mild = (*passing, self._spoil_history, self._spoil_snapshot_file)
+        mild = (*passing, self._spoil_history, self._spoil_history, self._spoil_snapshot_file)
         severe = (*passing, self._spoil_records, self._spoil_records, self._lose_snapshot, self._lose_snapshot)  # fmt: skip
         self._deal(f"keeper{' of a laggard' if laggard else ''}", *mild)(keeper)
         self._mark_damaged(keeper, "as the keeper")
@@ -256,10 +264,11 @@ class Disasters:
                 engine._resources.scrubber._rewritable_due_at = 0.0
                 failure = f"{server.name} keeps its damaged journal"
                 yield Step(partial(_is_gone, segment), RECOVERY_TIMEOUT, failure)
+                yield self._deal("use of the new files", 0, SECOND)
             elif ending == "power cut":
                 die = partial(server.crash, loses_power=True)
                 server.set_disk_error(disk_faults.CrashAt("remove", "journal-", 0, die))
-            if ending != "scrub" or not engine._resources.scrubber.stats.damaged_files:
+            if ending != "scrub":
                 _stop_cleanly(server)
             server.clear_disk_errors()
             if ending == "scrub" and engine.store.find_file_damage() is None:
@@ -268,7 +277,7 @@ class Disasters:
         yield 100 * MILLISECOND
 
     def _interrupt_transfer(self, server: Server) -> None:
-        """Crash a node while it receives a snapshot, and perhaps damage a file from which it will resume."""
+        """Crash a node while it receives a snapshot, and perhaps add a member and damage a file from which it will resume."""
 
         def restart() -> None:
             parts = _root(server) / snapshots.PARTS_NAME
@@ -284,6 +293,8 @@ class Disasters:
 
         def die() -> None:
             server.clear_disk_errors()
+            if len(self._cluster.servers) == 3 and self._toss("member added in a transfer"):
+                self._context.after(0, partial(self._change_members, adds=True))
             self._context.after(100 * MILLISECOND * server.world.pace, restart)
             server.crash(loses_power=self._rng.chance(0.3))
 

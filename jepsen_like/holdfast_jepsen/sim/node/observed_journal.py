@@ -5,8 +5,9 @@ The instrumentation never changes data or adds a sync, so that a missing sync in
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
+from holdfast_coordinator.raft.core.message_filter import has_entry
 from holdfast_coordinator.raft.snapshot.snapshots import parse_snapshot_index
 from holdfast_coordinator.raft.storage.journal import Journal
 
@@ -47,6 +48,20 @@ class ObservedJournal(Journal):
         for _, index, term in self[entryFrom:]:
             self._invariants.on_truncate(self._server.name, index, term)
         super().deleteEntriesFrom(entryFrom)
+
+    def clear(self) -> None:
+        """Discard the log for the newest snapshot, which is a violation if the log continues that snapshot."""
+        store = None if self._server.engine is None else self._server.engine.store
+        if (
+            len(self)
+            and store
+            and (newest := store.newest)
+            and has_entry(self, newest.index, newest.term)
+        ):
+            self._invariants.report_violation(
+                f"{self._server.name} discards a log that continues the snapshot of entry {newest.index}"
+            )
+        super().clear()
 
     def deleteEntriesTo(self, entryTo: int) -> None:
         """Drop the log prefix before position `entryTo`. An injected crash may come just before."""
@@ -95,5 +110,5 @@ class ObservedJournal(Journal):
             if (inode := names.get(file.name)) is None:
                 continue  # a fault has removed the file
             written, kept = seen[inode][first:last], safe.get(inode, b"")[first:last]
-            if written != kept or safe_names.get(file.name) != inode:
+            if written != kept or not safe_names.get(file.name) == inode == cast("Any", file).inode:
                 self._invariants.report_unsynced_file(self._server.name, file.name)

@@ -23,6 +23,7 @@ from holdfast_coordinator.raft.snapshot.attachments import DAMAGE_FILE
 from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig
 from holdfast_coordinator.raft.snapshot.snapshots import PREFIX as SNAPSHOT_PREFIX
 from holdfast_coordinator.raft.snapshot.snapshots import attachments_name
+from holdfast_coordinator.raft.storage.disk import TEMPORARY_SUFFIX
 from holdfast_jepsen.doubles.memory_disk import DiskOperation, MemoryDisk
 from holdfast_jepsen.doubles.memory_paths import TreeDisk
 from holdfast_jepsen.sim.net.addresses import url_of
@@ -483,6 +484,8 @@ class Server:
             self._block_in_sync()
         if step.call == "rename" and step.name.startswith(SNAPSHOT_PREFIX):
             self._check_store_is_durable(attachments_name(step.name))
+        if step.call == "rename":
+            self._check_replacement_is_durable(step.name + TEMPORARY_SUFFIX)
         if self.trap is not None:
             if self._renamed_snapshot:
                 self._renamed_snapshot = False
@@ -503,6 +506,12 @@ class Server:
         if self.disk.find_subdirectory(DATA_DIR, name) and not self.disk.is_durable(
             DATA_DIR, name, ignored=DAMAGE_FILE
         ):
+            self.invariants.report_unsynced_file(self.name, name)
+
+    def _check_replacement_is_durable(self, name: str) -> None:
+        """Report a violation if the temporary file `name` has unsynced writes when it is about to get its final name."""
+        inode = self.disk._seen.names[DATA_DIR].get(name)
+        if any(effect[0] == inode for effect in self.disk.unsynced):
             self.invariants.report_unsynced_file(self.name, name)
 
     def _block_in_sync(self) -> None:

@@ -30,6 +30,8 @@ OTHER_FAULTS: Final = (
     "kill", "power", "kill-at-point", "crash-at-step", "isolate", "isolate-leader", "pause", "hand-over", "wipe",
 )  # fmt: skip
 MEMBERSHIP_SHARE: Final = 0.4
+ALWAYS_FULL: Final = SHIPPED - 1
+"""A bound that a damaged node's log exceeds from the first moment, as on a full disk."""
 DISASTER_THRESHOLDS: Final = {
     "SNAPSHOT_CHUNK_BYTES": 3_000,
     "SMALL_FILE_BYTES": 100,
@@ -62,7 +64,7 @@ def _build_disasters(skipped_bytes_max: int) -> RunOptions:
         ),
         size=3,
         pace=STRETCH,
-        fault_stretch=4,
+        fault_stretch=6,
         workload="done",
         model_checked_share=0.0,
         parameters=lambda drawn, rng: replace(drawn, clients=1, crowd=0, think_ms=(200, 900)),
@@ -83,7 +85,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         more_faults=_draw_faults,
     ),
     "disasters": _build_disasters(SHIPPED),
-    "disasters-with-full-logs": _build_disasters(0),
+    "disasters-with-full-logs": _build_disasters(ALWAYS_FULL),
 }
 
 PROBES: Final[tuple[Probe, ...]] = (

@@ -65,9 +65,8 @@ def draw_verification_request(rng: random.Random) -> SetVerification:
     """Draw a request to start or shorten a period. A few are invalid."""
     action = rng.choice(("start", "end"))
     operator = rng.choice(("olga", "holdfast found"))
-    request = SetVerification(
-        action, rng.choice(PREFIXES), rng.choice(DURATIONS_MS), "why", operator
-    )  # type: ignore[arg-type]
+    prefix, duration_ms = rng.choice(PREFIXES), rng.choice(DURATIONS_MS)
+    request = SetVerification(action, prefix, duration_ms, "why", operator)  # type: ignore[arg-type]
     if rng.random() >= INVALID_SHARE:
         return request
     invalid = (
