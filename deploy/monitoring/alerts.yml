@@ -128,6 +128,14 @@ groups:
         annotations:
           summary: A reconciler of {{ $labels.cluster }} has stopped, or keys wait for one that does not run.
           runbook: docs/operations/runbook.md#holdfastreconcilerstopped
+      - alert: HoldfastBackupOverdue
+        # The window bridges an election, during which no node reports the age.
+        expr: min by (cluster) (last_over_time(holdfast_backup_age_seconds[5m])) > 25 * 3600
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.cluster }} has had no verified backup for over a day, or has never had one."
+          runbook: docs/operations/runbook.md#holdfastbackupoverdue
       - alert: HoldfastDeadlocks
         expr: max by (cluster) (increase(holdfast_deadlocks_total[1h])) > 0
         labels: {severity: warning}

@@ -300,6 +300,27 @@ tests:
               summary: A reconciler of never has stopped, or keys wait for one that does not run.
               runbook: docs/operations/runbook.md#holdfastreconcilerstopped
 
+  - name: an old backup raises the alert, and so does none at all, but not a daily one
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_backup_age_seconds{instance="n1", cluster="old"}', values: 90001+60x29 stale 92000+60x31 0x5}
+      - {series: 'holdfast_backup_age_seconds{instance="n1", cluster="never"}', values: Inf _x3 Inf _x3 Inf _x3 Inf _x3 Inf _x3 Inf _x3 Inf _x3 Inf _x3 Inf _x3 Inf _x3 Inf _x3 Inf _x3 Inf _x3 Inf _x3 Inf _x3 Inf _x3 0x5}
+      - {series: 'holdfast_backup_age_seconds{instance="n1", cluster="daily"}', values: 84000+60x70}
+    alert_rule_test:
+      - {eval_time: 59m, alertname: HoldfastBackupOverdue, exp_alerts: []}
+      - eval_time: 61m
+        alertname: HoldfastBackupOverdue
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: old}
+            exp_annotations:
+              summary: old has had no verified backup for over a day, or has never had one.
+              runbook: docs/operations/runbook.md#holdfastbackupoverdue
+          - exp_labels: {severity: warning, cluster: never}
+            exp_annotations:
+              summary: never has had no verified backup for over a day, or has never had one.
+              runbook: docs/operations/runbook.md#holdfastbackupoverdue
+      - {eval_time: 66m, alertname: HoldfastBackupOverdue, exp_alerts: []}
+
   - name: without an age, the count of doubts raises the alert after 15 minutes
     interval: 1m
     input_series:

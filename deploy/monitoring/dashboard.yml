@@ -75,6 +75,11 @@ rows:
         text: 'For the key template that has waited longest. `holdfast doctor` names it.'
         queries:
           - {legend: 'age', expr: 'max(holdfast_reconciler_age_seconds{$C})'}
+      - title: Last backup
+        unit: s
+        text: 'Since a backup was last verified and delivered. Infinite if there has been none.'
+        queries:
+          - {legend: 'age', expr: 'min(holdfast_backup_age_seconds{$C})'}
       - title: Verification period
         unit: s
         text: 'While it runs, records may be missing, and only functions with `verify=True` look before they act.'

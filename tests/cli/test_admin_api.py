@@ -342,7 +342,8 @@ def test_an_interrupted_backup_starts_again_at_the_next_node(
     monkeypatch.setattr("holdfast_coordinator.backups.inspect_backup", lambda *_: {})
     node.body, node.missing_bytes, second.body = "the first part of a long backup", 1, "whole"
     result = run_on(["backup", str(tmp_path / "file"), "--json"], node.address, second.address)
-    assert (result.exit_code, len(node.paths)) == (0, 1)
+    assert result.exit_code == 0
+    assert node.paths == ["/v1/cluster/backup", "/v1/cluster/backup/confirm"]
     assert (tmp_path / "file").read_text() == '"whole"'
 
 

@@ -12,6 +12,7 @@ from itertools import combinations
 from typing import Any, Final
 
 from holdfast.cli.availability import check_availability
+from holdfast.cli.backup_age import check_backups
 from holdfast.cli.capacity import (
     DAY_MS,
     check_disk_space,
@@ -425,6 +426,7 @@ _LOCK_TABLE_CHECKS: Final[Sequence[Callable[[ClusterPoll], list[Finding]]]] = (
     check_limits,
     check_doubts,
     check_reconcilers,
+    check_backups,
     check_history_budget,
     check_history_damage,
     _check_redis_port,

@@ -1153,6 +1153,24 @@ paths:
         "503": {$ref: "#/components/responses/Unavailable"}
         "504": {$ref: "#/components/responses/UnknownOutcome"}
 
+  /v1/cluster/backup/confirm:
+    post:
+      tags: [node]
+      operationId: confirmBackup
+      summary: Record that a backup has just been verified and stored.
+      description: |
+        `holdfast backup` calls this last. It restarts the age that the metrics and `holdfast doctor` show, and is safe to repeat.
+      responses:
+        "200":
+          description: The backup is recorded.
+          content: {application/json: {schema: {$ref: "#/components/schemas/BackupSummary"}}}
+        "400": {$ref: "#/components/responses/BadRequest"}
+        "409": {$ref: "#/components/responses/Conflict"}
+        "429": {$ref: "#/components/responses/LimitReached"}
+        "500": {$ref: "#/components/responses/Internal"}
+        "503": {$ref: "#/components/responses/Unavailable"}
+        "504": {$ref: "#/components/responses/UnknownOutcome"}
+
   /v1/openapi.yaml:
     get:
       tags: [node]
@@ -2663,6 +2681,13 @@ components:
         epoch: {$ref: "#/components/schemas/Count"}
         needs_restart: {type: array, items: {type: string}, description: The changed settings that apply only after a restart. Absent if there are none.}
         outdated_limits: {type: array, items: {type: string}, description: The limits in which the file differs from the replicated ones. Absent if there are none.}
+    BackupSummary:
+      type: object
+      required: [age_ms]
+      properties:
+        age_ms:
+          $ref: "#/components/schemas/OptionalCount"
+          description: The cluster time since the last confirmed backup. Null if there has been none since the founding or the last restore.
     NodeReport:
       type: object
       required:
@@ -2688,6 +2713,7 @@ components:
         - locks
         - doubts
         - reconcilers
+        - backups
         - limits
         - redis_databases
         - usage
@@ -2832,6 +2858,7 @@ components:
             oldest_age_ms:
               $ref: "#/components/schemas/OptionalCount"
               description: The age of the oldest doubt, since its first attempt ended or since it was due. 0 without one; null below format level 8.
+        backups: {$ref: "#/components/schemas/BackupSummary"}
         reconcilers:
           description: When a pass of `reconcile` last covered each key template. With more than 5,000 sessions and waiting keys, the figures may be 20 s old.
           type: object

@@ -103,6 +103,7 @@ WHO: dict[str, tuple[Any, dict[str, Any]]] = {
     "POST /v1/cluster/members/remove": (ADMINS, {"json": {"node": "n2"}}),
     "GET /v1/cluster/node": (ALL, {}),
     "GET /v1/cluster/findings": (ALL, {}),
+    "POST /v1/cluster/backup/confirm": ({"backup", "everything"}, {}),
     "POST /v1/cluster/backup": ({"backup", "everything"}, {}),
     "GET /v1/cluster/limits": (ADMINS, {}),
     "POST /v1/cluster/limits/preview": (ADMINS, {"json": {"limits": {"done_max": 7}}}),

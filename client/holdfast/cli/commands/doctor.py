@@ -83,7 +83,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
 
     The checks cover reachability, members and their addresses, refused data directories, leadership,
     replication lag, quorum, disk latency and space, clock drift, versions and format levels, certificate expiry,
-    differing settings, keys in doubt, reconcilers, verification periods, and every limit that is 80 % used.
+    differing settings, keys in doubt, reconcilers, backups, verification periods, and every limit that is 80 % used.
 
     For SQLite and PostgreSQL, they cover reachability, keys in doubt, reconcilers and verification periods.
 

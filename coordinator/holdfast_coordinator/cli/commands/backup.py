@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import os
 import signal
 import sys
 import tempfile
@@ -132,6 +133,8 @@ def create(
             found = _back_up_cluster(endpoints, file)
         else:
             file, found = _back_up_into_folder(endpoints, file, keep, pipe)
+    if os.path.realpath(file) != os.devnull:
+        asyncio.run(_confirm_backup(endpoints))
     with streams.divert_report(file):
         print_verified(file, found, as_json=as_json)
 
@@ -235,6 +238,19 @@ def _inspect_backup(file: Path, content: Path) -> dict[str, Any]:
         return backups.inspect_backup(content, ByteProgress("verifying"))
     except backups.BackupError as error:
         fail(str(error).replace(str(content), str(file)), exit_codes.FAILED)
+
+
+async def _confirm_backup(endpoints: str) -> None:
+    """Tell the cluster that it has been backed up. A failure is only a warning, because the backup is good."""
+    request = admin_api.AdminRequest("POST", "/cluster/backup/confirm", is_idempotent=True)
+    async with admin_api.open_http_session(admin_api.ADMIN_TIMEOUT_SECONDS) as http:
+        try:
+            await admin_api.send_to_cluster(http, admin_api.parse_node_urls(endpoints), request)
+        except admin_api.AdminRequestError as error:
+            if error.code != Code.NOT_FOUND:  # older versions do not record backups
+                print_notice(
+                    f"warning: the backup is good, but `holdfast doctor` and the alert may not know of it: {error}"
+                )
 
 
 async def _download_backup(endpoints: str, out: IO[bytes], staged: Path) -> dict[str, Any]:

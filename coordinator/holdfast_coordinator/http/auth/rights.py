@@ -110,6 +110,9 @@ ROUTE_ACCESS_RULES: Final[dict[str, AccessRule]] = {
     "GET /v1/cluster": _AUTHENTICATED_RULE,
     "GET /v1/cluster/node": _AUTHENTICATED_RULE,
     "GET /v1/cluster/findings": _AUTHENTICATED_RULE,
+    "POST /v1/cluster/backup/confirm": AccessRule(
+        AccessScope.ALL, Right.ADMIN, audited=True, additional_right=Right.READ
+    ),
     # A backup contains every key, owner and result and the history, so `admin` alone is not enough.
     "POST /v1/cluster/backup": AccessRule(
         AccessScope.ALL, Right.ADMIN, audited=True, additional_right=Right.READ

@@ -14,12 +14,16 @@ from aiohttp import web
 
 from holdfast.protocol import queries
 from holdfast.protocol.problems import Problem
+from holdfast.table.outcomes import SessionOpened
 from holdfast.wire import Code
+from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
+    build_response,
     define_post_route,
     parse_query,
 )
+from holdfast_coordinator.http.server.backup_monitor import BackupSummary
 from holdfast_coordinator.http.server.chunked_response import ChunkedResponse, SlowReaderError
 from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
 
@@ -37,7 +41,7 @@ _RESPONSE_HEADERS: Final = {
 
 
 class BackupHandlers:
-    """The HTTP handler for downloading a backup."""
+    """The HTTP handlers for downloading and confirming a backup."""
 
     def __init__(self, context: HandlerContext, slow_reader_seconds: float) -> None:
         self._context = context
@@ -45,8 +49,20 @@ class BackupHandlers:
         self._is_sending = False
 
     def routes(self) -> list[web.RouteDef]:
-        """Return the HTTP route for backups."""
-        return [define_post_route("/v1/cluster/backup", self.download_backup)]
+        """Return the HTTP routes for backups."""
+        return [
+            define_post_route("/v1/cluster/backup", self.download_backup),
+            define_post_route("/v1/cluster/backup/confirm", self.confirm_backup),
+        ]
+
+    async def confirm_backup(self, request: web.Request) -> web.Response:
+        """Record that the caller has verified and stored a backup."""
+        parse_query(request, queries.NO_PARAMETERS)
+        await self._context.wait_for_linearizable_read()
+        outcome = await self._context.backups.write_heartbeat()
+        if not isinstance(outcome, SessionOpened):
+            raise self._context.convert_to_problem(get_identity(request), outcome)
+        return build_response(request, BackupSummary(0))
 
     async def download_backup(self, request: web.Request) -> web.StreamResponse:
         """Create a backup and stream it to the client, allowing one download at a time."""

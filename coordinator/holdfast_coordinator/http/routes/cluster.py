@@ -140,6 +140,8 @@ class ClusterHandlers:
 
     async def get_metrics(self, request: web.Request) -> web.Response:
         """Respond with the node's Prometheus metrics."""
+        backups = await self._context.backups.read_age()
+        self._context.metrics.backups = backups if self._context.node.is_ready else None
         self._context.metrics.doubts = await self._context.doubts.read_summary()
         self._context.metrics.reconcilers = await self._context.reconcilers.read_summary()
         await self._context.node.table_for_diagnostics()  # the collectors read the lock table
@@ -150,10 +152,11 @@ class ClusterHandlers:
 
 async def read_node_report(context: HandlerContext, identity: Identity) -> NodeReportView:
     """Return this node's diagnostic report, read while no log entry is partly applied."""
+    backups = await context.backups.read_age()
     doubts = await context.doubts.read_summary()
     reconcilers = _hide_unreadable_templates(await context.reconcilers.read_summary(), identity)
     machine = await context.node.table_for_diagnostics()
-    return build_node_report_view(context, machine, doubts, reconcilers)
+    return build_node_report_view(context, machine, doubts, reconcilers, backups)
 
 
 def _hide_unreadable_templates(summary: ReconcilerSummary, identity: Identity) -> ReconcilerSummary:

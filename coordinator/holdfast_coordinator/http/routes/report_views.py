@@ -11,6 +11,7 @@ from holdfast.protocol.views import ClusterView, MemberView
 from holdfast.table.doubt_summary import DoubtSummary
 from holdfast.table.incarnations import incarnation_of
 from holdfast.table.limits import hash_limits
+from holdfast_coordinator.http.server.backup_monitor import BackupSummary
 from holdfast_coordinator.node import usage
 from holdfast_coordinator.node.report import (
     CertificateReport,
@@ -132,6 +133,7 @@ class NodeReportView(msgspec.Struct, frozen=True):
     locks: LockCountsView
     doubts: DoubtSummary
     reconcilers: ReconcilerSummary
+    backups: BackupSummary
     limits: LimitsView
     redis_databases: RedisDatabasesView
     usage: list[LimitUsage]
@@ -143,7 +145,11 @@ class NodeReportView(msgspec.Struct, frozen=True):
 
 
 def build_node_report_view(
-    context: HandlerContext, machine: Machine, doubts: DoubtSummary, reconcilers: ReconcilerSummary
+    context: HandlerContext,
+    machine: Machine,
+    doubts: DoubtSummary,
+    reconcilers: ReconcilerSummary,
+    backups: BackupSummary,
 ) -> NodeReportView:
     """Combine a node's Raft status, health data and lock counts into its diagnostic report."""
     node, metrics = context.node, context.metrics
@@ -189,6 +195,7 @@ def build_node_report_view(
         locks=msgspec.structs.replace(locks, in_doubt=doubts.in_doubt),
         doubts=doubts,
         reconcilers=reconcilers,
+        backups=backups,
         limits=LimitsView(
             limits.done_max,
             limits.done_bytes_max,

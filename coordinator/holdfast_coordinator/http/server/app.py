@@ -190,6 +190,7 @@ def create_app(
         await context.doubts.stop()
         await context.reconcilers.stop()
 
+    app.cleanup_ctx.append(context.backups.keep_heartbeat)
     app.on_shutdown.append(stop_watching)
     app.on_cleanup.append(clean_up)
     return app

@@ -21,6 +21,7 @@ from holdfast import wire
 from holdfast._version import __version__
 from holdfast.once.heartbeat import ReconcilerSummary
 from holdfast.table.doubt_summary import DoubtSummary
+from holdfast_coordinator.http.server.backup_monitor import BackupSummary
 from holdfast_coordinator.http.server.histogram import DurationHistogram
 from holdfast_coordinator.node import usage
 from holdfast_coordinator.node.report import LimitUsage
@@ -77,6 +78,8 @@ class Metrics:
         """The summary of doubts, which is set before each scrape because counting may take several time slices."""
         self.reconcilers = ReconcilerSummary()
         """The summary of reconcilers, which is set before each scrape too."""
+        self.backups: BackupSummary | None = BackupSummary()
+        """The age of the last backup, likewise; None while the node is not ready, because its cluster time stands still."""
         self.registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self.registry)
         counter = partial(Counter, registry=self.registry)
@@ -318,6 +321,10 @@ class _NodeMetricsCollector(Collector):
         yield from _collect_backlog_metrics(report)
         yield from _collect_closed_key_metrics(counts.delayed, counts.done, self._metrics.doubts)
         yield from (GaugeMetricFamily(*each) for each in self._metrics.reconcilers.list_gauges())
+        if (backups := self._metrics.backups) is not None:
+            age = float("inf") if backups.age_ms is None else backups.age_ms / wire.MS_PER_SECOND
+            text = "Time since the last verified and delivered backup; +Inf without one."
+            yield GaugeMetricFamily("holdfast_backup_age_seconds", text, age)
         yield _build_verification_metric(self._node.machine)
         counters = (
             ("raft_leader_changes", "Leader changes observed by this node.", status.leader_changes),

@@ -1,0 +1,103 @@
+"""The heartbeat that shows when `holdfast backup` last confirmed a backup.
+
+Like a reconciler's, it is a session without locks, so it is replicated at every format level. Its id holds the cluster time of the
+backup, and names the incarnation, so that a restored cluster begins without a backup. Under access control, no client can choose
+such an id. The leader renews the newest heartbeat, so the age can exceed the longest lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from holdfast.table import doubt_summary
+from holdfast.table.operations import CloseSession, OpenSession, RenewSession
+from holdfast.table.outcomes import Outcome, SessionOpened
+from holdfast.wire import MS_PER_SECOND
+from holdfast_coordinator.http.server.doubt_monitor import SummaryMonitor
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from holdfast.table.state import State
+    from holdfast_coordinator.node.types import Unknown
+
+
+OWNER: Final = "holdfast backup"
+RENEWAL_SECONDS_MAX: Final = 30.0
+
+
+class BackupSummary(msgspec.Struct, frozen=True):
+    """The cluster time since the last confirmed backup, or None if there has been none."""
+
+    age_ms: int | None = None
+
+
+class _Heartbeats(msgspec.Struct, frozen=True):
+    """The cluster times of the heartbeats, newest first."""
+
+    times_ms: list[int]
+
+
+class _HeartbeatScan:
+    def __init__(self, state: State, prefix: str) -> None:
+        self._sessions, self._prefix = list(state.sessions), prefix
+        self._times_ms: list[int] = []
+
+    def step(self) -> _Heartbeats | None:
+        count, start = doubt_summary.KEYS_PER_STEP, len(self._prefix)
+        found = (each[start:] for each in self._sessions[-count:] if each.startswith(self._prefix))
+        self._times_ms += map(int, filter(str.isdecimal, found))
+        del self._sessions[-count:]
+        return None if self._sessions else _Heartbeats(sorted(self._times_ms, reverse=True))
+
+
+class BackupMonitor(SummaryMonitor[_Heartbeats]):
+    """The reader and writer of the heartbeat of backups."""
+
+    def _count_records(self, state: State) -> int:
+        return len(state.sessions)
+
+    def _create_scan(self, state: State) -> _HeartbeatScan:
+        return _HeartbeatScan(state, self._prefix)
+
+    @property
+    def _prefix(self) -> str:
+        return f"backup-{hashlib.sha256(self._node.status().cluster.encode()).hexdigest()[:16]}-"
+
+    async def read_age(self) -> BackupSummary:
+        """Return the age of the last backup, as far as this node has applied the log."""
+        times_ms = (await self.read_summary()).times_ms
+        now_ms = self._node.machine.cluster_time_ms
+        return BackupSummary(max(0, now_ms - times_ms[0]) if times_ms else None)
+
+    async def write_heartbeat(self) -> Outcome | Unknown:
+        """Replace the heartbeat with a new one, and return the outcome of opening its session."""
+        earlier, machine = (await self.read_summary()).times_ms, self._node.machine
+        now_ms = machine.cluster_time_ms
+        operation = OpenSession(f"{self._prefix}{now_ms}", machine.limits.ttl_ms_max, OWNER)
+        outcome = await self._node.submit(operation)
+        if isinstance(outcome, SessionOpened) and earlier and earlier[0] < now_ms:
+            # If this fails, the session expires.
+            await self._node.submit(CloseSession(f"{self._prefix}{earlier[0]}"))
+        return outcome
+
+    async def keep_heartbeat(self, app: object) -> AsyncIterator[None]:
+        """Renew the newest heartbeat whenever this node leads; a cleanup context of the application."""
+        task = asyncio.create_task(self._renew_while_leading(), name="renew the backup heartbeat")
+        yield
+        task.cancel()
+        await asyncio.wait({task})
+        await self.stop()
+
+    async def _renew_while_leading(self) -> None:
+        while True:
+            lease_seconds = self._node.machine.limits.ttl_ms_max / MS_PER_SECOND
+            await asyncio.sleep(min(RENEWAL_SECONDS_MAX, lease_seconds / 4))
+            if self._node.is_ready and self._node.leader == self._node.status().node:
+                for time_ms in (await self.read_summary()).times_ms[:1]:
+                    # If this fails, three more turns come before the lease ends.
+                    await self._node.submit(RenewSession(f"{self._prefix}{time_ms}"))
