@@ -161,9 +161,14 @@ def _unwind_on_termination() -> Iterator[None]:
     with contextlib.ExitStack() as handlers:
         for each in (signal.SIGTERM, signal.SIGHUP):
             if is_main and signal.getsignal(each) is signal.SIG_DFL:
-                signal.signal(each, lambda number, _: sys.exit(128 + number))
+                signal.signal(each, _exit_on_signal)
                 handlers.callback(signal.signal, each, signal.SIG_DFL)
         yield
+
+
+def _exit_on_signal(number: int, frame: object) -> None:
+    signal.signal(number, signal.SIG_IGN)  # `timeout` sends it twice, which would end the cleanup
+    sys.exit(128 + number)
 
 
 def _back_up_cluster(endpoints: str, file: Path) -> dict[str, Any]:
