@@ -109,6 +109,7 @@ def inspect_backup(path: Path, on_progress: Progress | None = None) -> dict[str,
     header, machine = backup.header, _load_state_machine(backup, NO_LIMITS)
     return {
         "cluster": header.cluster,
+        "cluster_id": machine.state.cluster_id,
         "index": header.info.index,
         "term": header.info.term,
         "format": header.format_version,

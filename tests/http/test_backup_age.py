@@ -54,3 +54,15 @@ async def test_age_grows_beyond_the_longest_lease(serve, monkeypatch):
         await until(lambda: session.deadline_ms == node.machine.cluster_time_ms + session.ttl_ms)
     assert await scrape(caller) == 26 * 3600
     assert "warning backups: the last" in await command(caller, "doctor", "--seconds", 0.1)
+
+
+async def test_new_cluster_with_the_old_name_and_log_index_rotates_only_its_own_backups(
+    serve, tmp_path
+):
+    for count in (1, 2):
+        node = FakeNode()
+        node.wall_ms += count
+        caller = await serve(node)
+        for _ in range(2):
+            await command(caller, "backup", tmp_path, "--keep", 1)
+        assert len(list(tmp_path.iterdir())) == count

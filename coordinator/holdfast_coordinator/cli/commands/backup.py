@@ -183,7 +183,8 @@ def _back_up_into_folder(
     with lock_backup_folder(path) as folder:
         source = folder.incoming
         found = _back_up_cluster(endpoints, source)
-        file = folder.choose_name(found["cluster"], found["index"], datetime.now(UTC))
+        cluster = found["cluster_id"] or found["cluster"]  # older format levels have no id
+        file = folder.choose_name(cluster, found["index"], datetime.now(UTC))
         if pipe is not None:
             source = folder.keep_undelivered(file)
             try:

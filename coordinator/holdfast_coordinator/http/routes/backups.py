@@ -14,6 +14,8 @@ from aiohttp import web
 
 from holdfast.protocol import queries
 from holdfast.protocol.problems import Problem
+from holdfast.table.levels import CLUSTER_ID_LEVEL
+from holdfast.table.operations import CloseSession, OpenSession
 from holdfast.table.outcomes import SessionOpened
 from holdfast.wire import Code
 from holdfast_coordinator.http.auth.authentication import get_identity
@@ -73,13 +75,21 @@ class BackupHandlers:
             )
         self._is_sending = True
         try:
-            await self._context.wait_for_linearizable_read()
+            state = (await self._context.wait_for_linearizable_read()).state
+            if state.cluster_id is None and state.level >= CLUSTER_ID_LEVEL:
+                await self._assign_cluster_id(state.limits.ttl_ms_min)
             with translate_admin_refusal():
                 head, payload = await self._context.node.open_backup()
             with contextlib.closing(payload):
                 return await self._send_backup(request, head, payload)
         finally:
             self._is_sending = False
+
+    async def _assign_cluster_id(self, ttl_ms: int) -> None:
+        """Open the first session, which gives the cluster the id by which backups are rotated. A refusal must not stop a backup."""
+        session = self._context.new_session()
+        await self._context.node.submit(OpenSession(session, ttl_ms))
+        await self._context.node.submit(CloseSession(session))
 
     async def _send_backup(
         self, request: web.Request, head: bytes, payload: SnapshotPayloadReader
