@@ -183,6 +183,7 @@ async def test_bundles_give_a_healthy_cluster_that_grows_and_renews(tmp_path, mo
         source(bundles / "workers", monkeypatch)
         await asyncio.to_thread(work_as_the_guide_does)
         source(bundles / "operator", monkeypatch)
+        assert (await holdfast_command("backup", bundles.parent / "first.backup"))[0] == 0
         await until(list_problems, lambda problems: problems == [])
 
         nodes = run_for_json("init", "--add", machines.hosts[3], "--directory", bundles)["nodes"]
