@@ -56,7 +56,8 @@ class Peer:
         """The code with which the node ends the connection."""
         message = await self.socket.receive(timeout=50.0)
         assert message.type in (aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSED), message
-        return self.socket.close_code
+        # aiohttp changes `close_code` to 1006 if the node is gone before it can answer the close frame.
+        return message.data if message.type is aiohttp.WSMsgType.CLOSE else self.socket.close_code
 
 
 @asynccontextmanager

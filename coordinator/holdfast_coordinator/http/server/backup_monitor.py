@@ -71,12 +71,13 @@ class BackupMonitor(SummaryMonitor[_Heartbeats]):
     async def read_age(self) -> BackupSummary:
         """Return the age of the last backup, as far as this node has applied the log."""
         times_ms = (await self.read_summary()).times_ms
-        now_ms = self._node.machine.cluster_time_ms
+        now_ms = (await self._node.table_for_diagnostics()).cluster_time_ms
         return BackupSummary(max(0, now_ms - times_ms[0]) if times_ms else None)
 
     async def write_heartbeat(self) -> Outcome | Unknown:
         """Replace the heartbeat with a new one, and return the outcome of opening its session."""
-        earlier, machine = (await self.read_summary()).times_ms, self._node.machine
+        earlier = (await self.read_summary()).times_ms
+        machine = await self._node.table_for_diagnostics()
         now_ms = machine.cluster_time_ms
         operation = OpenSession(f"{self._prefix}{now_ms}", machine.limits.ttl_ms_max, OWNER)
         outcome = await self._node.submit(operation)
@@ -92,10 +93,13 @@ class BackupMonitor(SummaryMonitor[_Heartbeats]):
         task.cancel()
         await asyncio.wait({task})
         await self.stop()
+        if not task.cancelled():
+            task.result()
 
     async def _renew_while_leading(self) -> None:
         while True:
-            lease_seconds = self._node.machine.limits.ttl_ms_max / MS_PER_SECOND
+            machine = await self._node.table_for_diagnostics()
+            lease_seconds = machine.limits.ttl_ms_max / MS_PER_SECOND
             await asyncio.sleep(min(RENEWAL_SECONDS_MAX, lease_seconds / 4))
             if self._node.is_ready and self._node.leader == self._node.status().node:
                 for time_ms in (await self.read_summary()).times_ms[:1]:

@@ -159,7 +159,7 @@ def _load_or_create_identity(
         if known_cluster == cluster:
             if data != expected:
                 replace_file(files, IDENTITY_FILE, expected)
-                log.warning("file_rewritten", extra={"file": str(where)})
+                log.info("file_rewritten", extra={"file": str(where)})
             return derived.id
     if IDENTITY_FILE not in names:
         return _initialize_directory(files, names, cluster=cluster, node=node, new_id=new_id)
@@ -237,7 +237,7 @@ def _increment_boot_counter(files: Directory) -> int:
     boots = parse_boot_counter(text)
     if boots is None and (last := run_history.read_last_boot(files)) is not None:
         boots = last + UNRECORDED_BOOTS_MAX
-        log.warning("file_rewritten", extra={"file": str(files.path / BOOT_COUNTER_FILE)})
+        log.info("file_rewritten", extra={"file": str(files.path / BOOT_COUNTER_FILE)})
     if boots is None:
         # A guessed number could repeat an earlier one. The lock table would then skip this node's operations or apply
         # them twice.

@@ -618,10 +618,8 @@ class Journal(list[Entry]):
         """Return how many segments precede the newest one that needs no earlier segment."""
         for position, number in reversed(list(enumerate(numbers))):
             # Only a copy has groups before the vote file records it. From then on, that file reveals lost groups.
-            name, is_recorded = (
-                segments.name_segment(number),
-                number <= self._opened_vote_file.last_segment,
-            )
+            is_recorded = number <= self._opened_vote_file.last_segment
+            name = segments.name_segment(number)
             if (position or not is_recorded) and (found := self._read_independent_segment(name)):
                 if not is_recorded and not segments.is_complete_copy(found):
                     self._raise_corruption(
