@@ -46,6 +46,7 @@ KINDS: Final = (
 LEADER_SHARE: Final = 0.4
 """The share of the faults that are aimed at the leader. The others hit any node."""
 POLL_INTERVAL: Final = 50 * MILLISECOND
+HAND_OVER_TIME: Final = 1_500 * MILLISECOND
 
 
 class DamageFaults:
@@ -55,6 +56,9 @@ class DamageFaults:
         self._context = context
         self._cluster = context.cluster
         self._world = context.cluster.world
+        self._leading_since: dict[str, int] = {}
+        self.may_forget_members: set[str] = set()
+        """The nodes whose second copy of the membership was damaged too."""
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
@@ -184,14 +188,34 @@ class DamageFaults:
         if node is not None and server.is_in_repair and (node.is_table_readable or node.is_ready):
             self._cluster.invariants.report_violation(f"{server.name} serves from a damaged store")
         self._check_membership(server)
+        self._check_hand_over(server)
         if node is not None and not server.is_in_repair and _has_intact_files(server):
             server.has_store_damage = False
             server.disturbed_at = max(server.disturbed_at, self._world.now)
         else:
             self._world.after(POLL_INTERVAL * self._world.pace, self._watch, server)
 
+    def _check_hand_over(self, server: Server) -> None:
+        """Check that a damaged leader does not keep its role for long while all its peers are healthy and connected."""
+        cluster, engine, now = self._cluster, server.engine, self._world.now
+        if engine is None or not (engine.is_leader and server.is_in_repair):
+            self._leading_since.pop(server.name, None)
+            return
+        since = now - HAND_OVER_TIME * self._world.pace
+        if (
+            self._leading_since.setdefault(server.name, now) < since
+            and all(
+                each.is_healthy_since(since)
+                and cluster.network.is_healthy_since(server.name, each.name, since)
+                for each in cluster.servers
+                if each is not server
+            )
+            and server.disturbed_at <= since
+        ):
+            cluster.invariants.report_violation(f"{server.name} is damaged, and does not hand over")
+
     def _check_membership(self, server: Server) -> None:
-        """Check that a node has the latest membership of its log during and after a repair, unless it knows that it may not."""
+        """Check that a node has the latest membership of its log during and after a repair."""
         engine, invariants = server.engine, self._cluster.invariants
         if engine is None or engine.kernel is None or not engine.journal or engine.failure:
             return
@@ -201,7 +225,10 @@ class DamageFaults:
         indexes += [
             each.index for each in invariants.configurations.committed if each.index <= first
         ]
-        if found != max(indexes, default=0) and (damage is None or damage.knows_members):
+        if damage is not None and not damage.knows_members:
+            if server.name not in self.may_forget_members:
+                invariants.report_violation(f"{server.name} has forgotten the members")
+        elif found != max(indexes, default=0):
             invariants.report_violation(
                 f"{server.name} has the members of entry {found}, but its log has {sorted(indexes)}"
             )

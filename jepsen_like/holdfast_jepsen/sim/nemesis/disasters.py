@@ -16,6 +16,7 @@ Each choice comes from a shuffled deck, so that one run meets every harm.
 from __future__ import annotations
 
 import contextlib
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -24,7 +25,7 @@ from holdfast_jepsen.doubles.memory_disk import Unlink
 from holdfast_jepsen.doubles.memory_paths import MemoryPath
 from holdfast_jepsen.sim.checker.stores import check_files
 from holdfast_jepsen.sim.membership import ChangingCluster
-from holdfast_jepsen.sim.nemesis.scripts import Script, Step
+from holdfast_jepsen.sim.nemesis.scripts import Script, Step, fill_log
 from holdfast_jepsen.sim.node import disk_faults
 from holdfast_jepsen.sim.node.server import DATA_DIR
 from holdfast_jepsen.units import MILLISECOND, SECOND
@@ -54,6 +55,7 @@ class Disasters:
         self._cluster = cast("ChangingCluster", context.cluster)
         self._scripts = scripts
         self._mark_damaged = damage.mark_damaged
+        self._may_forget_members = damage.may_forget_members
         self._decks: dict[str, list[Any]] = {}
         self._passing = contextlib.ExitStack()
         """The ends of the faults that pass."""
@@ -76,11 +78,36 @@ class Disasters:
 
     def _run_series(self, rng: Rng) -> Script:
         self._rng = rng
+        yield from self._expect_service(lambda: self._cluster.servers, "at its start")
+        yield from self._lose_all_stores_of_young_cluster()
+        self._decks |= {
+            "members": ["unchanged"],
+            "laggard": [False],
+            "lost minority": [False],
+            "other": [self._lose_snapshot],
+        }
         while True:  # the heal closes the script
             yield from self._expect_service(lambda: self._cluster.servers, "with all nodes")
+            self._may_forget_members.clear()
             with self._passing:
                 yield from self._run_disaster()
             self._context.count(DISASTERS)
+
+    def _lose_all_stores_of_young_cluster(self) -> Script:
+        """Damage every node's records while the journals still begin at the first entry, and so are a copy of the records."""
+        servers = self._cluster.servers
+        compactors, config = (
+            [_engine(each).compactor for each in servers],
+            servers[0].settings.compaction,
+        )
+        for compactor in compactors:
+            compactor._config = replace(config, keep_entries=1 << 30)
+        yield from self._take_snapshots(servers[0])
+        for server, compactor in zip(servers, compactors, strict=True):
+            compactor._config = config
+            self._spoil_records(server)
+            self._mark_damaged(server, "with its whole journal")
+        yield from self._take_snapshots(servers[0])
 
     def _run_disaster(self) -> Script:
         cluster, rng = self._cluster, self._rng
@@ -91,7 +118,7 @@ class Disasters:
         keeper, *others = rng.sample(cluster.servers, len(cluster.servers))
         laggard = others[0] if self._toss("laggard") else None
         if laggard is not None:
-            laggard.kill()
+            yield from self._kill_with_uncommitted_entries(laggard)
         yield from self._take_snapshots(keeper)
         if change == "changing":
             self._change_members(adds=True)
@@ -116,6 +143,16 @@ class Disasters:
         rng.choice(remaining).lose_power(rng)  # what was repaired must be durable
         for server in cluster.servers:
             server.start()
+
+    def _kill_with_uncommitted_entries(self, server: Server) -> Script:
+        """Kill a node. If it leads, it first appends entries that no other node gets."""
+        network, others = self._cluster.network, set(self._cluster.names) - {server.name}
+        for name in sorted(others):
+            network.block(server.name, name)
+        yield from fill_log([server])
+        server.kill()
+        for name in sorted(others):
+            network.unblock(server.name, name)
 
     def _change_members(self, *, adds: bool) -> None:
         cluster = self._cluster
@@ -175,7 +212,10 @@ class Disasters:
         passing = self._fail_reads, self._hide_files_at_start
         mild = (*passing, self._spoil_history, self._spoil_history, self._spoil_snapshot_file)
         severe = (*passing, self._spoil_records, self._spoil_records, self._lose_snapshot, self._lose_snapshot)  # fmt: skip
-        self._deal(f"keeper{' of a laggard' if laggard else ''}", *mild)(keeper)
+        harm = self._deal(f"keeper{' of a laggard' if laggard else ''}", *mild)
+        if harm in passing and self._toss("history of the keeper too"):
+            self._spoil_history(keeper)
+        harm(keeper)
         self._mark_damaged(keeper, "as the keeper")
         for server in others:
             if server is not laggard:
@@ -185,6 +225,7 @@ class Disasters:
                     server
                 )  # it need not lead, so the nodes of its cluster.yml suffice
                 self._spoil(server, _root(server) / members_file.NAME)
+                self._may_forget_members.add(server.name)
                 server.peers = tuple(name for name in self._cluster.names if name != server.name)
             self._mark_damaged(server, "in a disaster")
 
@@ -195,7 +236,10 @@ class Disasters:
     def _hide_files_at_start(self, server: Server) -> None:
         server.kill()
         files = _list_snapshots(server)[-1], self._choose_table(server, "records", "order")
-        self._passing.callback(self._flip(server, files[self._deal("hidden file", 0, 1)]))
+        self._passing.callback(self._flip(server, files[self._deal("hidden file", 0, 0, 1)]))
+        if self._toss("hidden members"):
+            self._passing.callback(self._flip(server, _root(server) / members_file.NAME))
+            self._may_forget_members.add(server.name)
 
     def _spoil_history(self, server: Server) -> None:
         self._spoil(server, self._choose_table(server, "history"))

@@ -42,6 +42,7 @@ class ObservedHost:
         self._node = node
         self._current_index = 0
         self._payload = b""
+        self._has_switched = False
         self._revision = 0
         self.on_entry_paused: Callable[[], None] = lambda: None
         """Called when the node yields to its event loop in the middle of an entry."""
@@ -163,6 +164,7 @@ class ObservedHost:
     ) -> Generator[None, None, None]:
         """Rebuild the node's state from its own files. The following entries are compared with the other nodes as usual."""
         yield from self._node.rebuild(payload, attachments, entries)
+        self._has_switched = attachments is not None
         self._revision = self._node.machine.event_log.last_revision
 
 
@@ -171,8 +173,6 @@ class ObservedStoreHost(ObservedHost):
 
     Each time the node switches to the database of a newer snapshot, this wrapper checks that the records are consistent.
     """
-
-    _has_switched = False
 
     @property
     def wants_snapshot(self) -> bool:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 from holdfast_coordinator.raft.core.message_filter import has_entry
 from holdfast_coordinator.raft.snapshot.snapshots import parse_snapshot_index
 from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.storage.vote import VOTE_FILE, VoteFile
 
 if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import Server
@@ -76,6 +77,13 @@ class ObservedJournal(Journal):
             self._invariants.report_violation(
                 f"{self._server.name} has synced without writing its vote in term {self._term}"
             )
+
+    def _rewrite_vote(self) -> None:
+        super()._rewrite_vote()
+        stored = VoteFile(self._files.open(VOTE_FILE), self._directory_id)
+        stored._load(VOTE_FILE)
+        if (stored.term, stored.voted_for) != self._vote_on_disk:
+            self._invariants.report_violation(f"{self._server.name} has rewritten another vote")
 
     def _write_pending_changes(self) -> None:
         self._check_snapshot_precedes_log()

@@ -64,8 +64,8 @@ INVALID_RECORDS: Final = (
 def draw_verification_request(rng: random.Random) -> SetVerification:
     """Draw a request to start or shorten a period. A few are invalid."""
     action = rng.choice(("start", "end"))
-    operator = rng.choice(("olga", "holdfast found"))
     prefix, duration_ms = rng.choice(PREFIXES), rng.choice(DURATIONS_MS)
+    operator = "olga" if prefix else "holdfast found"
     request = SetVerification(action, prefix, duration_ms, "why", operator)  # type: ignore[arg-type]
     if rng.random() >= INVALID_SHARE:
         return request
