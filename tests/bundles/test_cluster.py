@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 import pytest
 
 import holdfast
+from holdfast.sessions.known_cluster import get_shared_memory
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_jepsen.live import namespaces
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
@@ -212,6 +213,7 @@ def test_nobody_is_charged_twice_after_the_loss_of_all_machines(tmp_path, monkey
 
     def deliver(*payments, timeout=60):
         """Handle messages in a new worker, which has seen no earlier cluster, and return a fence."""
+        get_shared_memory.cache_clear()
         with holdfast.connect_sync(timeout=timeout) as hf, Ledger("sqlite://") as ledger:
             collect = define_handler(hf, provider, ledger)
 

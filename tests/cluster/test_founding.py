@@ -108,7 +108,7 @@ async def test_founding_happens_once_and_a_restart_does_not_renew_its_period(new
             assert (refused.exit_code, reason in refused.stderr) == (1, True), refused.output
 
 
-async def test_second_founding_refuses_a_running_worker_that_does_not_verify(new_cluster):
+async def test_second_founding_refuses_a_running_worker_and_displaces_no_backup(new_cluster):
     charges = []
     async with new_cluster(nodes=1) as cluster, holdfast.connect(cluster.endpoints) as hf:
 
@@ -116,9 +116,20 @@ async def test_second_founding_refuses_a_running_worker_that_does_not_verify(new
         async def charge(order: str) -> None:
             charges.append(order)
 
+        async def back_up():
+            words = ("backup", str(file), "--endpoints", cluster.endpoints)
+            return await asyncio.to_thread(CliRunner().invoke, command, words)
+
         await charge("1")
+        file = cluster.directory / "nightly"
+        assert [(await back_up()).exit_code for _ in range(2)] == [0, 0]
+        with_records = file.read_bytes()
         await start_empty(cluster, "n1")
         assert (await found(cluster)).exit_code == 0
+        assert "kept as" in (await back_up()).stderr
+        assert [each.read_bytes() for each in file.parent.glob("nightly.*")] == [with_records]
         with pytest.raises(holdfast.ClusterReplaced):
             await charge("1")
+        refused = await back_up()
+        assert (refused.exit_code, "may lack the records" in refused.stderr) == (1, True)
     assert charges == ["1"]

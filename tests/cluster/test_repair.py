@@ -140,3 +140,22 @@ async def test_node_without_a_peer_resumes_from_its_own_files(new_cluster, does_
             assert await repeating == receipts
         assert "store_repaired" in cluster.log("n1")
         assert "Traceback" not in cluster.log("n1")
+
+
+async def test_directory_replaced_by_an_older_copy_under_a_running_node_loses_nothing(new_cluster):
+    async with new_cluster(nodes=1) as cluster, holdfast.connect(cluster.endpoints) as client:
+
+        @client.once("payments/{number}")
+        async def charge(number):
+            return os.urandom(20).hex()
+
+        copy = shutil.copytree(cluster.data_dir("n1"), cluster.directory / "copy")
+        shutil.rmtree(cluster.data_dir("n1"))
+        await until(lambda: "put the directory back" in cluster.log("n1"))
+        receipts = [await charge(0)]
+        copy.rename(cluster.data_dir("n1"))
+        await until(lambda: "file_rewritten" in cluster.log("n1"))
+        receipts.append(await charge(1))
+        await cluster.kill("n1")
+        await cluster.start("n1")
+        assert [await charge(0), await charge(1)] == receipts

@@ -78,7 +78,9 @@ def _check_data_directories(poll: ClusterPoll) -> list[Finding]:
     for node in sorted(find_rolled_back_nodes(poll)):
         seen = "the data directory was rolled back to an older copy, such as a VM snapshot, so its peers reject the node"
         advice = f"stop {node}, move its data directory away, start it with an empty one, and run: holdfast replace-node {node}"
-        findings.append(Finding("data directory", "bad", (node,), seen, advice + needs_quorum))
+        if needs_quorum:
+            advice = f"put back the newest data directory if it exists. Only with a quorum of the other nodes: {advice}"
+        findings.append(Finding("data directory", "bad", (node,), seen, advice))
     return findings
 
 

@@ -150,7 +150,15 @@ def _check_cluster_id(poll: ClusterPoll) -> list[Finding]:
     if len(names) == 1:
         return []
     seen = f"the addresses belong to different clusters: {', '.join(names)}"
-    return [Finding("cluster", "bad", _node_names(poll), seen, "give the addresses of one cluster")]
+    advice = "give the addresses of one cluster"
+    if len({name.partition("#")[0] for name in names}) == 1:
+        nodes = ", ".join(f"{report.node} has {report.raw['cluster']}" for report in poll.reports)
+        seen = f"the nodes have different incarnations (the number after #): {nodes}"
+        advice = (
+            "if a restore is unfinished, restore the remaining nodes from the same file. If the restored cluster serves, write "
+            "its `incarnation` into the cluster.yml of the other nodes and of the operator, and replace those nodes"
+        )
+    return [Finding("cluster", "bad", _node_names(poll), seen, advice)]
 
 
 def _check_format_levels(poll: ClusterPoll) -> list[Finding]:

@@ -44,10 +44,13 @@ def tell_cluster_id(state: State, session: str) -> str | None:
     if state.cluster_id is None and state.level >= CLUSTER_ID_LEVEL:
         seed = f"{state.wall_ms} {state.last_token} {session}".encode(errors="replace")
         state.cluster_id = hashlib.blake2b(seed, digest_size=16).hexdigest()
-    for period in state.periods.values():
-        if period.cause == "replaced" and period.deadline_ms > state.cluster_time_ms:
-            return None
-    return state.cluster_id
+    return None if is_replacing_another(state) else state.cluster_id
+
+
+def is_replacing_another(state: State) -> bool:
+    """Return whether the cluster refuses attempts on some keys, because a client has reported another cluster."""
+    periods, now_ms = state.periods.values(), state.cluster_time_ms
+    return any(each.cause == "replaced" and each.deadline_ms > now_ms for each in periods)
 
 
 def compare_cluster_ids(state: State, operation: OpenSession) -> str | None:

@@ -27,7 +27,7 @@ class DeliveryError(Exception):
 def deliver_backup(file: Path, name: str, command: str) -> None:
     """Run `command` with `file` on its standard input and `name` in $HOLDFAST_BACKUP_NAME, or raise `DeliveryError`."""
     # Without pipefail, `age ... | upload` succeeds although age has failed. Debian's sh lacks the option, and refuses it.
-    shell = [shutil.which("bash") or "/bin/sh", "-e", "-o", "pipefail", "-c", command]
+    shell = [shutil.which("bash") or "/bin/sh", "-eu", "-o", "pipefail", "-c", command]
     read_end, write_end = os.pipe()
     # A small backup fits into the pipe, so only the read end shows whether the command has read it.
     with (

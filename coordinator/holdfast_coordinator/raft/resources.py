@@ -22,6 +22,7 @@ from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.scrub import FileOwner, RewritableState, Scrubber
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
+from holdfast_coordinator.raft.storage.detached_files import DetachedFileWatch
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.storage.last_check import rewrite_damaged_files
 from holdfast_coordinator.raft.storage.run_history import RUN_ID_BYTES
@@ -62,6 +63,7 @@ class EngineResources:
         self.network: PeerNetwork | None = None
         self.compactor: Compactor | None = None
         self.stats: EngineStats | None = None
+        self.file_watch: DetachedFileWatch | None = None
         self.scrubber: Scrubber | None = None
         self._file_owners: list[FileOwner] = []
         """The owners of the small files, from a successful start until `close`."""
@@ -136,6 +138,7 @@ class EngineResources:
         except BaseException:
             await self.close()
             raise
+        self.file_watch = DetachedFileWatch(directory, self.journal)
         owners = (directory, self.journal, self.book, self.guard, self.limits, self.snapshots)
         self._file_owners = [each for each in owners if each is not None]
         if config.compaction is not None:

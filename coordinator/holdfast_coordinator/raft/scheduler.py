@@ -202,6 +202,8 @@ class RoundScheduler:
         if (network := self._resources.network) is not None:
             network.idle_allowance_seconds = kernel.timing.backoff_ms / 1000
         self._journal_timer_at = self._clock() + JOURNAL_TIMER_SECONDS
+        if self._resources.file_watch is not None:
+            self._resources.file_watch.check()
         if self._resources.compactor is not None:
             self._resources.compactor.start_if_due()
         if self._resources.scrubber is not None:

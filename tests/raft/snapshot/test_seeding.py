@@ -158,6 +158,16 @@ def test_restored_node_that_crashed_during_bootstrap_rejoins_the_cluster() -> No
     assert cluster.hosts["n2"].state == cluster.hosts["n1"].state
 
 
+def test_restored_node_that_has_lost_its_file_of_peers_rejoins_the_cluster() -> None:
+    cluster = Founding(THREE, seeded())
+    cluster.elect()
+    cluster.crash("n2")
+    cluster.disks["n2"].open_directory(place("n2")).remove("peers")
+    cluster.start("n2")
+    assert cluster.books["n2"].knows_all_voter_directories
+    assert LIMITS_MISMATCH not in cluster.verdicts
+
+
 def restored_again(seed: InitialState) -> Founding:
     """n3 loses its disk after the cluster was founded, and is restored alone instead of coming back empty."""
     cluster = Founding(THREE, seeded())

@@ -28,8 +28,8 @@ START_MS = 1_800_000_000_000
 TTL_MS = 20_000
 KEYS = ("k/a", "k/b", "k/c")
 TOKEN_FIELDS = ("token", "fence", "recovering", "generation")
-UNEQUAL_FIELDS = ("detail", "previous_horizon", "holders", "released", "type", "title", "status")
-"""Wording, and what a SQL store does not keep of a holder."""
+UNEQUAL_FIELDS = ("detail", "previous_horizon", "holders", "released", "type", "title", "status", "cluster_id")  # fmt: skip
+"""Wording, the id of a cluster, and what a SQL store does not keep of a holder."""
 
 
 class Side:

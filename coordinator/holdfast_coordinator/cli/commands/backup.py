@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import itertools
 import os
 import signal
 import sys
@@ -173,7 +174,30 @@ def _exit_on_signal(number: int, frame: object) -> None:
 
 def _back_up_cluster(endpoints: str, file: Path) -> dict[str, Any]:
     with _stage_backup(file) as (out, staged):
-        return asyncio.run(_download_backup(endpoints, out, staged))
+        found = asyncio.run(_download_backup(endpoints, out, staged))
+        _keep_unless_superseded(file, found)
+        return found
+
+
+def _keep_unless_superseded(file: Path, found: dict[str, Any]) -> None:
+    """Rename the file that a new backup is about to replace, unless it is empty or an earlier backup of the same cluster."""
+    from holdfast_coordinator import backups
+
+    if streams.is_stream(file) or not file.is_file() or not file.stat().st_size:
+        return
+    with contextlib.suppress(backups.BackupError):  # any other file is kept
+        former = backups.inspect_backup(file, ByteProgress("reading the former file"))
+        is_same = former["cluster"] == found["cluster"] and former["cluster_id"] in (
+            None,
+            found["cluster_id"],
+        )
+        if is_same and former["index"] <= found["index"]:
+            return
+    names = (file.with_name(f"{file.name}.~{number}~") for number in itertools.count(1))
+    kept = file.rename(next(each for each in names if not each.exists()))
+    print_notice(
+        f"warning: {file} was not an earlier backup of this cluster, so it was kept as {kept}"
+    )
 
 
 def _back_up_into_folder(
@@ -182,6 +206,7 @@ def _back_up_into_folder(
     """Add a backup to a folder, deliver it, and only then remove older ones. Return its path and summary."""
     with lock_backup_folder(path) as folder:
         source = folder.incoming
+        source.unlink(missing_ok=True)
         found = _back_up_cluster(endpoints, source)
         cluster = found["cluster_id"] or found["cluster"]  # older format levels have no id
         file = folder.choose_name(cluster, found["index"], datetime.now(UTC))
@@ -218,6 +243,7 @@ def _back_up_directory(
             replayed.write_backup(out, on_progress)
             out.flush()
             found = _inspect_backup(file, staged)
+            _keep_unless_superseded(file, found)
     if as_json:
         found["source"] = dataclasses.asdict(replayed.summary)
     with streams.divert_report(file):

@@ -165,7 +165,7 @@ def _list_node_bundles(written: Written) -> list[str]:
 def _list_first_steps(written: Written) -> list[str]:
     return [
         "  workers/   for programs that take locks; after `. workers/env.sh`, holdfast.connect() needs no argument",
-        "  operator/  for you alone: it has the authority's key. Back it up",
+        "  operator/  for you alone: it has the authority's key. Back it up after `holdfast found`",
         "Next:",
         _format_install_step(written),
         *(() if written.has_wheel else [_WHEEL_STEP]),

@@ -17,7 +17,8 @@ from holdfast.protocol.problems import Problem
 from holdfast.table.levels import CLUSTER_ID_LEVEL
 from holdfast.table.operations import CloseSession, OpenSession
 from holdfast.table.outcomes import SessionOpened
-from holdfast.wire import Code
+from holdfast.table.succession import is_replacing_another
+from holdfast.wire import CLUSTER_REPLACED_DETAIL, Code
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
@@ -76,6 +77,10 @@ class BackupHandlers:
         self._is_sending = True
         try:
             state = (await self._context.wait_for_linearizable_read()).state
+            if is_replacing_another(state):
+                # Its backup would be the newest, and so the one that an operator restores.
+                detail = f"no backup is made of a cluster that may lack the records: {CLUSTER_REPLACED_DETAIL}"
+                raise Problem(Code.CONFLICT, detail)
             if state.cluster_id is None and state.level >= CLUSTER_ID_LEVEL:
                 await self._assign_cluster_id(state.limits.ttl_ms_min)
             with translate_admin_refusal():

@@ -296,12 +296,15 @@ class PeerRegistry:
     def check_peer(self, peer: str, theirs: HandshakeIdentity) -> HandshakeVerdict:
         """Decide whether to accept a peer's identity, and remember a refused directory id in memory."""
         self.has_met_member |= theirs.state == MEMBER
-        if theirs.limits != self._expected_limits_digest(theirs.state):
+        known = self.known.get(peer)
+        # A known directory that has lost this file bootstraps again, and has forgotten from which state it was restored.
+        is_known = known is not None and known.directory == theirs.directory.hex()
+        states = (theirs.state, MEMBER) if is_known else (theirs.state,)
+        if theirs.limits not in map(self._expected_limits_digest, states):
             return HandshakeVerdict(LIMITS_MISMATCH)
         if peer not in self.members:
             return HandshakeVerdict(NOT_A_MEMBER)
         directory = theirs.directory.hex()
-        known = self.known.get(peer)
         if known is None:
             return self._check_unknown_peer(peer, theirs)
         is_withdrawn = peer in self.pending_replacements or self.has_lost_entries(peer, directory)

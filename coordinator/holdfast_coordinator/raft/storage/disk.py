@@ -310,6 +310,13 @@ class OsFile:
             length -= len(piece)
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
+    def is_at_path(self, path: Path) -> bool:
+        """Return whether `path` leads to this open file."""
+        try:
+            return os.path.samestat(path.stat(), os.fstat(self._descriptor))
+        except OSError:
+            return False
+
     def drop_cached_pages(self) -> None:
         """Make the next read come from the disk."""
         if hasattr(os, "posix_fadvise"):  # not on macOS

@@ -453,6 +453,11 @@ class Journal(list[Entry]):
         newest = self._describe_newest_segment(is_closed=False)
         return {each.path: each for each in (*self._closed_segments.values(), newest)}
 
+    @property
+    def open_files(self) -> tuple[File, File]:
+        """The files that take writes: the newest segment, and the file with the term and the vote."""
+        return self._current_segment_file, self._opened_vote_file.file
+
     def list_rewritable_files(self) -> list[RewritableFile]:
         """Return the file with the term and the vote."""
         return [RewritableFile(VOTE_FILE, self._opened_vote_file.is_intact, self._rewrite_vote)]

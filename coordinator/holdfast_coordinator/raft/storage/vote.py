@@ -104,6 +104,11 @@ class VoteFile:
         for offset in SLOT_OFFSETS:
             self._write_slot(offset)
 
+    @property
+    def file(self) -> File:
+        """The open file."""
+        return self._file
+
     def is_intact(self, data: bytes) -> bool:
         """Return whether the file's contents, `data`, have the current term and vote in both slots."""
         slot = _encode_slot(self._state, self._directory_id)

@@ -1,0 +1,65 @@
+"""The watch over a running node's open journal and vote, which take writes without an error after their names are gone.
+
+    time 0  somebody removes the journal, or replaces the data directory with a copy of itself
+    time 1  the node acknowledges entries, which reach only the files that it has open
+    time 2  the node stops, and those files vanish
+
+The node does not stop when it notices, because its memory may be the only copy. It writes the files again.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from holdfast_coordinator.raft.storage import datadir
+from holdfast_coordinator.raft.storage.disk import OsDirectory, OsFile, read_file
+
+if TYPE_CHECKING:
+    from holdfast_coordinator.raft.storage.journal import Journal
+
+log = logging.getLogger("holdfast_coordinator.raft.scrub")
+
+
+@dataclass(slots=True)
+class DetachedFileWatch:
+    """The component that rewrites the journal and the vote when their paths no longer lead to the open files."""
+
+    _directory: datadir.DataDirectory
+    _journal: Journal
+    _logged_failure: str | None = None
+
+    def check(self) -> None:
+        """Compare the open files with their paths, and rewrite them if they differ; called about once a second."""
+        path = self._directory.path
+        opened = [each for each in self._journal.open_files if isinstance(each, OsFile)]
+        if all(each.is_at_path(path / each.name) for each in opened):
+            self._logged_failure = None
+            return
+        reason = f"the open journal or vote in {path} was removed or replaced"
+        if self._logged_failure is None:
+            log.error("file_damaged", extra={"reason": reason})
+        try:
+            self._lock_replaced_directory()
+            for file in self._journal.list_rewritable_files():
+                file.rewrite()
+            self._journal.rewrite()
+        except OSError as error:
+            if self._logged_failure != str(error):
+                self._logged_failure = str(error)
+                advice = (
+                    "put the directory back, and keep the node running until it logs file_rewritten"
+                )
+                log.warning("scrub_failed", extra={"reason": f"{reason} ({error}); {advice}"})
+        else:
+            log.info("file_rewritten", extra={"file": str(path)})
+
+    def _lock_replaced_directory(self) -> None:
+        """Lock the copy that has taken the directory's place, if any. Raise `OSError` if something else is there."""
+        files = self._directory.files
+        if isinstance(files, OsDirectory) and not files.is_still_at_path():
+            if self._directory.id.encode() not in read_file(files, datadir.IDENTITY_FILE):
+                raise OSError("another data directory is there")
+            files.close()
+            datadir.lock_directory(files)
