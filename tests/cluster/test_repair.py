@@ -154,7 +154,7 @@ async def test_directory_replaced_by_an_older_copy_under_a_running_node_loses_no
         await until(lambda: "put the directory back" in cluster.log("n1"))
         receipts = [await charge(0)]
         copy.rename(cluster.data_dir("n1"))
-        await until(lambda: "file_rewritten" in cluster.log("n1"))
+        await until(lambda: '"file_rewritten"' in cluster.log("n1"))
         receipts.append(await charge(1))
         await cluster.kill("n1")
         await cluster.start("n1")

@@ -134,6 +134,7 @@ def test_healthy_cluster_passes_every_check() -> None:
         ({"ready": False, "lag_ms": None}, "lag", "bad", "has not caught up"),
         ({"version": "0.2.0"}, "versions", "warning", "0.1.0, 0.2.0"),
         ({"cluster": "other"}, "cluster", "bad", "other, test"),
+        ({"cluster": "test#2"}, "cluster", "bad", "different incarnations"),
         ({"syncs__p99_us": 30_000}, "disk", "warning", "30.0 ms"),
         ({"syncs__p99_us": 300_000}, "disk", "bad", "300.0 ms"),
         ({"syncs__count": 0}, "disk", "warning", "no fsync has been measured"),

@@ -162,6 +162,7 @@ def test_restored_node_that_has_lost_its_file_of_peers_rejoins_the_cluster() -> 
     cluster = Founding(THREE, seeded())
     cluster.elect()
     cluster.crash("n2")
+    cluster.disks["n2"] = cluster.disks["n2"].copy_after_process_kill()
     cluster.disks["n2"].open_directory(place("n2")).remove("peers")
     cluster.start("n2")
     assert cluster.books["n2"].knows_all_voter_directories

@@ -392,7 +392,8 @@ MUTANTS: tuple[Mutant, ...] = (
       for each in store_mutants.SIMULATED],
     *[Mutant(each.name, area, each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))
       for area, group in (("Raft", SCENARIO_MUTANTS), ("client", CLIENT_MUTANTS), ("store", store_mutants.IN_SCENARIOS),
-                          ("store", repair_mutants.IN_SCENARIO), ("table", table_mutants.TABLE_MUTANTS)) for each in group],
+                          ("store", repair_mutants.IN_SCENARIO + repair_mutants.IN_DISASTERS),
+                          ("table", table_mutants.TABLE_MUTANTS)) for each in group],
     *[Mutant(each.name, "outages", each.description, each.run_options) for each in OUTAGE_MUTANTS],
 )  # fmt: skip
 

@@ -1,4 +1,4 @@
-"""Deliberate bugs (mutants) in the repair of a damaged store, which the scenario `store-repairs` must expose."""
+"""Deliberate bugs (mutants) in the repair of a damaged store, which the scenarios of `sim.reach.repair` must expose."""
 
 from __future__ import annotations
 
@@ -6,11 +6,14 @@ from typing import Any, Final
 from unittest import mock
 
 from holdfast_coordinator.node.applied_table import LockTableReplica
+from holdfast_coordinator.raft.core import follower
+from holdfast_coordinator.raft.snapshot import members_file, snapshot_transfer
 from holdfast_coordinator.raft.snapshot.install_snapshot import SnapshotInstaller
 from holdfast_coordinator.raft.snapshot.repair import StoreRepair
 from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 
 SCENARIO: Final = "store-repairs"
+DISASTERS: Final = "disasters-with-full-logs"
 
 _install = SnapshotInstaller._install
 _begin = StoreRepair.begin
@@ -35,6 +38,17 @@ def _advance_only_as_follower(repair: Any) -> None:
 def _suspend_with_readable_table(table: Any) -> None:
     table._steps, table._is_readable, table.is_suspended = None, True, True
 
+
+IN_DISASTERS: Final = (
+    AttributeMutant("no-second-look", "a damaged node never resumes from its own files",
+           StoreRepair, "can_resume_from", lambda repair, info: False, DISASTERS),
+    AttributeMutant("founders-again", "a node without its snapshot file takes the founders for the members",
+           members_file, "decode", lambda data, journal: b"", DISASTERS),
+    AttributeMutant("only-a-later-snapshot", "a refused snapshot is never offered again",
+           snapshot_transfer, "LATER_SNAPSHOT_SECONDS", float("inf"), DISASTERS),
+    AttributeMutant("full-log-blocks-repair", "a full log refuses the entries that its repair needs",
+           follower, "_is_log_full", lambda damage, append: damage is not None, DISASTERS),
+)  # fmt: skip
 
 IN_SCENARIO: Final = (
     AttributeMutant("repair-resets-log", "a repair discards the acknowledged entries after its snapshot",

@@ -116,6 +116,7 @@ class Disasters:
             self._change_members(adds=len(cluster.servers) <= 3)
             yield from self._expect_service(lambda: cluster.servers, "after a change of members")
         keeper, *others = rng.sample(cluster.servers, len(cluster.servers))
+        others.sort(key=lambda each: each is not cluster.leader)
         laggard = others[0] if self._toss("laggard") else None
         if laggard is not None:
             yield from self._kill_with_uncommitted_entries(laggard)
@@ -227,6 +228,8 @@ class Disasters:
                 self._spoil(server, _root(server) / members_file.NAME)
                 self._may_forget_members.add(server.name)
                 server.peers = tuple(name for name in self._cluster.names if name != server.name)
+            elif _list_snapshots(server) and self._toss("laggard loses records"):
+                self._spoil(server, self._choose_table(server, "records", "order"))
             self._mark_damaged(server, "in a disaster")
 
     def _fail_reads(self, server: Server) -> None:

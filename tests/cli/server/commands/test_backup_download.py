@@ -141,6 +141,7 @@ async def test_failed_backups_remove_no_delivered_one_and_do_not_pile_up(tmp_pat
         ("", "did not read"),
         ("head -c 10 > /dev/null", "did not read"),
         ("gzip", "printed the backup"),
+        ("cat > /dev/null$MISTYPED_NAME", "exit"),
         ("sleep 20 | cat", "no progress"),
     ],
 )
