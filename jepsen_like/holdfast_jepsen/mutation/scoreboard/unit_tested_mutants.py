@@ -31,6 +31,7 @@ from holdfast_coordinator.raft.core.replica import Replica
 from holdfast_coordinator.raft.core.replication import Replication
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_coordinator.raft.scheduler import RoundScheduler
+from holdfast_coordinator.raft.snapshot import snapshots
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore, SnapshotWriter, file_name
 from holdfast_coordinator.raft.storage import recovery, segments
 from holdfast_coordinator.raft.storage.journal import Journal
@@ -265,7 +266,8 @@ UNIT_TESTED_MUTANTS = (
            (Replica, "log_matches_up_to", lambda self, index, term: False)),
     UnitTestedMutant("unverified-snapshot", "D11", "a snapshot is acknowledged without verification",
            f"{SNAPSHOTS}/test_transfer.py::test_d11_snapshot_with_corrupt_chunk_is_never_acked",
-           (SnapshotWriter, "verify_and_close", _unverified)),
+           (SnapshotWriter, "verify_and_close", _unverified),
+           ((snapshots, "_read_verified_payload", snapshots._read_payload),)),
     UnitTestedMutant("applies-again", "D12", "an entry whose apply raised is applied again",
            f"{DEVIATIONS}::TestD12CallbackThatRaises::test_holdfast_does_not_reapply_entry_after_callback_raises",
            (EntryApplier, "apply_committed", _applies_again),
