@@ -82,7 +82,10 @@ AttemptMark = Literal["lookup", "body", "pending", "not_done"]
 """What the holder of an attempt reports about it while it runs."""
 
 FOUNDER: Final = "holdfast found"
-"""The operator of the period with which a founded cluster begins. That period shows no decision to go on without lost records."""
+"""The operator name that `holdfast found` records for a new cluster's first verification period.
+
+Unlike a period that a person starts, it does not mean that anyone has accepted the loss of an earlier cluster's records.
+"""
 
 VerificationCause = Literal[
     "restore", "failover", "missing_tables", "import", "operator", "replaced"

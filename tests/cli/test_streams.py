@@ -48,6 +48,6 @@ def test_output_whose_reader_has_exited_fails():
     os.close(read_end)
     with os.fdopen(write_end, "wb") as pipe:
         line = [sys.executable, "-m", "holdfast", "config", "init", "-"]
-        done = subprocess.run(line, stdout=pipe, stderr=subprocess.PIPE, timeout=60, check=False)  # noqa: S603
+        done = subprocess.run(line, stdout=pipe, stderr=subprocess.PIPE, timeout=60, check=False)  # noqa: S603 - ours
     assert done.returncode == 1
     assert done.stderr.endswith(b"its reader has exited\n")

@@ -140,7 +140,9 @@ async def test_empty_cluster_refuses_all_workers_until_the_records_are_back(
 
 
 @pytest.mark.parametrize("kind", ["same process", "forked"])
-async def test_blocking_worker_is_refused_at_its_first_call(new_cluster, kind):
+async def test_blocking_worker_is_refused_at_its_first_call_to_a_replaced_cluster(
+    new_cluster, kind
+):
     async with new_cluster(nodes=1) as cluster:
         worker = await asyncio.create_subprocess_exec(
             sys.executable, "-c", BLOCKING_WORKER, cluster.endpoints, kind, stdin=PIPE, stdout=PIPE

@@ -85,7 +85,7 @@ class Release:
                 self.restore(pod, [self.localize(pod, each) for each in arguments])
             case ["kubectl", "exec", pod, "--", "sh", "-c", script]:
                 environ = {"NODE": pod, "PATH": os.environ["PATH"]}
-                subprocess.run(  # noqa: S603
+                subprocess.run(  # noqa: S603 - our own command
                     ["/bin/sh", "-c", self.localize(pod, script)], env=environ, check=True
                 )
             case _:
@@ -115,7 +115,7 @@ class Release:
         name = pod["metadata"]["name"]
         kubectl = f'kubectl() {{ if [ "$1 $2" = "exec {name}" ]; then shift 3; "$@"; else cp "${{2#{name}:}}" "$3"; fi; }}\n'
         words = ["/bin/sh", "-c", kubectl + script.replace("/backups", ".")]
-        subprocess.run(words, cwd=self.folder, check=True)  # noqa: S603
+        subprocess.run(words, cwd=self.folder, check=True)  # noqa: S603 - our own command
 
     def localize(self, pod, text):
         assert {"name": "data", "mountPath": MOUNT} in self.pods[pod]["volumeMounts"]
@@ -155,7 +155,7 @@ def test_documented_restore_steps_work_on_the_rendered_chart(tmp_path, monkeypat
         if title == "Fetch a backup":
             release.fetch_backup(script)
             continue
-        printed = subprocess.check_output(["/bin/sh", "-c", RECORDERS + script], text=True)  # noqa: S603
+        printed = subprocess.check_output(["/bin/sh", "-c", RECORDERS + script], text=True)  # noqa: S603 - our own command
         for line in printed.splitlines():
             release.run(line.split("\t")[:-1])
     assert [each["args"] for each in release.pods.values()] == [["serve", "--node", "$(NODE)"]] * 3

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from test_helm import CHART, EVERYTHING, GIVEN, _helm, rendered, rendered_files  # noqa: F401
+from test_helm import CHART, EVERYTHING, GIVEN, _helm, rendered, rendered_files  # noqa: F401 - fixtures
 
 from holdfast_coordinator.config import INSECURE
 

@@ -180,7 +180,7 @@ async def test_fault_without_a_target_is_retried_a_few_times(
         draws.add(fault.draw)
         return len(draws) > misses
 
-    nemesis = ClientNemesis(None, lambda line: None, lambda: 5, {"kill": kill})  # type: ignore[arg-type]
+    nemesis = ClientNemesis(None, lambda line: None, lambda: 5, {"kill": kill})
     fault = Fault(0, "kill", 1, 1)
     await nemesis.inject(fault)
     assert len(await nemesis.retry_missed([fault], 0)) == repeats
@@ -197,7 +197,7 @@ async def test_server_fault_is_recorded_at_injection_time() -> None:
         now = 9
         return True
 
-    nemesis = ClientNemesis(None, lambda line: None, lambda: now, {"kill": kill})  # type: ignore[arg-type]
+    nemesis = ClientNemesis(None, lambda line: None, lambda: now, {"kill": kill})
     fault = Fault(0, "kill", 1, 1)
     await nemesis.inject(fault)
     assert nemesis.acts == [(fault, 5, "killed")]

@@ -59,7 +59,7 @@ class PathArgument(click.Path):
         self.stream = stream
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Return the checked path or the stream, or raise a usage error."""
+        """Convert a file argument to a validated path or a stream, such as `-`. Raise a usage error if it is neither."""
         if value == "-" and self.stream is None:
             kind = "file" if self.file_okay else "directory"
             reason = f"- means standard input or output, which cannot be used here; name a {kind}"

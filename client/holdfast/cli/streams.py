@@ -58,7 +58,7 @@ def open_input(file: Path) -> Iterator[IO[bytes]]:
 
 @contextlib.contextmanager
 def open_output_stream(file: Path) -> Iterator[IO[bytes]]:
-    """Open a stream for writing, and flush it after the block. Raises `OSError` if it did not take everything."""
+    """Open a stream for writing, and flush it after the block. Raises `OSError` if a write or the flush fails."""
     is_standard = file == STANDARD_OUTPUT
     if is_standard and sys.__stdout__ is None:
         raise OSError(errno.EBADF, "standard output is closed", str(file))
@@ -76,7 +76,7 @@ def open_output_stream(file: Path) -> Iterator[IO[bytes]]:
 
 @contextlib.contextmanager
 def stage_output(file: Path, *, may_replace: bool = True) -> Iterator[tuple[IO[bytes], Path]]:
-    """Yield a private file and its path. Its content reaches `file` only if the block succeeds. Exit if that is a terminal.
+    """Yield a private file and its path. Its content reaches `file` only if the block succeeds. Exit if `file` is a terminal.
 
     Raises:
         FileExistsError: The file exists and may not be replaced, or another process is writing it.

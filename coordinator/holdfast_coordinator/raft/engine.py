@@ -89,7 +89,7 @@ class Engine:
     @property
     def registry(self) -> PeerRegistry:
         """The record of the members' data directories, to be read only; available after `start`."""
-        assert self._resources.book is not None  # noqa: S101
+        assert self._resources.book is not None  # noqa: S101 - narrows the type
         return self._resources.book
 
     @property

@@ -197,7 +197,7 @@ class EngineResources:
             directory.close()
 
     def _rewrite_damaged_files(self) -> None:
-        """Leave files from which the node can start, unless it has failed, so that its memory is not to be trusted."""
+        """Rewrite damaged files from memory at shutdown. A failed node skips this, because its memory may be wrong."""
         owners, self._file_owners = self._file_owners, []
         directory, journal = self.directory, self.journal
         if not owners or directory is None or journal is None or self.healthy_kernel is None:

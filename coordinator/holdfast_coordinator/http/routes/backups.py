@@ -91,7 +91,10 @@ class BackupHandlers:
             self._is_sending = False
 
     async def _assign_cluster_id(self, ttl_ms: int) -> None:
-        """Open the first session, which gives the cluster the id by which backups are rotated. A refusal must not stop a backup."""
+        """Open and close a session, because a cluster gets its id from its first session and backup rotation needs that id.
+
+        The results are ignored, so that a refused session does not prevent the backup.
+        """
         session = self._context.new_session()
         await self._context.node.submit(OpenSession(session, ttl_ms))
         await self._context.node.submit(CloseSession(session))

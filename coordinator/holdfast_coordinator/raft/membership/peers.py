@@ -297,7 +297,7 @@ class PeerRegistry:
         """Decide whether to accept a peer's identity, and remember a refused directory id in memory."""
         self.has_met_member |= theirs.state == MEMBER
         known = self.known.get(peer)
-        # A known directory that has lost this file bootstraps again, and has forgotten from which state it was restored.
+        # A known directory that has lost its `peers` file bootstraps again, and has forgotten from which state it was restored.
         is_known = known is not None and known.directory == theirs.directory.hex()
         states = (theirs.state, MEMBER) if is_known else (theirs.state,)
         if theirs.limits not in map(self._expected_limits_digest, states):
@@ -467,7 +467,7 @@ class PeerRegistry:
     def list_rewritable_files(self) -> list[RewritableFile]:
         """Return the `peers` file, for the scrub. An older version may have written it, so only its checksum counts."""
         file = RewritableFile.with_contents(self._files, PEERS_FILE_NAME, self._encode())
-        return [file._replace(is_intact=lambda data: _verify_line(data) is not None)]
+        return [file._replace(is_intact=lambda data: verify_peers_file(data) is not None)]
 
     def _encode(self) -> bytes:
         line = json.dumps(self._to_json_fields(), sort_keys=True).encode()
@@ -483,7 +483,7 @@ class PeerRegistry:
 
     def _load(self) -> None:
         where = self._files.path / PEERS_FILE_NAME
-        if (line := _verify_line(read_file(self._files, PEERS_FILE_NAME))) is None:
+        if (line := verify_peers_file(read_file(self._files, PEERS_FILE_NAME))) is None:
             raise EngineFailure(
                 f"{where} has a wrong checksum, so this node cannot verify its peers. Restore the file "
                 f"from a copy of this same directory. Or, {REPLACEMENT_ADVICE}"
@@ -512,7 +512,7 @@ class PeerRegistry:
             self._save()
 
 
-def _verify_line(data: bytes) -> bytes | None:
+def verify_peers_file(data: bytes) -> bytes | None:
     """Return the JSON of a `peers` file, or None if its checksum is wrong."""
     line, _, check = data.rstrip(b"\n").rpartition(b" ")
     return line if check == b"%08x" % crc32c(line) else None

@@ -51,7 +51,7 @@ RECHECK_SECONDS: Final = 3.0
 """The time from the damage to the first verification of the node's own files, and the least pause between two."""
 
 REMINDER_SECONDS: Final = 60.0
-"""The interval at which a waiting node repeats that in its log."""
+"""The interval at which a damaged node logs that it still waits for a healthy copy."""
 
 WAITING_FOR_COPY: Final = (
     "no healthy copy is reachable. Check this node's disk, and start or reconnect the other nodes: the node resumes by "
@@ -173,7 +173,10 @@ class StoreRepair:
         self._recheck_at = self._replica.clock() + max(seconds, RECHECK_SECONDS)
 
     def can_resume_from(self, info: SnapshotInfo | None) -> bool:
-        """Return whether the journal continues a snapshot. Without one it must be complete, and no peer may be helping."""
+        """Return whether the state can be rebuilt from the snapshot `info` and the local journal.
+
+        With no snapshot, the journal must begin at index 1, and the node must have waited in vain for a peer's copy.
+        """
         journal = self._replica.journal
         if info is None:
             return journal[0][1] == 1 and self.is_waiting

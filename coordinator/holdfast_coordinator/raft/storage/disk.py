@@ -268,10 +268,7 @@ class OsDirectory:
 
     def is_still_at_path(self) -> bool:
         """Return whether `path` still leads to the locked directory, which an operator may have moved away."""
-        try:
-            return os.path.samestat(self.path.stat(), os.fstat(self._locks[self.path]))
-        except OSError:
-            return False
+        return _leads_to(self.path, self._locks[self.path])
 
     def close(self) -> None:
         """Release the directory lock, if held."""
@@ -312,10 +309,7 @@ class OsFile:
 
     def is_at_path(self, path: Path) -> bool:
         """Return whether `path` leads to this open file."""
-        try:
-            return os.path.samestat(path.stat(), os.fstat(self._descriptor))
-        except OSError:
-            return False
+        return _leads_to(path, self._descriptor)
 
     def drop_cached_pages(self) -> None:
         """Make the next read come from the disk."""
@@ -437,3 +431,10 @@ def _sync_descriptor(descriptor: int, fallback: Callable[[int], None]) -> None:
 
 
 _UNSUPPORTED_ERRNOS = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
+
+
+def _leads_to(path: Path, descriptor: int) -> bool:
+    try:
+        return os.path.samestat(path.stat(), os.fstat(descriptor))
+    except OSError:
+        return False

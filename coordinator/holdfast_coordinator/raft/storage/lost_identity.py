@@ -6,9 +6,8 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
-from crc32c import crc32c
 
-from holdfast_coordinator.raft.membership.peers import PEERS_FILE_NAME
+from holdfast_coordinator.raft.membership.peers import PEERS_FILE_NAME, verify_peers_file
 from holdfast_coordinator.raft.snapshot import snapshots
 from holdfast_coordinator.raft.storage import segments
 from holdfast_coordinator.raft.storage.disk import read_file
@@ -36,8 +35,7 @@ def derive_identity(files: Directory) -> DerivedIdentity | None:
     newest = max(filter(segments.parse_segment_number, names), default=None)
     if newest is None or not {RUNS_FILE, PEERS_FILE_NAME} <= set(names):
         return None
-    line, _, checksum = read_file(files, PEERS_FILE_NAME).rstrip(b"\n").rpartition(b" ")
-    if checksum != b"%08x" % crc32c(line):
+    if (line := verify_peers_file(read_file(files, PEERS_FILE_NAME))) is None:
         return None
     try:
         known = msgspec.json.decode(line, type=_KnownDirectories).known

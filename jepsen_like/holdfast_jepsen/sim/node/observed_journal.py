@@ -51,7 +51,7 @@ class ObservedJournal(Journal):
         super().deleteEntriesFrom(entryFrom)
 
     def clear(self) -> None:
-        """Discard the log for the newest snapshot, which is a violation if the log continues that snapshot."""
+        """Discard the log. Report a violation if it holds the newest snapshot's last entry, because Raft must then keep it."""
         store = None if self._server.engine is None else self._server.engine.store
         if (
             len(self)

@@ -66,7 +66,7 @@ def draw_verification_request(rng: random.Random) -> SetVerification:
     action = rng.choice(("start", "end"))
     prefix, duration_ms = rng.choice(PREFIXES), rng.choice(DURATIONS_MS)
     operator = "olga" if prefix else "holdfast found"
-    request = SetVerification(action, prefix, duration_ms, "why", operator)  # type: ignore[arg-type]
+    request = SetVerification(action, prefix, duration_ms, "why", operator)  # type: ignore[arg-type]  # `choice` widens to str
     if rng.random() >= INVALID_SHARE:
         return request
     invalid = (
