@@ -34,7 +34,7 @@ from peers import etcd
 from peers.holdfast_failover import run_holdfast
 
 import holdfast
-from holdfast_jepsen.live import slow_disk
+from holdfast_jepsen.live.disks import slow_disk
 
 LABELS: Final = {
     "killed": "leader killed",

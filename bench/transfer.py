@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from measuring import cpu_seconds, parse_peak_mib, read_peak_mib
 
 from holdfast import wire
-from holdfast.cli.record_file import FORMAT, ExportReader, ExportWriter, Header
+from holdfast.cli.records.record_file import FORMAT, ExportReader, ExportWriter, Header
 from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_jepsen.servers.postgres import PostgresServer

@@ -40,9 +40,9 @@ import trustme
 import holdfast
 from holdfast.errors import HoldfastError
 from holdfast.fencing import Stale
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
-from holdfast_jepsen.live.namespaces import NamespaceNetwork, unavailable_reason
+from holdfast_jepsen.live.net.namespaces import NamespaceNetwork, unavailable_reason
 from holdfast_ledger import Duplicate, Ledger
 
 if TYPE_CHECKING:

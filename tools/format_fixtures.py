@@ -64,7 +64,7 @@ from holdfast.table import (
     encode_entry,
     encode_operation,
 )
-from holdfast.table.levels import (
+from holdfast.table.formats.levels import (
     ATTEMPTS_LEVEL,
     DOUBT_DETAILS_LEVEL,
     HIGHEST_LEVEL,
@@ -73,7 +73,7 @@ from holdfast.table.levels import (
     REDIS_KEYS_LEVEL,
     STORED_RECORDS_LEVEL,
 )
-from holdfast.table.limit_rules import build_set_limits
+from holdfast.table.limits.limit_rules import build_set_limits
 from holdfast.table.operations import (
     FlushRedisScripts,
     ImportRecords,

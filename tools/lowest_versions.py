@@ -16,9 +16,9 @@ from holdfast_coordinator.local_cluster import LocalCluster
 ROOT: Final = Path(__file__).parents[1]
 OPTIONAL_MODULES: Final = (
     *(f"holdfast.contrib.{name}" for name in ("celery", "django", "starlette", "prometheus")),
-    "holdfast.cli.workbook",
+    "holdfast.cli.closed_keys.workbook",
     "holdfast.stores.redis.store",
-    "holdfast.stores.sql.listener",
+    "holdfast.stores.sql.connections.listener",
     "holdfast_ledger",
 )
 

@@ -31,9 +31,9 @@ import aiohttp
 
 import holdfast
 from holdfast.runtime.clock import BootClock
-from holdfast_coordinator import backups
 from holdfast_coordinator.config import load
 from holdfast_coordinator.local_cluster import LocalCluster
+from holdfast_coordinator.offline import backups
 
 SETTINGS: Final = "snapshots: {after_entries: 100, keep_entries: 5}"
 GRANTS_BETWEEN: Final = 150

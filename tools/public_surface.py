@@ -342,7 +342,8 @@ def _section(kind: Any, path: str) -> Iterator[tuple[str, dict[str, Need]]]:
 
 def _redis_commands() -> Part:
     """The commands in the port's tables, and those that the dispatcher handles itself."""
-    from holdfast_coordinator.redis import commands, connection, handshake
+    from holdfast_coordinator.redis import connection, handshake
+    from holdfast_coordinator.redis.commands import commands
 
     names = {name.decode() for name in (*commands.COMMANDS, *handshake.HANDSHAKE_COMMANDS)}
     names.update(re.findall(r'b"([A-Z]+)"', inspect.getsource(connection)))
@@ -350,7 +351,7 @@ def _redis_commands() -> Part:
 
 
 def _format_levels() -> Part:
-    from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL
+    from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_LEVEL
 
     return {f"level {level}": {} for level in range(LOWEST_LEVEL, HIGHEST_LEVEL + 1)}
 

@@ -25,7 +25,8 @@ from sqlalchemy.engine import make_url
 
 import holdfast
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
-from holdfast.stores.sql import endings, migration, schema, session_calls, transactions
+from holdfast.stores.sql.calls import endings, session_calls, transactions
+from holdfast.stores.sql.schema import migration, schema
 from holdfast.stores.waiting import QueuedAcquireState
 from holdfast.table.operations import Attempt
 from holdfast_jepsen.servers.postgres import PostgresServer

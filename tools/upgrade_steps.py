@@ -28,7 +28,7 @@ import aiohttp
 from mixed_versions import SETTINGS, WITHIN_SECONDS, Records, Worker, say
 
 import holdfast
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_coordinator.local_cluster import LocalCluster
 
 ROOT: Final = Path(__file__).parents[1]

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import grpc
 
-from holdfast_jepsen.live.slow_disk import SlowDisk
+from holdfast_jepsen.live.disks.slow_disk import SlowDisk
 from peers import etcd
 from peers.etcd_client import build_acquire, build_release, leader_port, pb
 from peers.processes import Processes

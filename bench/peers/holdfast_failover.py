@@ -12,7 +12,7 @@ import aiohttp
 
 import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster
-from holdfast_jepsen.live.slow_disk import SlowDisk
+from holdfast_jepsen.live.disks.slow_disk import SlowDisk
 
 LEADER_SECONDS_MAX: Final = 30.0
 

@@ -10,7 +10,7 @@ import signal
 import sys
 from typing import Final
 
-from holdfast.extras import install_command
+from holdfast.runtime.extras import install_command
 from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
 
 GC_THRESHOLD: Final = 20_000

@@ -15,11 +15,16 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 MOVED: Final = {
+    "holdfast.async_grant": "holdfast.locking.async_grant",
     "holdfast.clock": "holdfast.runtime.clock",
     "holdfast.closed": "holdfast.results.closed",
     "holdfast.credentials": "holdfast.connection.credentials",
+    "holdfast.election": "holdfast.locking.election",
+    "holdfast.exits": "holdfast.locking.exits",
     "holdfast.explanation": "holdfast.results.explanation",
+    "holdfast.grant": "holdfast.locking.grant",
     "holdfast.held": "holdfast",
+    "holdfast.lock": "holdfast.locking.lock",
     "holdfast.records": "holdfast.results.records",
     "holdfast.reports": "holdfast.results.reports",
     "holdfast.sync": "holdfast.blocking",
@@ -27,6 +32,7 @@ MOVED: Final = {
     "holdfast.terms": "holdfast.options",
     "holdfast.transport": "holdfast.connection.http",
     "holdfast.views": "holdfast.results.locks",
+    "holdfast.watch": "holdfast.locking.watch",
 }
 """The current module path for each old import path."""
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast._version import __version__
 from holdfast.errors import AlreadyDone, InDoubt, NotAcquired, Pending
-from holdfast.extras import install_command
+from holdfast.runtime.extras import install_command
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator

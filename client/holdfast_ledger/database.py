@@ -24,7 +24,8 @@ from holdfast.errors import Unsuitable
 from holdfast.fencing.statements import DIALECTS
 from holdfast.runtime import forks
 from holdfast.stores.address import normalize_sql_url, split_postgres_url, unpack_sqlalchemy_object
-from holdfast.stores.sql import borrowing, engines, namespaces, poolers
+from holdfast.stores.sql.connections import borrowing, engines, poolers
+from holdfast.stores.sql.schema import namespaces
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 from holdfast_ledger.errors import CommitUnknown, UnsafeFile
 from holdfast_ledger.migration import choose_ledger_schema, prepare_tables

@@ -15,8 +15,8 @@ from sqlalchemy.schema import CreateColumn
 
 from holdfast.errors import Unsuitable
 from holdfast.fencing.sql import fences_table
-from holdfast.stores.sql import ddl, namespaces
-from holdfast.stores.sql.engines import describe_driver_error, get_sqlstate
+from holdfast.stores.sql.connections.engines import describe_driver_error, get_sqlstate
+from holdfast.stores.sql.schema import ddl, namespaces
 from holdfast_ledger.schema import (
     TABLE_SET,
     entries,

@@ -26,7 +26,7 @@ from sqlalchemy import (
 )
 
 from holdfast.fencing.sql import fences_table
-from holdfast.stores.sql.namespaces import TableSet
+from holdfast.stores.sql.schema.namespaces import TableSet
 
 AMOUNT_MINOR_MAX: Final = 10**12
 """Maximum amount in minor units; nine million such amounts still sum within 64 bits."""

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from holdfast import wire
-from holdfast.table.prefixes import covers_key, names_databases
-from holdfast.table.redis_keys import has_database_prefix
+from holdfast.table.limits.prefixes import covers_key, names_databases
+from holdfast.table.redis.redis_keys import has_database_prefix
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping

@@ -18,31 +18,31 @@ import structlog
 
 from holdfast.runtime.boot_clock import boot_ns
 from holdfast.table import FormatLevelRange, Limits
-from holdfast.table.levels import HIGHEST_LEVEL
-from holdfast_coordinator import descriptors, logs
-from holdfast_coordinator.addresses import AddressBook
-from holdfast_coordinator.bootstrap_check import explain_ignored_bootstrap
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.config.certificates import CertificateError
 from holdfast_coordinator.http import HttpListenError, HttpServer, Metrics, start_http
 from holdfast_coordinator.http.server.connections import ConnectionListener
 from holdfast_coordinator.node import Node, compaction
-from holdfast_coordinator.node.allocator import tune_allocator
+from holdfast_coordinator.node.diagnostics.loss_log import LossLog
+from holdfast_coordinator.node.diagnostics.readiness import ReadinessLog, format_status_line
+from holdfast_coordinator.node.diagnostics.vitals import HealthCollector
 from holdfast_coordinator.node.founding import FoundableNode, Founder
-from holdfast_coordinator.node.gc_tuning import GcTuner
 from holdfast_coordinator.node.initial_limits import InitialLimitsHost
 from holdfast_coordinator.node.limits_keeper import LimitsKeeper, find_outdated_limits
-from holdfast_coordinator.node.loss_log import LossLog
 from holdfast_coordinator.node.node import explain_unsupported_entry
-from holdfast_coordinator.node.readiness import ReadinessLog, format_status_line
-from holdfast_coordinator.node.vitals import HealthCollector
+from holdfast_coordinator.offline.bootstrap_check import explain_ignored_bootstrap
+from holdfast_coordinator.process import descriptors, logs
+from holdfast_coordinator.process.addresses import AddressBook
+from holdfast_coordinator.process.allocator import tune_allocator
+from holdfast_coordinator.process.gc_tuning import GcTuner
+from holdfast_coordinator.process.reachability import find_loopback_hostnames
+from holdfast_coordinator.process.reloading import ConfigReloader, log_config_warnings
+from holdfast_coordinator.process.server_certificates import ReloadingServerTlsContext
+from holdfast_coordinator.process.service_manager import SystemdNotifier
 from holdfast_coordinator.raft import CompactionConfig, Engine, EngineConfig, EngineFailure
 from holdfast_coordinator.raft.ports import EnginePort
-from holdfast_coordinator.reachability import find_loopback_hostnames
 from holdfast_coordinator.redis import RedisListenError, RedisServer, start_redis
-from holdfast_coordinator.reloading import ConfigReloader, log_config_warnings
-from holdfast_coordinator.server_certificates import ReloadingServerTlsContext
-from holdfast_coordinator.service_manager import SystemdNotifier
 from holdfast_coordinator.stalls import StallWatchdog
 
 log = structlog.get_logger("holdfast.server")

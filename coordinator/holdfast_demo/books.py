@@ -8,7 +8,7 @@ from dataclasses import astuple
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from holdfast_demo.message_store import Entry, Message, Order
+from holdfast_demo.messages.message_store import Entry, Message, Order
 from holdfast_ledger import CAPTURE, REFUND, Ledger, Payment, Unbalanced
 
 if TYPE_CHECKING:

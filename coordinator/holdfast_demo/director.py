@@ -34,10 +34,15 @@ from holdfast_demo.faults import (
 from holdfast_demo.follow_up import FollowUpScheduler
 from holdfast_demo.injection import Position
 from holdfast_demo.link import DeliveryOutcome, DeliveryReport
-from holdfast_demo.message_queue import RETRY_DELAY_SECONDS, Delivery, MessageQueue, ReconcileJob
-from holdfast_demo.message_store import Message, Order
-from holdfast_demo.provider import FAILING_CUSTOMERS, TEST_CUSTOMERS, Webhook
-from holdfast_demo.provider_client import NoResponse, ProviderClient
+from holdfast_demo.messages.message_queue import (
+    RETRY_DELAY_SECONDS,
+    Delivery,
+    MessageQueue,
+    ReconcileJob,
+)
+from holdfast_demo.messages.message_store import Message, Order
+from holdfast_demo.provider.provider import FAILING_CUSTOMERS, TEST_CUSTOMERS, Webhook
+from holdfast_demo.provider.provider_client import NoResponse, ProviderClient
 from holdfast_demo.state import DemoState, FrozenWorker, NodeRow, WorkerRow
 from holdfast_demo.worker_process import WorkerProcess
 

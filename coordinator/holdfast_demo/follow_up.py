@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.errors import HoldfastError
 from holdfast_demo.link import DeliveryOutcome
-from holdfast_demo.message_queue import RETRY_DELAY_SECONDS, ReconcileJob
+from holdfast_demo.messages.message_queue import RETRY_DELAY_SECONDS, ReconcileJob
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from holdfast import AsyncClient
     from holdfast_demo.faults import LossSchedule
     from holdfast_demo.link import DeliveryReport
-    from holdfast_demo.message_queue import Delivery, MessageQueue
-    from holdfast_demo.provider import Webhook
-    from holdfast_demo.provider_client import ProviderClient
+    from holdfast_demo.messages.message_queue import Delivery, MessageQueue
+    from holdfast_demo.provider.provider import Webhook
+    from holdfast_demo.provider.provider_client import ProviderClient
     from holdfast_demo.state import WebhookCounts
 
 RECONCILE_PAUSE_SECONDS: Final = 0.5

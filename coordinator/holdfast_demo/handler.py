@@ -14,7 +14,7 @@ from datetime import timedelta
 from typing import Final, NamedTuple
 
 from holdfast import AsyncClient, Declined, Outcome, Paid, Processing, Reversed, current_grant
-from holdfast_demo.provider_client import ProviderClient, Transfer, Webhook
+from holdfast_demo.provider.provider_client import ProviderClient, Transfer, Webhook
 from holdfast_ledger import REFUND, AsyncLedger, RefundRefused
 
 RESEND_FOR: Final = timedelta(hours=23)

@@ -9,8 +9,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from holdfast_demo.faults import Fault, Step
-from holdfast_demo.message_store import Entry, Message, Order
-from holdfast_demo.provider_client import ProviderClient, Transfer
+from holdfast_demo.messages.message_store import Entry, Message, Order
+from holdfast_demo.provider.provider_client import ProviderClient, Transfer
 from holdfast_ledger import CAPTURE
 
 if TYPE_CHECKING:

@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from holdfast_demo.faults import Fault, Step
-from holdfast_demo.message_queue import ReconcileJob, Task
-from holdfast_demo.message_store import Message
-from holdfast_demo.provider import Webhook
+from holdfast_demo.messages.message_queue import ReconcileJob, Task
+from holdfast_demo.messages.message_store import Message
+from holdfast_demo.provider.provider import Webhook
 
 if TYPE_CHECKING:
     import asyncio

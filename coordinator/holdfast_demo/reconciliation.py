@@ -7,12 +7,12 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from holdfast_demo.message_store import Entry, Message, Order
+from holdfast_demo.messages.message_store import Entry, Message, Order
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
-    from holdfast_demo.provider import ProviderStatement
+    from holdfast_demo.provider.provider import ProviderStatement
 
 
 class Status(StrEnum):

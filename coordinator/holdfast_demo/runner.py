@@ -25,16 +25,21 @@ from holdfast_coordinator.local_cluster import LocalCluster, LocalClusterError
 from holdfast_demo import handler
 from holdfast_demo.books import FencedBooks, NaiveBooks
 from holdfast_demo.director import DemoDirector, DemoError, DemoPlan
-from holdfast_demo.display import ProgressDisplay, print_malformed_lines
 from holdfast_demo.follow_up import list_open_keys
-from holdfast_demo.messages import MESSAGES_MAX, MessageFileError, ParsedMessageFile, read_messages
-from holdfast_demo.provider import TEST_CUSTOMERS
-from holdfast_demo.provider_client import NoResponse, ProviderClient
-from holdfast_demo.provider_server import run_provider_subprocess
+from holdfast_demo.messages.messages import (
+    MESSAGES_MAX,
+    MessageFileError,
+    ParsedMessageFile,
+    read_messages,
+)
+from holdfast_demo.output.display import ProgressDisplay, print_malformed_lines
+from holdfast_demo.output.report import show_summary
+from holdfast_demo.output.summary import Summary
+from holdfast_demo.provider.provider import TEST_CUSTOMERS
+from holdfast_demo.provider.provider_client import NoResponse, ProviderClient
+from holdfast_demo.provider.provider_server import run_provider_subprocess
 from holdfast_demo.reconciliation import reconcile
-from holdfast_demo.report import show_summary
 from holdfast_demo.sample import SAMPLE_FILE
-from holdfast_demo.summary import Summary
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from holdfast_demo.faults import Fault, Step
-    from holdfast_demo.message_store import Order
+    from holdfast_demo.messages.message_store import Order
 
 RECENT_EVENTS_MAX: Final = 8
 """Number of recent events that fit below the tables of the live display."""

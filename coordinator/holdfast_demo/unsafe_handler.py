@@ -20,7 +20,7 @@ from holdfast_demo.handler import Handlers, PaymentNotYetCollected, read_outcome
 from holdfast_ledger import AsyncLedger, Duplicate
 
 if TYPE_CHECKING:
-    from holdfast_demo.provider_client import ProviderClient
+    from holdfast_demo.provider.provider_client import ProviderClient
 
 
 async def _refuse_follow_up(*_: object) -> None:

@@ -17,10 +17,10 @@ from holdfast_demo import handler, injection, link, unsafe_handler
 from holdfast_demo.books import FencedBooks, NaiveBooks
 from holdfast_demo.faults import Step
 from holdfast_demo.link import DeliveryOutcome, DeliveryReport
-from holdfast_demo.message_queue import ReconcileJob, Task
-from holdfast_demo.message_store import Message
-from holdfast_demo.provider import LookupFailed
-from holdfast_demo.provider_client import NoResponse
+from holdfast_demo.messages.message_queue import ReconcileJob, Task
+from holdfast_demo.messages.message_store import Message
+from holdfast_demo.provider.provider import LookupFailed
+from holdfast_demo.provider.provider_client import NoResponse
 
 if TYPE_CHECKING:
     from holdfast_demo.books import Books

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from holdfast.extras import install_command
+from holdfast.runtime.extras import install_command
 from holdfast_jepsen.checker import payments
 from holdfast_jepsen.cli import live as live_command
 from holdfast_jepsen.cli import mutants as mutation

@@ -23,8 +23,8 @@ import pytest
 import holdfast
 from holdfast.sessions.known_cluster import get_shared_memory
 from holdfast_coordinator.local_cluster import find_free_ports
-from holdfast_jepsen.live import namespaces
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
+from holdfast_jepsen.live.net import namespaces
 from holdfast_ledger import Ledger
 from kit.command import holdfast_command, run_for_json
 from kit.waiting import block_until, is_listening, until

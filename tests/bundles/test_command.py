@@ -15,10 +15,11 @@ import pytest
 import yaml
 
 import holdfast
-from holdfast_coordinator import config, server_certificates
+from holdfast_coordinator import config
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.bundles import BundleError, cluster_file, directory, hosts
 from holdfast_coordinator.bundles.authority import Authority
+from holdfast_coordinator.process import server_certificates
 from kit.command import run, run_for_json
 
 ROOT = Path(__file__).parents[2]

@@ -6,8 +6,8 @@ from datetime import timedelta
 
 import pytest
 
-from holdfast_coordinator.backups import BackupError, Origin
-from holdfast_coordinator.bundles.machine_restore import DAY_ZERO, choose_incarnation
+from holdfast_coordinator.cli.machine_restore import DAY_ZERO, choose_incarnation
+from holdfast_coordinator.offline.backups import BackupError, Origin
 
 
 def report(incarnation, index=50, term=3, leader=None):

@@ -12,8 +12,8 @@ import aiohttp
 import pytest
 from click.testing import CliRunner, Result
 
-from holdfast.cli import admin_api
 from holdfast.cli.app import command
+from holdfast.cli.cluster import admin_api
 from holdfast_coordinator.cli import membership, replacement
 
 if TYPE_CHECKING:
@@ -339,7 +339,7 @@ def test_members_command_prefers_the_leaders_response_and_falls_back_to_the_high
 def test_an_interrupted_backup_starts_again_at_the_next_node(
     node: Node, second: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("holdfast_coordinator.backups.inspect_backup", lambda *_: {})
+    monkeypatch.setattr("holdfast_coordinator.offline.backups.inspect_backup", lambda *_: {})
     node.body, node.missing_bytes, second.body = "the first part of a long backup", 1, "whole"
     result = run_on(["backup", str(tmp_path / "file"), "--json"], node.address, second.address)
     assert result.exit_code == 0

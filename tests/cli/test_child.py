@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from holdfast.cli import child, exit_codes, process_group, watchdog
-from holdfast.cli.child import SignalRelay, run_child
+from holdfast.cli import exit_codes
+from holdfast.cli.run import child, process_group, watchdog
+from holdfast.cli.run.child import SignalRelay, run_child
 from kit.waiting import until
 
 if TYPE_CHECKING:
@@ -155,7 +156,7 @@ async def test_signal_relay_restores_handlers_on_exit() -> None:
 
 WRAPPER = """
 import asyncio, os, sys
-from holdfast.cli.child import SignalRelay, run_child
+from holdfast.cli.run.child import SignalRelay, run_child
 
 async def main():
     with SignalRelay(lambda number: None) as relay:

@@ -8,9 +8,9 @@ import io
 import pytest
 
 from holdfast import wire
-from holdfast.cli import closed_csv
-from holdfast.cli.decisions import ReadOptions, read_decisions
-from holdfast.cli.spreadsheet import UnreadableTable
+from holdfast.cli.closed_keys import closed_csv
+from holdfast.cli.closed_keys.decisions import ReadOptions, read_decisions
+from holdfast.cli.closed_keys.spreadsheet import UnreadableTable
 
 ROWS = [
     ["key", "token", "state", "decision", "result", "note"],

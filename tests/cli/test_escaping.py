@@ -10,15 +10,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import holdfast
-from holdfast.cli import lock_runner
 from holdfast.cli.commands import doctor
-from holdfast.cli.diagnosis import Finding
 from holdfast.cli.formatting import format_lock
 from holdfast.cli.output import print_json, print_line, print_notice
+from holdfast.cli.run import lock_runner
+from holdfast.health.diagnosis import Finding
 from holdfast.reading.escaping import escape_unprintable, escape_unprintable_in_json
 from holdfast.results.locks import parse_lock_info
-from holdfast_coordinator import logs
-from holdfast_coordinator.logs import LogSettings
+from holdfast_coordinator.process import logs
+from holdfast_coordinator.process.logs import LogSettings
 
 EVIL = "a\x1b[2J\x9b2J\u202eb\u2028forged\u200b\nline"
 

@@ -7,7 +7,8 @@ import re
 import click
 import pytest
 
-from holdfast.cli import app, lock_runner
+from holdfast.cli import app
+from holdfast.cli.run import lock_runner
 from kit.command import run
 
 WHY = "--reason=checked --operator=ops"

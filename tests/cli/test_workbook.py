@@ -12,9 +12,9 @@ import openpyxl
 import pytest
 
 import holdfast
-from holdfast.cli import workbook
-from holdfast.cli.decisions import ReadOptions, read_decisions
-from holdfast.cli.spreadsheet import UnreadableTable
+from holdfast.cli.closed_keys import workbook
+from holdfast.cli.closed_keys.decisions import ReadOptions, read_decisions
+from holdfast.cli.closed_keys.spreadsheet import UnreadableTable
 from kit.command import run
 
 SIGNED = ("--reason", "outage", "--operator", "olga")

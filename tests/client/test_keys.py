@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 import holdfast
-from holdfast.key_templates import KeyTemplates
-from holdfast.keys import invalid_key_reason
+from holdfast.keys.key_templates import KeyTemplates
+from holdfast.keys.keys import invalid_key_reason
 from holdfast.protocol import bodies
 from holdfast.protocol import operations as requests
 from holdfast.protocol.problems import Problem

@@ -12,8 +12,8 @@ from unittest.mock import Mock
 import aiohttp
 import pytest
 
-from holdfast import extras
 from holdfast.connection import connect_errors
+from holdfast.runtime import extras
 
 PROGRAM = Path(__file__).with_name("windows_program.py")
 ENVIRONMENT = {

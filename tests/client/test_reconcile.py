@@ -12,7 +12,7 @@ from datetime import timedelta
 import pytest
 
 import holdfast
-from holdfast.key_templates import KeyTemplates
+from holdfast.keys.key_templates import KeyTemplates
 from holdfast.once.reconcile import ReconcilePass
 from holdfast.testing import Cluster
 

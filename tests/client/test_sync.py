@@ -16,9 +16,9 @@ import pytest
 
 import holdfast
 from holdfast import blocking
-from holdfast.acquiring import BlockingAcquire
 from holdfast.blocking import driver, loop_thread
 from holdfast.client import Ports
+from holdfast.locking.acquiring import BlockingAcquire
 from holdfast.options import DEFAULTS
 from holdfast.sessions.hold import MANUAL
 from holdfast.sessions.holds import HoldRegistry

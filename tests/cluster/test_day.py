@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_jepsen.live.namespaces import unavailable_reason
+from holdfast_jepsen.live.net.namespaces import unavailable_reason
 from kit.requirements import cannot_run
 
 DAY = Path(__file__).parents[2] / "tools" / "day.py"

@@ -12,7 +12,7 @@ import aiohttp
 import pytest
 
 import holdfast
-from holdfast_jepsen.live.small_disk import SmallDisk
+from holdfast_jepsen.live.disks.small_disk import SmallDisk
 from kit.cluster import ClusterFactory
 from kit.nodes import acquire_with_retries
 from kit.waiting import until

@@ -14,8 +14,8 @@ import aiohttp
 import pytest
 
 from holdfast.fencing import Stale
-from holdfast_coordinator.bootstrap_check import is_awaiting_admission
 from holdfast_coordinator.local_cluster import LocalCluster
+from holdfast_coordinator.offline.bootstrap_check import is_awaiting_admission
 from holdfast_ledger import Duplicate, Ledger
 from kit.cluster import ClusterFactory
 from kit.command import holdfast_command

@@ -13,8 +13,8 @@ from holdfast_coordinator import server
 from holdfast_coordinator.config import load
 from holdfast_coordinator.http import HttpListenError
 from holdfast_coordinator.local_cluster import find_free_ports
+from holdfast_coordinator.process.service_manager import SystemdNotifier
 from holdfast_coordinator.raft.storage.disk import OsFile
-from holdfast_coordinator.service_manager import SystemdNotifier
 
 if TYPE_CHECKING:
     from pathlib import Path

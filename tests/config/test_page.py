@@ -21,7 +21,7 @@ from holdfast_coordinator.config import (
     load,
     setting_paths,
 )
-from holdfast_coordinator.logs import ENV_FORMAT
+from holdfast_coordinator.process.logs import ENV_FORMAT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

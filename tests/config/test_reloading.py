@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 import pytest
 from structlog.testing import capture_logs
 
-from holdfast_coordinator import reloading
-from holdfast_coordinator.addresses import AddressBook
 from holdfast_coordinator.config import INSECURE, ClusterConfig, load
 from holdfast_coordinator.node.types import AdminRefused, MovedMember
-from holdfast_coordinator.reloading import ConfigReloader
+from holdfast_coordinator.process import reloading
+from holdfast_coordinator.process.addresses import AddressBook
+from holdfast_coordinator.process.reloading import ConfigReloader
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -17,7 +17,8 @@ from sqlalchemy import NullPool, create_engine, make_url
 
 import holdfast
 from holdfast.portable import PortableDoubt, PortableRecord
-from holdfast.stores.sql import losses, schema
+from holdfast.stores.sql.losses import losses
+from holdfast.stores.sql.schema import schema
 from holdfast_jepsen.servers.postgres import PostgresServer
 from kit.pgbouncer import PgBouncer
 from kit.postgres import Standby

@@ -12,7 +12,8 @@ import pytest
 from sqlalchemy import create_engine, event, update
 
 import holdfast
-from holdfast.stores.sql import files, schema
+from holdfast.stores.sql.connections import files
+from holdfast.stores.sql.schema import schema
 from kit.mounts import run_where_mounted
 
 if TYPE_CHECKING:

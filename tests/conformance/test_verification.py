@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import holdfast
-from holdfast.table.verification import PERIODS_MAX
+from holdfast.table.once.verification import PERIODS_MAX
 from kit.waiting import until
 
 from .payments import Provider

@@ -8,7 +8,7 @@ import holdfast
 from console.payments import OWNER, leave_one_of_each
 from console.scene import HOSTILE
 from console.test_closed_keys import download, parse_csv
-from holdfast.cli import closed_csv, decisions
+from holdfast.cli.closed_keys import closed_csv, decisions
 
 pytestmark = [pytest.mark.timeout(240), pytest.mark.asyncio(loop_scope="session")]
 

@@ -9,12 +9,12 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from holdfast_demo.message_store import Entry, Message
-from holdfast_demo.provider import ProviderStatement
+from holdfast_demo.messages.message_store import Entry, Message
+from holdfast_demo.output.report import show_summary
+from holdfast_demo.output.summary import Summary
+from holdfast_demo.provider.provider import ProviderStatement
 from holdfast_demo.reconciliation import Status, compute_totals, reconcile
-from holdfast_demo.report import show_summary
 from holdfast_demo.state import DemoState, FrozenWorker
-from holdfast_demo.summary import Summary
 
 ONE = Message("[b]p-1", "1", "collect", 500, "EUR")
 WRONG = replace(ONE, amount=501)

@@ -6,8 +6,8 @@ import io
 
 from rich.console import Console
 
-from holdfast_demo.display import ProgressDisplay, render
-from holdfast_demo.messages import Message
+from holdfast_demo.messages.messages import Message
+from holdfast_demo.output.display import ProgressDisplay, render
 from holdfast_demo.state import DemoState, FrozenWorker, GrantGapTracker, NodeRow, WorkerRow
 
 ONE = Message("p-1", "1", "collect", 500, "EUR")

@@ -10,13 +10,14 @@ from dataclasses import replace
 import pytest
 
 import holdfast
-from holdfast_demo import link, provider, provider_server
+from holdfast_demo import link
 from holdfast_demo.books import FencedBooks, NaiveBooks
 from holdfast_demo.faults import BODY_STEPS, RECOVERY_STEPS, Fault, Step
 from holdfast_demo.follow_up import list_open_keys
 from holdfast_demo.link import DeliveryOutcome
-from holdfast_demo.message_queue import ReconcileJob
-from holdfast_demo.message_store import Message
+from holdfast_demo.messages.message_queue import ReconcileJob
+from holdfast_demo.messages.message_store import Message
+from holdfast_demo.provider import provider, provider_server
 from holdfast_demo.worker import Worker
 
 COLLECT = Message("p-1", "1234", "collect", 500, "EUR")

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import holdfast
-from holdfast.extras import DISTRIBUTION
+from holdfast.runtime.extras import DISTRIBUTION
 
 if TYPE_CHECKING:
     from email.message import Message

@@ -23,9 +23,9 @@ from holdfast.table import (
     Refused,
     Withdraw,
 )
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_coordinator.http import HttpServer, start_http
-from holdfast_coordinator.node.report import (
+from holdfast_coordinator.node.diagnostics.report import (
     CertificateReport,
     DiskSyncTimes,
     NodeReport,

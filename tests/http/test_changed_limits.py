@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.protocol import stream_wire as numbers
 from holdfast.table import Quota
-from holdfast.table.limit_rules import build_set_limits
+from holdfast.table.limits.limit_rules import build_set_limits
 
 from .stream.test_stream import connected
 

@@ -13,7 +13,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import holdfast
 from holdfast.cli.app import command
-from holdfast.table import Acquire, Limits, OpenSession, doubt_summary
+from holdfast.table import Acquire, Limits, OpenSession
+from holdfast.table.once import doubt_summary
 from holdfast.table.operations import (
     Attempt,
     MarkAttempt,

@@ -20,7 +20,7 @@ from holdfast.protocol import operations as requests
 from holdfast.protocol.calls import CALLS
 from holdfast.protocol.problems import Problem
 from holdfast.table import Limits
-from holdfast.table.codec import decode_operation, encode_operation
+from holdfast.table.formats.codec import decode_operation, encode_operation
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http.auth import authentication
 from holdfast_coordinator.http.routes import handler_context

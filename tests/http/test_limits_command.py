@@ -16,8 +16,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from click.testing import CliRunner, Result
 
-from holdfast.cli import admin_api
 from holdfast.cli.app import command
+from holdfast.cli.cluster import admin_api
 from holdfast.table import Limits, Quota, Refused
 from holdfast_coordinator.cli.commands import limits
 from holdfast_coordinator.node.types import AdminRefused, Unknown

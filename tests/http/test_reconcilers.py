@@ -11,7 +11,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import holdfast
 from holdfast.once import heartbeat
-from holdfast.table import Acquire, CloseSession, Limits, OpenSession, doubt_summary
+from holdfast.table import Acquire, CloseSession, Limits, OpenSession
+from holdfast.table.once import doubt_summary
 from holdfast.table.operations import ReleaseWithOutcome, Terms
 
 from .access import access_of, bearer, credential, grant, identity

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from holdfast.acquiring import Acquirer
 from holdfast.blocking.lock import BlockingLock
+from holdfast.locking.acquiring import Acquirer
 from holdfast.sessions.session import Session
 from holdfast_coordinator.http.stream.connection import StreamConnection
 from holdfast_coordinator.node.submissions import FutureSubmission, SubmissionTracker

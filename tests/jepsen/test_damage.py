@@ -9,7 +9,7 @@ import pytest
 from holdfast_coordinator.raft.snapshot import attachments, snapshots
 from holdfast_coordinator.raft.storage.disk import OsDirectory
 from holdfast_jepsen.cli.live import DEFAULT_NEMESIS
-from holdfast_jepsen.live import journal_files, store_files
+from holdfast_jepsen.live.disks import journal_files, store_files
 from holdfast_jepsen.live.done_records import DoneRecords
 from holdfast_jepsen.live.verdict import DamageReport
 from holdfast_jepsen.mutation.scoreboard import repair_mutants

@@ -17,16 +17,17 @@ from live_runs import live
 
 from holdfast.table import EventRecord
 from holdfast_jepsen.history import Belief, History, Lease, Operation
-from holdfast_jepsen.live import mutant, namespaces
+from holdfast_jepsen.live import mutant
 from holdfast_jepsen.live import verdict as judge
 from holdfast_jepsen.live.client import PersistentHistory, read_histories
 from holdfast_jepsen.live.client_pool import ClientPool
 from holdfast_jepsen.live.clock import RATE_ERROR_MAX, SkewedClock, draw_rate
 from holdfast_jepsen.live.cluster import session_ref
-from holdfast_jepsen.live.namespaces import NamespaceNetwork
 from holdfast_jepsen.live.nemesis.nemesis import ClusterNemesis
-from holdfast_jepsen.live.network import CLIENTS, Unavailable
-from holdfast_jepsen.live.proxies import ProxyNetwork
+from holdfast_jepsen.live.net import namespaces
+from holdfast_jepsen.live.net.namespaces import NamespaceNetwork
+from holdfast_jepsen.live.net.network import CLIENTS, Unavailable
+from holdfast_jepsen.live.net.proxies import ProxyNetwork
 from holdfast_jepsen.live.run import select_fault_kinds
 from holdfast_jepsen.nemesis import live_schedule
 from holdfast_jepsen.nemesis.schedule import Fault

@@ -14,9 +14,10 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 import holdfast
-from holdfast_jepsen.live import lock_holders, slow_disk
+from holdfast_jepsen.live import lock_holders
+from holdfast_jepsen.live.disks import slow_disk
 from holdfast_jepsen.live.nemesis import outages
-from holdfast_jepsen.live.round_robin_proxy import round_robin_proxy
+from holdfast_jepsen.live.net.round_robin_proxy import round_robin_proxy
 from holdfast_jepsen.nemesis import live_schedule
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.rng import Rng

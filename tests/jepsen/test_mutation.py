@@ -19,7 +19,7 @@ from holdfast_jepsen.mutation.operators import compiles, find_mutations
 from holdfast_jepsen.mutation.results import SEEDS, TESTS, DetectorResult, MutantResult, ResultLog
 from holdfast_jepsen.mutation.switches import SWITCHES_GLOBAL, Switches, instrument
 
-LIMITS = "client/holdfast/table/limits.py"
+LIMITS = "client/holdfast/table/limits/limits.py"
 FORKS = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 
 
@@ -92,7 +92,7 @@ def test_mutator_skips_large_named_constants() -> None:
 
 def test_every_mutation_changes_the_source_and_over_90_percent_compile() -> None:
     """Of one file, all of them: the rest of it stays as it is, and nearly all can be compiled."""
-    path = "client/holdfast/table/repeats.py"
+    path = "client/holdfast/table/rules/repeats.py"
     source = targets.read_sources()[path]
     changes = find_mutations(path, source)
     assert len(changes) > 50
@@ -168,7 +168,7 @@ def traces(say: Callable[[str], None]) -> None:
 
 def what_it_sees(say: Callable[[int], None]) -> None:
     """In the child."""
-    from holdfast.table import limits
+    from holdfast.table.limits import limits
 
     say(limits.INCARNATION_BITS)
 
@@ -196,7 +196,7 @@ def test_mutant_is_isolated_in_child_process() -> None:
 @FORKS
 def test_unit_tests_in_the_child_process_import_the_mutated_module_and_fail() -> None:
     """Pytest would import Holdfast from its files by itself: it has a plugin, whose whole package pytest rewrites."""
-    path, test = "client/holdfast/table/swept_heap.py", "tests/table/test_swept_heap.py"
+    path, test = "client/holdfast/table/containers/swept_heap.py", "tests/table/test_swept_heap.py"
     name = f"{test}::test_each_sweep_examines_a_bounded_number_of_items"
     source = targets.read_sources()[path]
     text = source.replace("heappush(self.items, item)", "raise OSError", 1)

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from holdfast_coordinator.raft.snapshot.attachments import seal_directory
 from holdfast_coordinator.raft.storage.disk import Directory, OsDirectory, replace_file
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk
-from holdfast_jepsen.live import power, store_power
-from holdfast_jepsen.live.power import VolatileDisk, count_unsynced_writes
+from holdfast_jepsen.live.disks import power, store_power
+from holdfast_jepsen.live.disks.power import VolatileDisk, count_unsynced_writes
 
 NAMES = st.sampled_from("abc")
 STEPS = st.lists(

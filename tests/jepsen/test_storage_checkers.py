@@ -13,9 +13,9 @@ from holdfast_coordinator.raft.membership.evidence import Evidence, EvidenceFile
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
 from holdfast_coordinator.raft.membership.rollback import RollbackGuard
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
-from holdfast_coordinator.store import records
-from holdfast_coordinator.store.database import Database, StoreDamaged
-from holdfast_coordinator.store.history import HistoryArchive
+from holdfast_coordinator.record_store import records
+from holdfast_coordinator.record_store.database import Database, StoreDamaged
+from holdfast_coordinator.record_store.history import HistoryArchive
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 from holdfast_jepsen.doubles.memory_paths import TreeDirectory, TreeDisk
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME

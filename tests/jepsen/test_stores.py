@@ -12,14 +12,14 @@ from live_runs import live
 
 import holdfast
 from holdfast import wire
-from holdfast.extras import install_command
+from holdfast.runtime.extras import install_command
 from holdfast.stores.address import parse_store_address
 from holdfast_jepsen.checker import linearizability, ordering
 from holdfast_jepsen.history import Belief, History, Operation
 from holdfast_jepsen.live import stores
 from holdfast_jepsen.live.nemesis.clients import ClientNemesis
-from holdfast_jepsen.live.network import Unavailable
-from holdfast_jepsen.live.proxies import ProxyNetwork
+from holdfast_jepsen.live.net.network import Unavailable
+from holdfast_jepsen.live.net.proxies import ProxyNetwork
 from holdfast_jepsen.live.worker import live_workload_parameters
 from holdfast_jepsen.nemesis import live_schedule
 from holdfast_jepsen.nemesis.schedule import Fault

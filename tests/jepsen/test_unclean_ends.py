@@ -60,7 +60,7 @@ def test_branch_coverage_report_lists_unreached_branches(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """Those that it does not reach are listed."""
-    branches.run(argparse.Namespace(seeds=1, start=10, only="table/quotas"))
+    branches.run(argparse.Namespace(seeds=1, start=10, only="table/limits/quotas"))
     *left, said = capsys.readouterr().out.splitlines()
     assert "branches reached" in said
-    assert all(each.startswith("client/holdfast/table/quotas.py:") for each in left)
+    assert all(each.startswith("client/holdfast/table/limits/quotas.py:") for each in left)

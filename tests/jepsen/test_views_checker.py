@@ -10,9 +10,9 @@ import pytest
 
 from holdfast.errors import LockLost, LossCode
 from holdfast.table import Acquire, Entry, Limits, Machine, OpenSession, Origin
-from holdfast.table import top as product_top
-from holdfast.table import views as product_views
-from holdfast.table.scanning import IN_USE, KeyPageScan
+from holdfast.table.queries import top as product_top
+from holdfast.table.queries import views as product_views
+from holdfast.table.queries.scanning import IN_USE, KeyPageScan
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 from holdfast_jepsen.checker import views
 from holdfast_jepsen.sim import run as runs

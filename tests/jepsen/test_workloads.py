@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from holdfast.table import redis_rules
+from holdfast.table.redis import redis_rules
 from holdfast_coordinator.redis.view import KeyspaceView
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.options import RunOptions

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from holdfast_coordinator.node import allocator
+from holdfast_coordinator.process import allocator
 
 REBUILD_A_TABLE = """
 import mmap, runpy, sys

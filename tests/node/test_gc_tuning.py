@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from holdfast_coordinator.node.gc_tuning import GcTuner
+from holdfast_coordinator.process.gc_tuning import GcTuner
 
 
 class Cycle:

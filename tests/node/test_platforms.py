@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from holdfast.runtime import boot_clock
-from holdfast_coordinator import descriptors, server
+from holdfast_coordinator import server
 from holdfast_coordinator.config import Address, HttpLimits, NodeConfig
+from holdfast_coordinator.process import descriptors
+from holdfast_coordinator.process.reachability import find_loopback_hostnames
 from holdfast_coordinator.raft import engine
 from holdfast_coordinator.raft.storage.disk import OsDisk
-from holdfast_coordinator.reachability import find_loopback_hostnames
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

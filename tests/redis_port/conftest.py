@@ -21,7 +21,7 @@ from holdfast.table import (
     Refused,
     check_invariants,
 )
-from holdfast.table.levels import HIGHEST_LEVEL, required_level
+from holdfast.table.formats.levels import HIGHEST_LEVEL, required_level
 from holdfast.table.operations import RedisTransaction, RedisWrite
 from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.http.server.rate_limits import RateLimiter

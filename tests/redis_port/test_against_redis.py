@@ -14,7 +14,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, note, seed, settings
 from hypothesis import strategies as st
 
-from holdfast_coordinator.redis.command_names import REDIS_COMMANDS
+from holdfast_coordinator.redis.commands.command_names import REDIS_COMMANDS
 from holdfast_coordinator.redis.protocol import encode_reply
 
 from . import generated

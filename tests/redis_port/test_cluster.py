@@ -15,7 +15,7 @@ import pytest
 import redis
 import redis.asyncio
 
-from holdfast.table.redis_keys import VALUE_BYTES_MAX
+from holdfast.table.redis.redis_keys import VALUE_BYTES_MAX
 from holdfast_jepsen.checker import transactions
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.workload import redis_transactions

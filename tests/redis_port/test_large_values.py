@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from holdfast.table import Barrier, Limits, Machine
-from holdfast.table.codec import encode_operation
-from holdfast.table.redis_keys import VALUE_BYTES_MAX, format_value
+from holdfast.table.formats.codec import encode_operation
+from holdfast.table.redis.redis_keys import VALUE_BYTES_MAX, format_value
 from holdfast_coordinator.node.batcher import HEADER_BYTES_MAX, ORIGIN_BYTES_MAX
 from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.redis.protocol import OK, encode_reply

@@ -7,8 +7,8 @@ import shutil
 
 import pytest
 
-from holdfast_coordinator.store import database
-from holdfast_coordinator.store.database import Database, StoreDamaged
+from holdfast_coordinator.record_store import database
+from holdfast_coordinator.record_store.database import Database, StoreDamaged
 
 ITEMS = {b"key%05d" % number: random.Random(number).randbytes(40) for number in range(2_000)}  # noqa: S311 - seeded test data
 

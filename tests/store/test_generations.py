@@ -19,8 +19,8 @@ from holdfast_coordinator.raft.snapshot import attachments, snapshots
 from holdfast_coordinator.raft.snapshot.snapshot_transfer import SnapshotReceiver
 from holdfast_coordinator.raft.storage import recovery
 from holdfast_coordinator.raft.storage.disk import OsDirectory
-from holdfast_coordinator.store import database
-from holdfast_coordinator.store.database import StoreDamaged
+from holdfast_coordinator.record_store import database
+from holdfast_coordinator.record_store.database import StoreDamaged
 from store.stored_node import read_whole_state
 
 KEYS = [f"pay/{number}" for number in range(40)]

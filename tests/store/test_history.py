@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from holdfast.protocol import history_search
-from holdfast.protocol.export import export_event_log
-from holdfast.protocol.history_search import HistorySearch
+from holdfast.protocol.history import history_search
+from holdfast.protocol.history.export import export_event_log
+from holdfast.protocol.history.history_search import HistorySearch
 from holdfast.protocol.problems import Problem
 from holdfast.table import EventRecord, Limits, Machine, NoLongerKept
 from holdfast.table.event_log import ArchiveDamaged, EventQuery
 from holdfast.verifying import Tampered, verify
 from holdfast.wire import INTEGER_MAX
-from holdfast_coordinator.store import history_layout, history_writer
-from holdfast_coordinator.store.database import Database
-from holdfast_coordinator.store.history import HistoryArchive, archive_events
+from holdfast_coordinator.record_store import history_layout, history_writer
+from holdfast_coordinator.record_store.database import Database
+from holdfast_coordinator.record_store.history import HistoryArchive, archive_events
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

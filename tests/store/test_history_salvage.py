@@ -9,10 +9,14 @@ from contextlib import closing
 import msgspec
 import pytest
 
-from holdfast.protocol.export import export_event_log
-from holdfast.protocol.history_details import ClosedKeysSearch, ExplanationSearch, HoldEndCache
-from holdfast.protocol.history_search import HistorySearch
-from holdfast.protocol.history_views import explanation_view
+from holdfast.protocol.history.export import export_event_log
+from holdfast.protocol.history.history_details import (
+    ClosedKeysSearch,
+    ExplanationSearch,
+    HoldEndCache,
+)
+from holdfast.protocol.history.history_search import HistorySearch
+from holdfast.protocol.history.history_views import explanation_view
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.views import build_closed_key_view
 from holdfast.table import Limits
@@ -20,8 +24,13 @@ from holdfast.table.event_log import ArchiveDamaged, EventQuery
 from holdfast.verifying import Incomplete, Tampered, verify
 from holdfast.wire import INTEGER_MAX
 from holdfast_coordinator.raft.snapshot import attachments
-from holdfast_coordinator.store import history, history_layout, history_salvage, history_writer
-from holdfast_coordinator.store.database import Database
+from holdfast_coordinator.record_store import (
+    history,
+    history_layout,
+    history_salvage,
+    history_writer,
+)
+from holdfast_coordinator.record_store.database import Database
 from kit.command import run, run_for_json
 from store.stored_node import StoredNode, read_whole_state
 
@@ -34,7 +43,7 @@ EVENTS = 2 * PAYMENTS
 def node(tmp_path, monkeypatch):
     """A node with two blocks in memory, and a history of one large table file, in which a block fills a checksummed unit."""
     monkeypatch.setattr("holdfast.table.event_log.EVENT_BLOCK_RECORDS", BLOCK)
-    monkeypatch.setattr("holdfast_coordinator.store.database.BLOCK_BYTES", 500)
+    monkeypatch.setattr("holdfast_coordinator.record_store.database.BLOCK_BYTES", 500)
     monkeypatch.setattr(history_writer, "SEGMENT_BLOCKS_MAX", 3)
     monkeypatch.setattr(attachments, "SMALL_FILE_BYTES", 10_000)
     monkeypatch.setattr(os, "fsync", lambda _: None)

@@ -12,8 +12,8 @@ from holdfast.table import (
     Terms,
     check_invariants,
 )
+from holdfast.table.formats.stored_records import StoreNotAttached
 from holdfast.table.outcomes import Granted
-from holdfast.table.stored_records import StoreNotAttached
 from store.stored_node import StoredNode, read_whole_state
 
 
@@ -31,8 +31,8 @@ def list_pages(machine, prefix, by, limit):
 def test_lock_table_gives_the_same_results_with_records_in_rocksdb_and_in_memory(
     tmp_path, monkeypatch, seed
 ):
-    monkeypatch.setattr("holdfast.table.stored_records.READ_AHEAD_RECORDS", 3)
-    monkeypatch.setattr("holdfast.table.scanning.STORED_KEYS_PER_STEP", 3)
+    monkeypatch.setattr("holdfast.table.formats.stored_records.READ_AHEAD_RECORDS", 3)
+    monkeypatch.setattr("holdfast.table.queries.scanning.STORED_KEYS_PER_STEP", 3)
     rng = random.Random(seed)  # noqa: S311 - seeded test data
     node = StoredNode(tmp_path, Limits(previous_max=5, unclean_max=6))
     keys = [f"{prefix}/{number}" for prefix in ("a", "ü", "\U0001f4b3") for number in range(12)]

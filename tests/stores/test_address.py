@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import holdfast
-from holdfast.extras import install_command
+from holdfast.runtime.extras import install_command
 from holdfast.stores import capabilities
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.store_address import UnpooledPostgresAddress

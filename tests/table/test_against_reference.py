@@ -20,24 +20,18 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from reference.strategies import sends
 
-from holdfast.table import (
-    Limits,
-    Operation,
-    attempts,
-    done_records,
-    generations,
-    scanning,
-    stored_records,
-    verification,
-)
-from holdfast.table.levels import (
+from holdfast.table import Limits, Operation
+from holdfast.table.formats import stored_records
+from holdfast.table.formats.levels import (
     ATTEMPTS_LEVEL,
     DOUBT_DETAILS_LEVEL,
     HIGHEST_LEVEL,
     PAYMENTS_LEVEL,
     STORED_RECORDS_LEVEL,
 )
+from holdfast.table.once import attempts, done_records, generations, verification
 from holdfast.table.operations import ReopenSession
+from holdfast.table.queries import scanning
 from holdfast_jepsen.sim.table import life_cycle, transfers
 from holdfast_jepsen.sim.table.operations import (
     FEW_BYTES,

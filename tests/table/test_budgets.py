@@ -20,7 +20,7 @@ from holdfast.table import (
     Terms,
     check_invariants,
 )
-from holdfast.table.limit_rules import build_set_limits
+from holdfast.table.limits.limit_rules import build_set_limits
 from holdfast.table.operations import RedisTransaction, RedisWrite
 from holdfast.table.outcomes import Applied, Checkpointed, Completed, Granted, Released, Renewed
 

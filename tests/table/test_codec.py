@@ -30,19 +30,19 @@ from holdfast.table import (
     Terms,
     Withdraw,
     check_invariants,
-    codec,
     decode_entry,
     decode_operation,
     encode_entry,
     encode_operation,
 )
-from holdfast.table.codec import (
+from holdfast.table.formats import codec
+from holdfast.table.formats.codec import (
     EncodedOperation,
     _decode_operations_separately,
     pack_entry_of_encoded_operations,
     replace_undecodable_operation,
 )
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.operations import (
     ImportRecords,
     MarkAttempt,

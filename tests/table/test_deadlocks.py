@@ -28,7 +28,7 @@ from holdfast.table import (
     Terms,
     check_invariants,
 )
-from holdfast.table import deadlocks as blocking
+from holdfast.table.rules import deadlocks as blocking
 
 KEYS = ("a", "b", "c", "d", "e")
 EXCLUSIVE, SHARED, ONE_PERMIT = Terms(), Terms("shared"), Terms("shared", 1)

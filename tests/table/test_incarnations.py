@@ -34,7 +34,7 @@ from holdfast.table import (
     check_invariants,
     incarnation_of,
 )
-from holdfast.table.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.operations import ImportRecords, SetVerification
 
 BASE = 1 << 40

@@ -16,9 +16,9 @@ from holdfast.table import (
     OpenSession,
     Terms,
 )
-from holdfast.table.limits import EVENT_BLOCK_RECORDS
-from holdfast.table.swept_heap import SWEEP_BATCH_SIZE, LazyDeletionHeap
-from holdfast.table.validation import (
+from holdfast.table.containers.swept_heap import SWEEP_BATCH_SIZE, LazyDeletionHeap
+from holdfast.table.limits.limits import EVENT_BLOCK_RECORDS
+from holdfast.table.rules.validation import (
     check_acquire,
     check_cancel,
     check_checkpoint,

@@ -21,7 +21,7 @@ from holdfast.table import (
     SetLease,
     check_invariants,
 )
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 
 
 class Table:

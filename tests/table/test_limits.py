@@ -37,8 +37,8 @@ from holdfast.table import (
     Withdraw,
     check_invariants,
 )
-from holdfast.table.limits import REPORTED_FORCED_TOKENS_MAX
-from holdfast.table.packing import pack
+from holdfast.table.formats.packing import pack
+from holdfast.table.limits.limits import REPORTED_FORCED_TOKENS_MAX
 
 SMALL = Limits(
     ttl_ms_min=10,

@@ -22,7 +22,7 @@ from holdfast.table import (
     Terms,
     check_invariants,
 )
-from holdfast.table.levels import PAYMENTS_LEVEL
+from holdfast.table.formats.levels import PAYMENTS_LEVEL
 from holdfast.table.operations import ImportRecords, MarkWithNote
 
 HOUR_MS = 3_600_000

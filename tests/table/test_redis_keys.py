@@ -9,7 +9,7 @@ import pytest
 
 from holdfast import table
 from holdfast.table import Acquire, Entry, ForceRelease, Granted, Limits, Machine, Origin
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.operations import (
     LoadRedisScript,
     RedisTransaction,
@@ -17,7 +17,7 @@ from holdfast.table.operations import (
     SetRedisDatabases,
 )
 from holdfast.table.outcomes import Applied
-from holdfast.table.top import TopKeysSearch, trace_wait_chain
+from holdfast.table.queries.top import TopKeysSearch, trace_wait_chain
 
 
 class Log:

@@ -30,7 +30,7 @@ from holdfast.table import (
     Terms,
     check_invariants,
 )
-from holdfast.table.levels import DOUBT_DETAILS_LEVEL, STORED_RECORDS_LEVEL
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, STORED_RECORDS_LEVEL
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 
 

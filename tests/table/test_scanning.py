@@ -20,9 +20,9 @@ from holdfast.table import (
     Origin,
     Release,
     Terms,
-    scanning,
 )
-from holdfast.table.scanning import IN_USE, KeyPageScan, closed_key_filter
+from holdfast.table.queries import scanning
+from holdfast.table.queries.scanning import IN_USE, KeyPageScan, closed_key_filter
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

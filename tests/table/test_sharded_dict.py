@@ -2,10 +2,11 @@
 
 import random
 
-from holdfast.table import Acquire, Entry, Machine, Origin, Release, check_invariants, sharded_dict
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table import Acquire, Entry, Machine, Origin, Release, check_invariants
+from holdfast.table.containers import sharded_dict
+from holdfast.table.containers.sharded_dict import ShardedDict
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.operations import RedisTransaction, RedisWrite
-from holdfast.table.sharded_dict import ShardedDict
 
 
 def test_sharded_dict_iterates_in_insertion_order_for_ascending_tokens():
@@ -46,7 +47,7 @@ def replay():
 def test_lock_table_gives_the_same_results_and_snapshot_with_sharded_and_plain_dicts(monkeypatch):
     plain, expected = replay()
     monkeypatch.setattr(sharded_dict, "PLAIN_DICT_ITEMS_MAX", 3)
-    monkeypatch.setattr("holdfast.table.snapshot.STEP_ITEMS", 2)
+    monkeypatch.setattr("holdfast.table.formats.snapshot.STEP_ITEMS", 2)
     sharded, outcomes = replay()
     assert type(sharded.state.holds) is type(sharded.state.occupants) is ShardedDict
     assert outcomes == expected

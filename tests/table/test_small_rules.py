@@ -24,7 +24,7 @@ from holdfast.table import (
     Terms,
     check_invariants,
 )
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.outcomes import Granted, Queued, Refused, Released, Renewed, Resolved
 
 ALICE, BOB, OWN = "a" * 32, "b" * 32, "c" * 32

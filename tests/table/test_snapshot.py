@@ -27,8 +27,8 @@ from holdfast.table import (
     Resolve,
     SnapshotUnreadable,
     Terms,
-    snapshot,
 )
+from holdfast.table.formats import snapshot
 
 WALK = """
 import random

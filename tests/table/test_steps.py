@@ -20,7 +20,7 @@ from holdfast.table import (
     Terms,
     check_invariants,
 )
-from holdfast.table.steps import STEPS_BEFORE_PAUSE
+from holdfast.table.containers.steps import STEPS_BEFORE_PAUSE
 
 MANY = 3_000
 HOLDER, WAITER = "h" * 32, "w" * 32

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.table.swept_heap import SWEEP_BATCH_SIZE, LazyDeletionHeap
+from holdfast.table.containers.swept_heap import SWEEP_BATCH_SIZE, LazyDeletionHeap
 
 CHANGES = st.lists(
     st.tuples(st.sampled_from(["push", "drop", "pop"]), st.integers(0, 30)), max_size=400

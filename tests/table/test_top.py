@@ -17,7 +17,12 @@ from holdfast.table import (
     Origin,
     Release,
 )
-from holdfast.table.top import CHAIN_LINKS_MAX, TopKeysSearch, TopSessionsSearch, trace_wait_chain
+from holdfast.table.queries.top import (
+    CHAIN_LINKS_MAX,
+    TopKeysSearch,
+    TopSessionsSearch,
+    trace_wait_chain,
+)
 
 ALICE, BOB, CAROL = "a" * 32, "b" * 32, "c" * 32
 WAIT = 30_000

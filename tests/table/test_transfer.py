@@ -24,13 +24,13 @@ from holdfast.table import (
     Resolve,
     Terms,
     check_invariants,
-    scanning,
-    verification,
 )
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.formats.packing import pack
+from holdfast.table.once import verification
+from holdfast.table.once.transfer_rules import WITH_RECORD
 from holdfast.table.operations import ImportRecords, SetVerification
-from holdfast.table.packing import pack
-from holdfast.table.transfer_rules import WITH_RECORD
+from holdfast.table.queries import scanning
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 from holdfast_jepsen.sim.table import life_cycle, transfers
 from holdfast_jepsen.sim.table.operations import KEYS, WIDE

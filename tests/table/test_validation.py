@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from holdfast.table.validation import FORBIDDEN_CHARACTERS
+from holdfast.table.rules.validation import FORBIDDEN_CHARACTERS
 
 
 def test_validation_accepts_every_printable_character() -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.protocol.history_details import ExplanationSearch
-from holdfast.protocol.history_views import DurationsView, GrantStatistics, explanation_view
+from holdfast.protocol.history.history_details import ExplanationSearch
+from holdfast.protocol.history.history_views import DurationsView, GrantStatistics, explanation_view
 from holdfast.table import (
     Acquire,
     Complete,

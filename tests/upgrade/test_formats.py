@@ -24,8 +24,8 @@ from holdfast.table import (
     incarnation_of,
     peek_format_level,
 )
-from holdfast.table.codec import EMPTY_ENTRY
-from holdfast.table.levels import (
+from holdfast.table.formats.codec import EMPTY_ENTRY
+from holdfast.table.formats.levels import (
     ATTEMPTS_LEVEL,
     DOUBT_DETAILS_LEVEL,
     HIGHEST_LEVEL,
@@ -33,19 +33,20 @@ from holdfast.table.levels import (
     PAYMENTS_LEVEL,
     STORED_RECORDS_LEVEL,
 )
-from holdfast.table.limits import LIMITS_ADDED_LATER, hash_limits, with_former_defaults
+from holdfast.table.limits.limits import LIMITS_ADDED_LATER, hash_limits, with_former_defaults
 from holdfast.table.operations import Malformed
 from holdfast.table.outcomes import DoubtView
-from holdfast_coordinator import backups, config
+from holdfast_coordinator import config
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.forwarding import MESSAGE_VERSION
+from holdfast_coordinator.offline import backups
 from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.snapshot import snapshots
 from holdfast_coordinator.raft.snapshot.attachments import split_manifest
 from holdfast_coordinator.raft.storage import verification
 from holdfast_coordinator.raft.transport import frames
-from holdfast_coordinator.store.generation import StoreGeneration
+from holdfast_coordinator.record_store.generation import StoreGeneration
 
 pytestmark = pytest.mark.parametrize("level", kept.LEVELS)
 

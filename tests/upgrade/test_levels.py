@@ -22,10 +22,10 @@ from holdfast.table import (
     SnapshotUnreadable,
     decode_entry,
     encode_entry,
-    levels,
     peek_format_level,
 )
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats import levels
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.batcher import LogEntryBatcher
 from holdfast_coordinator.node.peer_levels import (

@@ -15,7 +15,7 @@ import redis.asyncio
 
 import holdfast
 from holdfast.portable import PortableRecord
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_coordinator.local_cluster import LocalCluster
 from kit.cluster import ClusterFactory
 from kit.nodes import leader_of, stop_the_leader

@@ -16,8 +16,8 @@ from version_record import VersionError, Versions, read_present_surface
 
 import holdfast
 from holdfast.cli.app import command
-from holdfast.table import levels
-from holdfast_coordinator.redis.commands import COMMANDS
+from holdfast.table.formats import levels
+from holdfast_coordinator.redis.commands.commands import COMMANDS
 
 ROOT = Path(__file__).parents[2]
 SURFACE = {"python": {"connect()": {"ttl": "optional"}}, "format": {"level 1": {}}}

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from holdfast.blocking.iterating import check_timeout, iterate_blocking
 from holdfast.blocking.watch import BlockingWatch
-from holdfast.cluster_calls import ClusterCalls
+from holdfast.locking.cluster_calls import ClusterCalls
 from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.durations import Duration, confirm_seconds
 

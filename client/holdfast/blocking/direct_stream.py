@@ -25,7 +25,7 @@ from websockets.frames import Frame, Opcode
 from websockets.protocol import State
 from websockets.uri import parse_uri
 
-from holdfast.connection.stream_frames import decode_frame
+from holdfast.connection.stream.stream_frames import decode_frame
 from holdfast.protocol import stream_wire
 from holdfast.runtime.posix import HAS_POSIX
 from holdfast.runtime.signals import is_from_signal_handler
@@ -36,8 +36,8 @@ except ImportError:  # installed without its C extension
     from websockets.utils import apply_mask
 
 if TYPE_CHECKING:
-    from holdfast.connection.stream_connection import StreamConnection
-    from holdfast.connection.stream_frames import Entry
+    from holdfast.connection.stream.stream_connection import StreamConnection
+    from holdfast.connection.stream.stream_frames import Entry
     from holdfast.runtime.clock import Clock
     from holdfast.settings import Settings
 

@@ -13,11 +13,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from holdfast import tracing
-from holdfast.acquiring import BlockingAcquire, check_replacements
 from holdfast.blocking.calling_task import find_calling_task
 from holdfast.blocking.thread_streams import ThreadStreams, can_call_directly
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
-from holdfast.connection.stream_frames import (
+from holdfast.connection.stream.stream_frames import (
     complete_entry,
     decode_acquire_outcome,
     decode_outcome,
@@ -27,6 +26,7 @@ from holdfast.connection.stream_frames import (
 )
 from holdfast.connection.transport import UnansweredAttempt
 from holdfast.errors import ClientClosed
+from holdfast.locking.acquiring import BlockingAcquire, check_replacements
 from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
 from holdfast.sessions.context_holds import add_to_context
@@ -36,9 +36,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from holdfast.connection.requester import FirstAttempt
-    from holdfast.connection.stream_frames import Entry
+    from holdfast.connection.stream.stream_frames import Entry
     from holdfast.connection.transport import DirectExchange
-    from holdfast.core import ClientCore
+    from holdfast.locking.core import ClientCore
     from holdfast.options import LockOptions
     from holdfast.sessions.session import Session
     from holdfast.wire import AttemptMark

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from holdfast.blocking.gevent_thread import HubResult, NativeThread
-    from holdfast.core import ClientCore
+    from holdfast.locking.core import ClientCore
     from holdfast.settings import Ports, Settings
 
     Outcome = tuple[Any, BaseException | None]

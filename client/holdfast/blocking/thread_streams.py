@@ -17,14 +17,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
-from holdfast.connection.stream_transport import StreamTransport
+from holdfast.connection.stream.stream_transport import StreamTransport
 from holdfast.runtime.signals import is_from_signal_handler
 from holdfast.runtime.threads import is_patched_by_gevent
 
 if TYPE_CHECKING:
     from holdfast.blocking.direct_stream import DirectStream
     from holdfast.connection.requester import Requester
-    from holdfast.connection.stream_connection import StreamConnection
+    from holdfast.connection.stream.stream_connection import StreamConnection
     from holdfast.settings import Settings
 
 log: logging.Logger = logging.getLogger("holdfast")

@@ -181,7 +181,7 @@ def _lacks_store(endpoints: str) -> bool:
     if address is None:
         return False
     try:
-        from holdfast.stores.sql import presence
+        from holdfast.stores.sql.schema import presence
 
         file = find_sqlite_file(endpoints)
         found = presence.probe_postgres(address) if file is None else presence.probe_sqlite(file)

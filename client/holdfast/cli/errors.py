@@ -10,9 +10,10 @@ from typing import Any, TypeVar
 import click
 
 import holdfast
-from holdfast.cli import denials, exit_codes
+from holdfast.cli import exit_codes
 from holdfast.cli.output import fail, print_notice
-from holdfast.extras import install_command
+from holdfast.health import denials
+from holdfast.runtime.extras import install_command
 
 Result = TypeVar("Result")
 

@@ -53,7 +53,9 @@ owner_option = click.option(
 
 
 def _check_prefix(context: click.Context, option: click.Parameter, prefix: str) -> str:
-    from holdfast.table.validation import check_key  # the lock table slows the start of a command
+    from holdfast.table.rules.validation import (
+        check_key,  # the lock table slows the start of a command
+    )
 
     if prefix and (refusal := check_key(prefix)) is not None:
         raise click.BadParameter(refusal.detail, context, option)

@@ -16,7 +16,7 @@ from holdfast.connection.hedging import (
 )
 from holdfast.connection.liveness import LivenessMonitor
 from holdfast.connection.retry import LAST_ATTEMPT_SECONDS_MIN
-from holdfast.connection.stream_frames import is_session_request
+from holdfast.connection.stream.stream_frames import is_session_request
 from holdfast.protocol.requests import RenewBody
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from holdfast.connection.failures import RetryableFailure, RetryState, classify_
 from holdfast.connection.hedger import RECHECK_SECONDS, Hedger
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS, HEDGED_ATTEMPT_SECONDS
 from holdfast.connection.open_attempts import OpenAttempts
-from holdfast.connection.pending_call import PendingCall
 from holdfast.connection.retry import FailureKind
+from holdfast.connection.stream.pending_call import PendingCall
 from holdfast.connection.transport import (
     FailedAttempt,
     HedgingTransport,
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from holdfast.connection.endpoints import Endpoints
-    from holdfast.connection.stream_connection import StreamConnection
-    from holdfast.connection.stream_frames import Entry
+    from holdfast.connection.stream.stream_connection import StreamConnection
+    from holdfast.connection.stream.stream_frames import Entry
     from holdfast.runtime.clock import Clock
 
 ATTEMPT_SECONDS: Final = 3.0

@@ -68,7 +68,9 @@ class Stale(HoldfastError):
         self.key = key
         self.fence = fence
         self.highest = highest
-        from holdfast.table.limits import INCARNATION_BITS  # lazy: imports the whole lock table
+        from holdfast.table.limits.limits import (
+            INCARNATION_BITS,  # lazy: imports the whole lock table
+        )
 
         self.add_note(
             "If there was no later holder, the locks have moved to another store, or their data was lost: see "

@@ -11,7 +11,7 @@ higher fence wins, whichever arrives first.
 
 A `Session` of the ORM is accepted too; the floor is raised on its connection. With an `AsyncConnection` or an `AsyncSession`:
 `await connection.run_sync(guard.raise_floor, key, grant.fence)`. It runs on PostgreSQL and SQLite. It needs SQLAlchemy
-(`holdfast.extras.install_command("ledger")` has the command), which is why it is a module of its own.
+(`holdfast.runtime.extras.install_command("ledger")` has the command), which is why it is a module of its own.
 
 It does not begin, commit or retry a transaction, which the caller does, and deletes no rows. There is a row for every key that
 was ever guarded. You may delete a row once the business record itself refuses a repeat.

@@ -14,7 +14,7 @@ from holdfast.runtime.functions import function_name, innermost_function
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.key_templates import KeyTemplates
+    from holdfast.keys.key_templates import KeyTemplates
 
 log: Final = logging.getLogger("holdfast")
 

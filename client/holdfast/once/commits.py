@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from holdfast import wire
 from holdfast.errors import AlreadyDone, InDoubt, LossCode, PayloadMismatch
-from holdfast.flows import Acquire, Complete, Mark, Release
+from holdfast.locking.flows import Acquire, Complete, Mark, Release
 from holdfast.sessions.hold import TransactionUse
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterator
 
-    from holdfast.flows import Call, Flow
+    from holdfast.locking.flows import Call, Flow
     from holdfast.once.transactions import CommitClient, Transaction, TransactionOption
     from holdfast.options import AttemptOptions
     from holdfast.sessions.hold import Hold

@@ -24,7 +24,7 @@ from holdfast.errors import (
     ResultNotStorable,
     Unsuitable,
 )
-from holdfast.flows import Acquire, Call, Complete, Mark
+from holdfast.locking.flows import Acquire, Call, Complete, Mark
 from holdfast.once import commits
 from holdfast.once.serialization.results import CONVERSION_ERRORS
 from holdfast.runtime.mistakes import warn_at_caller
@@ -32,7 +32,7 @@ from holdfast.runtime.mistakes import warn_at_caller
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from holdfast.flows import Flow
+    from holdfast.locking.flows import Flow
     from holdfast.once.serialization.errors import FinalErrorCodec
     from holdfast.once.serialization.results import ResultCodec
     from holdfast.once.transactions import CommitClient, TransactionOption

@@ -27,7 +27,7 @@ from holdfast.protocol.requests import RenewBody, Request, SessionAgesBody
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from holdfast.cluster_calls import ClusterCalls
+    from holdfast.locking.cluster_calls import ClusterCalls
 
 log: Final = logging.getLogger("holdfast")
 

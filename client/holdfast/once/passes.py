@@ -17,8 +17,8 @@ from holdfast.runtime.boot_clock import boot_seconds
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from holdfast.cluster_calls import ClusterCalls
-    from holdfast.flows import Flow
+    from holdfast.locking.cluster_calls import ClusterCalls
+    from holdfast.locking.flows import Flow
     from holdfast.once.reconcile import KeyLookup, ReconcilePass
     from holdfast.results.closed import Closure
     from holdfast.results.reconciliation import ReconciledKey

@@ -25,7 +25,7 @@ from holdfast.errors import (
     Unreachable,
     Unsuitable,
 )
-from holdfast.flows import Mark
+from holdfast.locking.flows import Mark
 from holdfast.once.flow import NOT_DONE, PENDING_NOT_FOUND_MESSAGE
 from holdfast.once.function import find_once_function
 from holdfast.once.restoring import ArgumentsUnavailable, restore_calls
@@ -38,7 +38,7 @@ from holdfast.wire import MS_PER_SECOND
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from holdfast.flows import Flow
+    from holdfast.locking.flows import Flow
     from holdfast.once.flow import OnceCall
     from holdfast.once.restoring import RestoredCall
     from holdfast.once.transactions import CommitClient

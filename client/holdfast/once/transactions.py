@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from holdfast.contrib._statement_watch import TransactionObserver
-    from holdfast.flows import Flow
+    from holdfast.locking.flows import Flow
     from holdfast.settings import Settings
 
 log: Final = logging.getLogger("holdfast")

@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.errors import AlreadyDone, InDoubt, Pending, Refused, Unsuitable
-from holdfast.flows import Complete, Mark
+from holdfast.locking.flows import Complete, Mark
 from holdfast.once import commits
 from holdfast.once.flow import NOT_DONE, OnceCall, OnceDefinition
 from holdfast.once.undecided import find_swallowed_undecided_error
@@ -27,7 +27,7 @@ from holdfast.wire import MS_PER_SECOND
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.flows import Call, Flow
+    from holdfast.locking.flows import Call, Flow
     from holdfast.once.flow import Outcome as ResultSource
     from holdfast.options import AttemptOptions
     from holdfast.payments.progress import Decision

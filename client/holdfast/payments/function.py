@@ -10,7 +10,7 @@ import sys
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypedDict, Unpack
 
-from holdfast.flows import Call
+from holdfast.locking.flows import Call
 from holdfast.once.function import DAY, OnceFunction
 from holdfast.once.serialization.results import ResultCodec
 from holdfast.options import is_number

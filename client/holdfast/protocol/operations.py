@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from holdfast.protocol import bodies
     from holdfast.table import Limits
     from holdfast.table.outcomes import ClosedBy
-    from holdfast.table.top import RankBy
+    from holdfast.table.queries.top import RankBy
 
 
 @dataclass(frozen=True, slots=True)

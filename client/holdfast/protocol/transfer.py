@@ -10,9 +10,9 @@ from holdfast import wire
 from holdfast.portable import ImportOutcome, PortableRecord
 from holdfast.protocol import fields
 from holdfast.protocol.problems import bad_request
+from holdfast.table.once.verification import Periods, drop_needless_periods
 from holdfast.table.operations import ImportRecords, SetVerification
-from holdfast.table.validation import check_import
-from holdfast.table.verification import Periods, drop_needless_periods
+from holdfast.table.rules.validation import check_import
 
 if TYPE_CHECKING:
     from holdfast.protocol import bodies

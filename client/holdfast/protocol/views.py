@@ -11,7 +11,7 @@ import msgspec
 
 from holdfast.protocol.idempotency import derive_attempt_key
 from holdfast.table.outcomes import DoubtView
-from holdfast.table.redis_keys import SESSION_PREFIX as REDIS_SESSION_PREFIX
+from holdfast.table.redis.redis_keys import SESSION_PREFIX as REDIS_SESSION_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

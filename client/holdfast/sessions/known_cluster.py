@@ -1,4 +1,4 @@
-"""A client's memory of its cluster, which it names whenever it opens a session. `table/succession.py` has the other half.
+"""A client's memory of its cluster, which it names whenever it opens a session. `table/once/succession.py` has the other half.
 
 Every acquire needs a session, and a new cluster has none of the old one's. So no other request needs a check.
 """

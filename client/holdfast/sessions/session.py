@@ -27,7 +27,7 @@ from holdfast.connection.requester import (
     FinalResponse,
     capped_wait_ms,
 )
-from holdfast.connection.stream_frames import (
+from holdfast.connection.stream.stream_frames import (
     acquire_entry,
     complete_entry,
     is_acknowledgement,
@@ -35,7 +35,7 @@ from holdfast.connection.stream_frames import (
 )
 from holdfast.connection.transport import PushTransport, Response
 from holdfast.errors import HoldfastError, LossCode, UnknownOutcome, Unreachable
-from holdfast.keys import describe_keys
+from holdfast.keys.keys import describe_keys
 from holdfast.options import DEFAULTS
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseSessionBody, Request
@@ -50,9 +50,9 @@ from holdfast.sessions.request_ids import RequestIdAllocator
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
 
-    from holdfast.connection.pending_call import PendingCall
     from holdfast.connection.requester import FirstAttempt, Requester
-    from holdfast.connection.stream_frames import Entry
+    from holdfast.connection.stream.pending_call import PendingCall
+    from holdfast.connection.stream.stream_frames import Entry
     from holdfast.options import LockOptions
     from holdfast.sessions.hold import TransactionUse
     from holdfast.sessions.holds import HoldRegistry

@@ -21,7 +21,7 @@ from urllib.parse import quote, unquote_plus
 
 from holdfast import wire
 from holdfast.errors import Unsuitable
-from holdfast.extras import advise_default_driver, install_command, missing_driver_error
+from holdfast.runtime.extras import advise_default_driver, install_command, missing_driver_error
 from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
 from holdfast.stores import capabilities
 from holdfast.stores.store_address import (

@@ -17,8 +17,8 @@ import msgspec
 from msgspec import UNSET
 
 from holdfast.protocol.views import HolderView, QueuedView, build_closed_key_view
-from holdfast.table import refusals
 from holdfast.table.outcomes import Granted
+from holdfast.table.rules import refusals
 from holdfast.wire import Code
 
 if TYPE_CHECKING:

@@ -7,18 +7,19 @@ resolve), `repeats.py` (retried requests), `limit_rules.py` (changing limits), `
 encodes them. Nothing in this package uses a clock, a socket or a disk.
 """
 
-from holdfast.table.codec import (
+from holdfast.table.event_log import EventLog, EventRecord, NoLongerKept, SealedEventBlock
+from holdfast.table.formats.codec import (
     decode_entry,
     decode_operation,
     encode_entry,
     encode_operation,
     peek_format_level,
 )
-from holdfast.table.event_log import EventLog, EventRecord, NoLongerKept, SealedEventBlock
+from holdfast.table.formats.levels import FormatLevelRange
+from holdfast.table.formats.snapshot import SnapshotUnreadable
 from holdfast.table.incarnations import INCARNATION_MAX, begin_incarnation, incarnation_of
 from holdfast.table.invariants import InvariantViolation, check_invariants
-from holdfast.table.levels import FormatLevelRange
-from holdfast.table.limits import Limits, Quota
+from holdfast.table.limits.limits import Limits, Quota
 from holdfast.table.machine import LockTableStatistics, Machine
 from holdfast.table.operations import (
     DEFAULT_TERMS,
@@ -76,7 +77,6 @@ from holdfast.table.outcomes import (
     WaiterView,
     Withdrawn,
 )
-from holdfast.table.snapshot import SnapshotUnreadable
 
 __all__ = [
     "DEFAULT_TERMS",

@@ -7,7 +7,7 @@ to new ones, so a program whose blocks often raise cannot exhaust the checkpoint
 from __future__ import annotations
 
 from holdfast.table.outcomes import Refused, StoredCheckpoint
-from holdfast.table.refusals import limit_reached
+from holdfast.table.rules.refusals import limit_reached
 from holdfast.table.state import State
 
 

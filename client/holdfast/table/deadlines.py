@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from holdfast.table.containers.swept_heap import STALE_ITEMS_SLACK, LazyDeletionHeap
 from holdfast.table.records import Closure, Occupant, RedisKey, Session, Waiter
-from holdfast.table.redis_keys import RedisKeyspace
-from holdfast.table.swept_heap import STALE_ITEMS_SLACK, LazyDeletionHeap
+from holdfast.table.redis.redis_keys import RedisKeyspace
 
 SESSION: Final = 0
 WAIT: Final = 1

@@ -21,8 +21,8 @@ from typing import Any, Final, Literal, NamedTuple, Protocol
 
 import msgspec
 
-from holdfast.table.limits import EVENT_BLOCK_KEYS, EVENT_BLOCK_RECORDS
-from holdfast.table.packing import pack, unpack
+from holdfast.table.formats.packing import pack, unpack
+from holdfast.table.limits.limits import EVENT_BLOCK_KEYS, EVENT_BLOCK_RECORDS
 
 Kind = Literal["granted", "ended", "resolved", "forgotten"]
 

@@ -18,11 +18,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from holdfast.table.limits import Limits
+from holdfast.table.containers.swept_heap import STALE_ITEMS_SLACK, LazyDeletionHeap
+from holdfast.table.formats.record_store import UNCLEAN_END
+from holdfast.table.formats.stored_records import StoredRecords
+from holdfast.table.limits.limits import Limits
 from holdfast.table.outcomes import UNCLEAN, Ended, Previous
-from holdfast.table.record_store import UNCLEAN_END
-from holdfast.table.stored_records import StoredRecords
-from holdfast.table.swept_heap import STALE_ITEMS_SLACK, LazyDeletionHeap
 
 SWEEP_ITEMS_PER_KEY: Final = 4
 """Stale heap items examined for each key whose hold ends."""

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from holdfast.table import attempts, quotas, record_store, verification
 from holdfast.table.deadlines import CLOSURE, REDIS_KEY, SESSION, WAIT
 from holdfast.table.event_log import compute_block_hash
-from holdfast.table.levels import DOUBT_DETAILS_LEVEL, PAYMENTS_LEVEL
-from holdfast.table.limits import INCARNATION_TOKENS_MAX
-from holdfast.table.record_store import RecordSummary
+from holdfast.table.formats import record_store
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, PAYMENTS_LEVEL
+from holdfast.table.formats.record_store import RecordSummary
+from holdfast.table.limits import quotas
+from holdfast.table.limits.limits import INCARNATION_TOKENS_MAX
+from holdfast.table.once import attempts, verification
 from holdfast.table.records import (
     Closure,
     Hold,
@@ -22,7 +24,7 @@ from holdfast.table.records import (
     SharedHoldGroup,
     StoredAcquireOutcome,
 )
-from holdfast.table.redis_keys import RedisKeyspace
+from holdfast.table.redis.redis_keys import RedisKeyspace
 from holdfast.table.state import State, UsageCounts
 from holdfast.table.table import can_share_or_recover_key
 

@@ -33,33 +33,22 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
 
-from holdfast.table import (
-    done_records,
-    doubts,
-    generations,
-    holder_rules,
-    lease_rules,
-    levels,
-    limit_rules,
-    operations,
-    operator_rules,
-    quotas,
-    redis_migration,
-    redis_rules,
-    rules,
-    snapshot,
-    transfer_rules,
-    views,
-)
-from holdfast.table.closed_views import build_closed_key_view
+from holdfast.table import operations
+from holdfast.table.containers.steps import Steps, empty_steps_for_work_done, run_all_steps
 from holdfast.table.event_log import EventLog
-from holdfast.table.limits import ELAPSED_MS_MAX, Limits
+from holdfast.table.formats import levels, snapshot
+from holdfast.table.formats.record_store import DONE, UNCLEAN_END, RecordStore
+from holdfast.table.limits import limit_rules, quotas
+from holdfast.table.limits.limits import ELAPSED_MS_MAX, Limits
+from holdfast.table.once import done_records, doubts, generations, transfer_rules
+from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.operations import Entry, Malformed, Operation, Origin, RenewSession
 from holdfast.table.outcomes import ClosedBy, ClosedView, Explanation, LockView, Outcome
-from holdfast.table.record_store import DONE, UNCLEAN_END, RecordStore
-from holdfast.table.scanning import IN_USE, KeyFilter, KeyPageScan, closed_key_filter
+from holdfast.table.queries import views
+from holdfast.table.queries.scanning import IN_USE, KeyFilter, KeyPageScan, closed_key_filter
+from holdfast.table.redis import lease_rules, redis_migration, redis_rules
+from holdfast.table.rules import holder_rules, operator_rules, rules
 from holdfast.table.state import OutcomeList, State
-from holdfast.table.steps import Steps, empty_steps_for_work_done, run_all_steps
 from holdfast.table.table import migrate_to_stored_records, visible_holds_on
 
 HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | None]]] = {

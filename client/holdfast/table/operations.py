@@ -13,7 +13,7 @@ from typing import Annotated, Final, Literal, NamedTuple
 from msgspec import Meta, Struct
 
 from holdfast.portable import PortableRecord
-from holdfast.table.values import ImmutableRecord
+from holdfast.table.containers.values import ImmutableRecord
 from holdfast.wire import AttemptMark
 from holdfast.wire import ReleaseOutcome as ReleaseOutcome
 

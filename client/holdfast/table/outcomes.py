@@ -11,7 +11,7 @@ from typing import Final, Literal
 from msgspec import UNSET, UnsetType
 
 from holdfast.portable import ImportOutcome
-from holdfast.table.values import ImmutableRecord
+from holdfast.table.containers.values import ImmutableRecord
 
 Ended = Literal["released", "completed", "expired", "forced"]
 """How a hold ended. `released` and `completed` are clean; after `expired` or `forced` the work may be half done."""

@@ -15,6 +15,7 @@ from typing import Literal, final
 
 from msgspec import Struct
 
+from holdfast.table.containers.values import ImmutableRecord
 from holdfast.table.operations import Origin, RedisKind, Terms
 from holdfast.table.outcomes import (
     Ended,
@@ -24,7 +25,6 @@ from holdfast.table.outcomes import (
     StoredCheckpoint,
     StoredClosedBy,
 )
-from holdfast.table.values import ImmutableRecord
 from holdfast.wire import VerificationCause
 
 Fingerprint = tuple[tuple[str, ...], int | None, str | None, str | None, Terms]

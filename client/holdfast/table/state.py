@@ -10,16 +10,17 @@ from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass, field
 
 from holdfast import wire
-from holdfast.table import sharded_dict
+from holdfast.table.containers import sharded_dict
 from holdfast.table.deadlines import DeadlineHeap
 from holdfast.table.event_log import EventLog
+from holdfast.table.formats.levels import LOWEST_LEVEL
+from holdfast.table.formats.record_store import DONE
+from holdfast.table.formats.stored_records import StoredRecords
 from holdfast.table.history import HoldAndSessionEndHistory
-from holdfast.table.levels import LOWEST_LEVEL
-from holdfast.table.limits import Limits
+from holdfast.table.limits.limits import Limits
 from holdfast.table.operations import Origin
 from holdfast.table.origins import OriginDeduplicator
 from holdfast.table.outcomes import Outcome, StoredCheckpoint, StoredClosedBy
-from holdfast.table.record_store import DONE
 from holdfast.table.records import (
     Closure,
     Hold,
@@ -29,8 +30,7 @@ from holdfast.table.records import (
     VerificationPeriod,
     Waiter,
 )
-from holdfast.table.redis_keys import RedisKeyspace
-from holdfast.table.stored_records import StoredRecords
+from holdfast.table.redis.redis_keys import RedisKeyspace
 
 OutcomeList = list[tuple[Origin, Outcome]]
 

@@ -17,13 +17,15 @@ from heapq import heappop, heappush
 from typing import Any
 
 from holdfast import wire
-from holdfast.table import attempts, done_records, quotas, verification
 from holdfast.table.checkpoints import keep_checkpoint_for_next_holder
-from holdfast.table.closed_views import in_doubt_view_of_unclean_key
-from holdfast.table.doubts import describe_attempt_end, inherit_closed_key
+from holdfast.table.containers.steps import STEPS_BEFORE_PAUSE, Steps, run_first_steps
 from holdfast.table.endings import has_holder_abandoned_work, record_hold_end
-from holdfast.table.levels import DOUBT_DETAILS_LEVEL
-from holdfast.table.limits import INCARNATION_TOKENS_MAX
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.limits import quotas
+from holdfast.table.limits.limits import INCARNATION_TOKENS_MAX
+from holdfast.table.once import attempts, done_records, verification
+from holdfast.table.once.closed_views import in_doubt_view_of_unclean_key
+from holdfast.table.once.doubts import describe_attempt_end, inherit_closed_key
 from holdfast.table.operations import DEFAULT_TERMS, Acquire, Origin, ReleaseOutcome, Terms
 from holdfast.table.outcomes import (
     UNCLEAN,
@@ -44,10 +46,9 @@ from holdfast.table.records import (
     Waiter,
     build_stored_grant,
 )
-from holdfast.table.redis_keys import describe_as_hold
-from holdfast.table.refusals import closed_key_refusal, limit_reached, tokens_exhausted
+from holdfast.table.redis.redis_keys import describe_as_hold
+from holdfast.table.rules.refusals import closed_key_refusal, limit_reached, tokens_exhausted
 from holdfast.table.state import OutcomeList, State
-from holdfast.table.steps import STEPS_BEFORE_PAUSE, Steps, run_first_steps
 
 
 def are_keys_available(state: State, keys: tuple[str, ...], terms: Terms) -> bool:

@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 from typing import IO, Final
 
-from holdfast.cli.process_group import signal_group
+from holdfast.cli.run.process_group import signal_group
 from holdfast.runtime.boot_clock import boot_seconds
 
 STALL_SECONDS: Final = 1800.0

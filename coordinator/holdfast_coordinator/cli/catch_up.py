@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast.cli.address_probe import open_anonymous_session
+from holdfast.cli.cluster.address_probe import open_anonymous_session
 from holdfast_coordinator.raft.ports import COPYING, REPLAYING
 
 if TYPE_CHECKING:

@@ -10,8 +10,9 @@ import asyncio
 import os
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.cli import admin_api, exit_codes
-from holdfast.cli.admin_api import AdminRequest, AdminRequestError
+from holdfast.cli import exit_codes
+from holdfast.cli.cluster import admin_api
+from holdfast.cli.cluster.admin_api import AdminRequest, AdminRequestError
 from holdfast.cli.output import fail, print_notice
 from holdfast.wire import Code
 

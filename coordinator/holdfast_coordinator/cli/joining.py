@@ -10,7 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
-from holdfast.cli.address_probe import (
+from holdfast.cli.cluster.address_probe import (
     NO_ANSWER,
     PROBE_TIMEOUT_SECONDS,
     find_http_faults,

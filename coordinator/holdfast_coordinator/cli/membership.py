@@ -9,10 +9,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from holdfast.cli import admin_api
+from holdfast.cli.cluster import admin_api
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
-from holdfast.cli.denials import TLS_FAILED
 from holdfast.connection.transport import NotSent
+from holdfast.health.denials import TLS_FAILED
 from holdfast.wire import Code
 from holdfast_coordinator.cli import catch_up
 from holdfast_coordinator.cli.joining import find_wrong_address

@@ -10,9 +10,9 @@ import dataclasses
 import http.client
 from typing import TYPE_CHECKING, Final
 
-from holdfast_coordinator.bootstrap_check import is_new_cluster
 from holdfast_coordinator.cli import local_nodes
 from holdfast_coordinator.config import ConfigError
+from holdfast_coordinator.offline.bootstrap_check import is_new_cluster
 
 if TYPE_CHECKING:
     from holdfast_coordinator.config import ClusterConfig

@@ -18,8 +18,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast import wire
-from holdfast.cli import denials
-from holdfast.cli.admin_api import (
+from holdfast.cli.cluster.admin_api import (
     AdminRequest,
     AdminRequestError,
     classify_probe_failure,
@@ -28,6 +27,7 @@ from holdfast.cli.admin_api import (
     send_to_cluster,
 )
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
+from holdfast.health import denials
 from holdfast.protocol.advice import LOST_QUORUM_ADVICE
 from holdfast_coordinator.cli.catch_up import CatchUpProgress, parse_why_not_ready
 from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error

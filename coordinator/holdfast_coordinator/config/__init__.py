@@ -21,9 +21,9 @@ import msgspec
 from holdfast import wire
 from holdfast.reading import placeholders, small_files
 from holdfast.table import INCARNATION_MAX
-from holdfast.table.levels import HIGHEST_LEVEL
-from holdfast.table.limits import FORMER_DEFAULTS, with_former_defaults
-from holdfast_coordinator import access, logs
+from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.limits.limits import FORMER_DEFAULTS, with_former_defaults
+from holdfast_coordinator import access
 from holdfast_coordinator.access import AccessConfigError, AccessSettings, IdentityRegistry
 from holdfast_coordinator.config import (
     bounds,
@@ -60,7 +60,8 @@ from holdfast_coordinator.config.types import (
     check_name,
     check_range,
 )
-from holdfast_coordinator.logs import LogSettings
+from holdfast_coordinator.process import logs
+from holdfast_coordinator.process.logs import LogSettings
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

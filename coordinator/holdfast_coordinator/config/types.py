@@ -16,13 +16,13 @@ import msgspec
 
 from holdfast import wire
 from holdfast.table import Limits
-from holdfast.table.levels import HIGHEST_LEVEL
-from holdfast_coordinator import server_certificates
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_coordinator.access import IdentityRegistry
 from holdfast_coordinator.config import certificates, values
 from holdfast_coordinator.config.certificates import CertificateError, CertificateFiles
 from holdfast_coordinator.config.http_settings import NODE_PLACEHOLDER, HttpTls
-from holdfast_coordinator.logs import LogSettings
+from holdfast_coordinator.process import server_certificates
+from holdfast_coordinator.process.logs import LogSettings
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

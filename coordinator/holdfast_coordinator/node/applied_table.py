@@ -18,14 +18,14 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from holdfast.table import Entry, Machine
-from holdfast.table.levels import STORED_RECORDS_LEVEL
+from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable
 
+    from holdfast.table.containers.steps import Steps
     from holdfast.table.operations import Origin
     from holdfast.table.outcomes import Outcome
-    from holdfast.table.steps import Steps
 
 STEPS_PER_TURN: Final = 512
 """The number of apply steps per event loop iteration: about 5 ms. A typical entry needs at most 130."""

@@ -11,12 +11,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from holdfast.table.codec import (
+from holdfast.table.formats.codec import (
     EncodedOperation,
     EncodedWithOrigin,
     pack_entry_of_encoded_operations,
 )
-from holdfast.table.levels import LOWEST_LEVEL
+from holdfast.table.formats.levels import LOWEST_LEVEL
 from holdfast_coordinator.node.batch_delay import BatchDelay
 
 ELAPSED_MS_MAX: Final = 500

@@ -16,14 +16,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from holdfast.table import Limits, Machine, Quota, decode_entry
-from holdfast.table.codec import EMPTY_ENTRY
-from holdfast.table.levels import STORED_RECORDS_LEVEL
-from holdfast_coordinator.node.allocator import tune_allocator
+from holdfast.table.formats.codec import EMPTY_ENTRY
+from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
+from holdfast_coordinator.process.allocator import tune_allocator
 from holdfast_coordinator.raft.errors import AttachmentsDamaged
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.snapshot import attachments, compactor, snapshots
-from holdfast_coordinator.store.database import StoreDamaged
-from holdfast_coordinator.store.generation import StoreGeneration
+from holdfast_coordinator.record_store.database import StoreDamaged
+from holdfast_coordinator.record_store.generation import StoreGeneration
 
 if TYPE_CHECKING:
     from holdfast_coordinator.config import HistorySettings

@@ -20,8 +20,8 @@ import structlog
 
 from holdfast import wire
 from holdfast.table import encode_operation
-from holdfast.table.codec import pack_entry_of_encoded_operations
-from holdfast.table.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.formats.codec import pack_entry_of_encoded_operations
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.operations import Operation, SetVerification
 from holdfast.table.outcomes import Refused
 from holdfast_coordinator.node.node import Node

@@ -23,22 +23,22 @@ import structlog
 
 from holdfast._version import __version__
 from holdfast.table import FormatLevelRange, Limits, Machine, decode_entry, peek_format_level
-from holdfast.table.codec import EMPTY_ENTRY
-from holdfast.table.levels import MEMBERSHIP_CHANGES_LEVEL, SUPPORTED_LEVELS, required_level
+from holdfast.table.containers.steps import Steps
+from holdfast.table.formats.codec import EMPTY_ENTRY
+from holdfast.table.formats.levels import MEMBERSHIP_CHANGES_LEVEL, SUPPORTED_LEVELS, required_level
 from holdfast.table.operations import Acquire, Barrier, Operation, Origin, RenewSession
 from holdfast.table.outcomes import Detached, Outcome, Passed, Queued, Refused
-from holdfast.table.steps import Steps
 from holdfast_coordinator.node import peer_levels
 from holdfast_coordinator.node.admission import AdmissionController
 from holdfast_coordinator.node.applied_table import STEPS_PER_TURN, LockTableReplica
 from holdfast_coordinator.node.batcher import TICK_INTERVAL_MS, LogEntryBatcher, zero_wall_clock
+from holdfast_coordinator.node.diagnostics.lag import LAG_MS_MAX, ReplicationLag
+from holdfast_coordinator.node.diagnostics.report import NodeReport, ProcessHealth
 from holdfast_coordinator.node.forwarding import OperationForwarder, UnreadableMessage
-from holdfast_coordinator.node.lag import LAG_MS_MAX, ReplicationLag
 from holdfast_coordinator.node.leader_loss import LeaderLoss
 from holdfast_coordinator.node.members import MembershipView
 from holdfast_coordinator.node.node_store import CHANGES_BEFORE_SNAPSHOT, NodeStore
 from holdfast_coordinator.node.orphans import OrphanCleaner
-from holdfast_coordinator.node.report import NodeReport, ProcessHealth
 from holdfast_coordinator.node.submissions import (
     DAMAGED,
     NO_LEADER,
@@ -71,7 +71,7 @@ from holdfast_coordinator.raft.ports import (
     SnapshotPayloadReader,
 )
 from holdfast_coordinator.raft.snapshot.attachments import is_expendable
-from holdfast_coordinator.store.database import StoreDamaged
+from holdfast_coordinator.record_store.database import StoreDamaged
 
 log = structlog.get_logger("holdfast.node")
 

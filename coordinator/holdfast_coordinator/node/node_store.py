@@ -13,9 +13,9 @@ import structlog
 
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, SnapshotError
 from holdfast_coordinator.raft.snapshot import attachments, snapshots
-from holdfast_coordinator.store.database import StoreDamaged
-from holdfast_coordinator.store.generation import StoreGeneration
-from holdfast_coordinator.store.history_salvage import describe_damage
+from holdfast_coordinator.record_store.database import StoreDamaged
+from holdfast_coordinator.record_store.generation import StoreGeneration
+from holdfast_coordinator.record_store.history_salvage import describe_damage
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.levels import ATTEMPTS_LEVEL
+from holdfast.table.formats.levels import ATTEMPTS_LEVEL
 from holdfast.table.operations import Acquire, Release, ReleaseWithOutcome, Withdraw
 
 if TYPE_CHECKING:

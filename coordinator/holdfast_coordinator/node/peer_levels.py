@@ -13,7 +13,7 @@ An upgrade proceeds like this:
 * The level never falls. A node that sees a level above those it supports stops with an error.
 
 A version that predates this report logs it once as unknown and continues, so a missing report means level 1.
-`holdfast.table.levels` defines the levels.
+`holdfast.table.formats.levels` defines the levels.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 import msgpack
 
-from holdfast.table.levels import LEVEL_MAX, FormatLevelRange
+from holdfast.table.formats.levels import LEVEL_MAX, FormatLevelRange
 from holdfast_coordinator.node.initial_limits import encode_limits
 from holdfast_coordinator.node.throttle import CONDITIONS, NO_BACKLOG, BacklogReport
 

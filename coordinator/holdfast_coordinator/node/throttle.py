@@ -22,8 +22,8 @@ import structlog
 from holdfast.table.operations import Acquire, ImportRecords, OpenSession, RedisTransaction
 from holdfast.table.outcomes import Overloaded
 from holdfast.table.records import RedisKey
-from holdfast.table.redis_keys import is_unlock_latch
-from holdfast_coordinator.node.report import ThrottleStatus
+from holdfast.table.redis.redis_keys import is_unlock_latch
+from holdfast_coordinator.node.diagnostics.report import ThrottleStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from holdfast.table import Machine
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Outcome, Refused
-    from holdfast_coordinator.node.report import NodeReport
+    from holdfast_coordinator.node.diagnostics.report import NodeReport
 
 __all__ = [
     "AdminRefused",

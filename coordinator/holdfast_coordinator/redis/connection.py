@@ -9,11 +9,11 @@ import asyncio
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.levels import HIGHEST_LEVEL
-from holdfast.table.limits import Limits
+from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.limits.limits import Limits
 from holdfast.table.state import State
-from holdfast_coordinator.redis import commands
-from holdfast_coordinator.redis.arguments import (
+from holdfast_coordinator.redis.commands import commands
+from holdfast_coordinator.redis.commands.arguments import (
     quote_argument,
     wrong_argument_count,
 )

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from holdfast.table.levels import REDIS_KEYS_LEVEL
+from holdfast.table.formats.levels import REDIS_KEYS_LEVEL
 from holdfast.table.operations import SetRedisDatabases
 from holdfast.table.outcomes import Applied, Refused
 from holdfast_coordinator.node.types import Submission

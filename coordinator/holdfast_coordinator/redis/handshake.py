@@ -17,13 +17,13 @@ from holdfast_coordinator.access import (
     hash_token,
 )
 from holdfast_coordinator.http.auth.authentication import find_identity
-from holdfast_coordinator.redis import commands
-from holdfast_coordinator.redis.arguments import (
+from holdfast_coordinator.redis.commands import commands
+from holdfast_coordinator.redis.commands.arguments import (
     parse_database,
     quote_argument,
     require_argument_count,
 )
-from holdfast_coordinator.redis.command_names import CLIENT_SUBCOMMANDS
+from holdfast_coordinator.redis.commands.command_names import CLIENT_SUBCOMMANDS
 from holdfast_coordinator.redis.errors import CommandError, RequestRefused
 from holdfast_coordinator.redis.protocol import OK
 from holdfast_coordinator.redis.view import Caller

@@ -10,9 +10,9 @@ import asyncio
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.levels import REDIS_KEYS_LEVEL
+from holdfast.table.formats.levels import REDIS_KEYS_LEVEL
 from holdfast.table.operations import RenewSession
-from holdfast.table.redis_keys import SESSION_PREFIX
+from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.table.table import remaining_lease_ms
 
 if TYPE_CHECKING:

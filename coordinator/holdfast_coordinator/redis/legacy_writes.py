@@ -18,13 +18,13 @@ from typing import TYPE_CHECKING
 from holdfast import wire
 from holdfast.table.operations import KEEP_TTL, Acquire, CloseSession, ReplaceHold, SetLease
 from holdfast.table.records import Hold
-from holdfast.table.redis_keys import (
+from holdfast.table.redis.redis_keys import (
     BASE64_PREFIX,
     SESSION_PREFIX,
     encode_value_as_text,
     is_unlock_latch,
 )
-from holdfast.table.redis_migration import convert_legacy_hold
+from holdfast.table.redis.redis_migration import convert_legacy_hold
 
 if TYPE_CHECKING:
     from collections.abc import Callable

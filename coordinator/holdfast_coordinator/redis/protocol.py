@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from holdfast.table.redis_keys import VALUE_BYTES_MAX
+from holdfast.table.redis.redis_keys import VALUE_BYTES_MAX
 
 ARGUMENTS_MAX: Final = 2_048
 """Maximum arguments per request: a thousand keys with their values."""

@@ -13,8 +13,8 @@ import hashlib
 from typing import Final
 
 from holdfast import wire
-from holdfast.table.redis_keys import LATCH_PREFIX, add_database_prefix
-from holdfast_coordinator.redis.arguments import DATABASE_MAX
+from holdfast.table.redis.redis_keys import LATCH_PREFIX, add_database_prefix
+from holdfast_coordinator.redis.commands.arguments import DATABASE_MAX
 
 CHANNEL_PREFIX: Final = b"redisson_lock__channel:"
 

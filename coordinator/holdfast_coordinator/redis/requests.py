@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from holdfast.protocol.problems import Problem
-from holdfast.table.levels import REDIS_KEYS_LEVEL
+from holdfast.table.formats.levels import REDIS_KEYS_LEVEL
 from holdfast.table.operations import Barrier, Operation
 from holdfast.table.outcomes import Closed, Overloaded, Refused
 from holdfast.wire import Code

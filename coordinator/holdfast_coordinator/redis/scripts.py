@@ -10,12 +10,12 @@ from collections import OrderedDict
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.levels import REDIS_KEYS_LEVEL
+from holdfast.table.formats.levels import REDIS_KEYS_LEVEL
 from holdfast.table.operations import FlushRedisScripts, LoadRedisScript
-from holdfast.table.redis_keys import SCRIPT_BYTES_MAX
-from holdfast.table.redis_rules import hash_script
-from holdfast_coordinator.redis.arguments import parse_integer, quote_argument
-from holdfast_coordinator.redis.commands import execute_command
+from holdfast.table.redis.redis_keys import SCRIPT_BYTES_MAX
+from holdfast.table.redis.redis_rules import hash_script
+from holdfast_coordinator.redis.commands.arguments import parse_integer, quote_argument
+from holdfast_coordinator.redis.commands.commands import execute_command
 from holdfast_coordinator.redis.errors import CommandError, RequestRefused
 from holdfast_coordinator.redis.lua.runtime import LuaSandbox, ScriptUsage
 from holdfast_coordinator.redis.protocol import OK, Reply

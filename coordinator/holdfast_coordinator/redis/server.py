@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.config.types import RedisDatabases
     from holdfast_coordinator.http import HttpServer
     from holdfast_coordinator.node.types import NodePort
-    from holdfast_coordinator.server_certificates import ReloadingServerTlsContext
+    from holdfast_coordinator.process.server_certificates import ReloadingServerTlsContext
 
 BACKLOG: Final = 1024
 """The listen backlog of the Redis socket, the same as for HTTP."""

@@ -12,7 +12,7 @@ import contextlib
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.redis_reads import FREE, read_version, resolve_key
+from holdfast.table.redis.redis_reads import FREE, read_version, resolve_key
 from holdfast_coordinator.redis.errors import RequestRefused
 
 if TYPE_CHECKING:

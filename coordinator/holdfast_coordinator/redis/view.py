@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from holdfast.protocol import fields
 from holdfast.protocol.problems import Problem
-from holdfast.table import redis_keys, redis_reads
+from holdfast.table.containers.values import ImmutableRecord
 from holdfast.table.operations import (
     KEEP_TTL,
     Operation,
@@ -24,8 +24,8 @@ from holdfast.table.operations import (
     RedisWrite,
 )
 from holdfast.table.records import Hold, RedisKey
-from holdfast.table.redis_migration import convert_legacy_hold, is_legacy_hold
-from holdfast.table.values import ImmutableRecord
+from holdfast.table.redis import redis_keys, redis_reads
+from holdfast.table.redis.redis_migration import convert_legacy_hold, is_legacy_hold
 from holdfast_coordinator.access import Right
 from holdfast_coordinator.redis.errors import RequestRefused
 from holdfast_coordinator.redis.redisson_names import has_prefix, shorten_derived_key

@@ -11,7 +11,13 @@ from holdfast.protocol.stalls import StallCause
 _OWN_PACKAGE: Final = "holdfast_coordinator."
 _DISK_MODULES: Final = tuple(
     _OWN_PACKAGE + name
-    for name in ("raft.storage", "raft.snapshot", "store", "node.node_store", "node.vitals")
+    for name in (
+        "raft.storage",
+        "raft.snapshot",
+        "record_store",
+        "node.node_store",
+        "node.diagnostics.vitals",
+    )
 )
 """Name prefixes of the modules that access the data directory."""
 

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.table import Refused, decode_entry, done_records
+from holdfast.table import Refused, decode_entry
+from holdfast.table.once import done_records
 from holdfast.wire import Code
 from holdfast_jepsen.model.reference import views
 from holdfast_jepsen.model.reference.machine import ReferenceModel

@@ -8,15 +8,15 @@ from __future__ import annotations
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from holdfast.table.redis_keys import describe_as_hold
-from holdfast.table.top import TopKeysSearch, TopSessionsSearch
-from holdfast.table.views import explain_key
+from holdfast.table.queries.top import TopKeysSearch, TopSessionsSearch
+from holdfast.table.queries.views import explain_key
+from holdfast.table.redis.redis_keys import describe_as_hold
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from holdfast.table.queries.scanning import KeyPageScan
     from holdfast.table.records import Hold
-    from holdfast.table.scanning import KeyPageScan
     from holdfast.table.state import State
 
 

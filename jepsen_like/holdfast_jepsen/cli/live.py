@@ -73,7 +73,7 @@ def add_to(commands: Any) -> None:
 def run(options: argparse.Namespace) -> int:
     """Run a live test, write its files, and return the exit code. A run that cannot start counts as unknown."""
     from holdfast_coordinator.local_cluster import LocalClusterError
-    from holdfast_jepsen.live.network import Unavailable
+    from holdfast_jepsen.live.net.network import Unavailable
     from holdfast_jepsen.live.run import LiveOptions, run_blocking
 
     seed = int.from_bytes(os.urandom(4), "little") if options.seed is None else options.seed

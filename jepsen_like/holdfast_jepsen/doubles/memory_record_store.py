@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from holdfast.table.record_store import RecordSummary, read_record_kind, summarize_record
-from holdfast.table.stored_records import StoredRecords
+from holdfast.table.formats.record_store import RecordSummary, read_record_kind, summarize_record
+from holdfast.table.formats.stored_records import StoredRecords
 
 
 @dataclass(frozen=True)

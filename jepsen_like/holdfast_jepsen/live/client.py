@@ -16,7 +16,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, cast
 
 from holdfast.connection.http import HttpTransport
-from holdfast.connection.stream_transport import StreamTransport
+from holdfast.connection.stream.stream_transport import StreamTransport
 from holdfast.runtime.clock import BootClock
 from holdfast.stores import base as stores
 from holdfast.stores.address import create_store_transport, parse_store_address

@@ -9,12 +9,12 @@ import sys
 from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM
 from typing import TYPE_CHECKING
 
-from holdfast.exits import SIGTERM_EXIT_STATUS
+from holdfast.locking.exits import SIGTERM_EXIT_STATUS
 from holdfast_jepsen.history import History
 from holdfast_jepsen.live.client import read_histories
 from holdfast_jepsen.live.clock import draw_rate
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
-from holdfast_jepsen.live.network import Unavailable
+from holdfast_jepsen.live.net.network import Unavailable
 from holdfast_jepsen.live.worker import ClientSpecification
 from holdfast_jepsen.rng import Rng
 

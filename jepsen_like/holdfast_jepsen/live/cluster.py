@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     import aiohttp
 
-    from holdfast_jepsen.live.network import Network
-    from holdfast_jepsen.live.slow_disk import SlowDisk
+    from holdfast_jepsen.live.disks.slow_disk import SlowDisk
+    from holdfast_jepsen.live.net.network import Network
 
 CLUSTER = "jepsen-live"
 SECRET = "of a test cluster, and no secret"  # noqa: S105 - the addresses end with the run

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING
 
-from holdfast_jepsen.live.power import VolatileFile
+from holdfast_jepsen.live.disks.power import VolatileFile
 from holdfast_jepsen.mutation.scoreboard import mutants
 from holdfast_jepsen.nemesis import live_schedule
 

@@ -18,7 +18,7 @@ class NodeOverrides:
 
     Attributes:
         clock: (rate, CLOCK_BOOTTIME offset, wall clock offset), with offsets in seconds; see live/clock.py.
-        has_power: Whether SIGKILL loses unsynced writes like a power cut; see live/power.py.
+        has_power: Whether SIGKILL loses unsynced writes like a power cut; see live/disks/power.py.
         mutant: The name of a mutant to apply; see live/mutant.py.
     """
 
@@ -43,8 +43,8 @@ def serve(overrides: NodeOverrides) -> None:
     if overrides.has_power:
         from holdfast_coordinator.node import compaction
         from holdfast_coordinator.raft.storage import datadir
-        from holdfast_jepsen.live import store_power
-        from holdfast_jepsen.live.power import VolatileDisk
+        from holdfast_jepsen.live.disks import store_power
+        from holdfast_jepsen.live.disks.power import VolatileDisk
 
         vars(datadir)["OsDisk"] = VolatileDisk
         vars(compaction)["snapshot_subprocess_command"] = store_power.snapshot_subprocess_command

@@ -28,29 +28,23 @@ from holdfast.stores.capabilities import SupportedOperations
 from holdfast_jepsen.checker import ledger as checker
 from holdfast_jepsen.checker.payments import Audit
 from holdfast_jepsen.history import History
-from holdfast_jepsen.live import (
-    dropped_tables,
-    ledger,
-    mutant,
-    namespaces,
-    payments,
-    small_disk,
-    stores,
-)
+from holdfast_jepsen.live import dropped_tables, ledger, mutant, payments, stores
 from holdfast_jepsen.live import verdict as verdicts
 from holdfast_jepsen.live.client import LiveClient, PersistentHistory, RunClock, read_histories
 from holdfast_jepsen.live.client_pool import ClientPool
 from holdfast_jepsen.live.cluster import LiveCluster
+from holdfast_jepsen.live.disks import small_disk
+from holdfast_jepsen.live.disks.slow_disk import SlowDisk
+from holdfast_jepsen.live.disks.small_disk import SmallDisk
 from holdfast_jepsen.live.dropped_tables import DROP_TABLES
-from holdfast_jepsen.live.namespaces import NamespaceNetwork
 from holdfast_jepsen.live.nemesis import outages
 from holdfast_jepsen.live.nemesis.clients import ClientNemesis
 from holdfast_jepsen.live.nemesis.damage import DamageNemesis
-from holdfast_jepsen.live.network import Network, Unavailable
+from holdfast_jepsen.live.net import namespaces
+from holdfast_jepsen.live.net.namespaces import NamespaceNetwork
+from holdfast_jepsen.live.net.network import Network, Unavailable
+from holdfast_jepsen.live.net.proxies import ProxyNetwork
 from holdfast_jepsen.live.node import NodeOverrides
-from holdfast_jepsen.live.proxies import ProxyNetwork
-from holdfast_jepsen.live.slow_disk import SlowDisk
-from holdfast_jepsen.live.small_disk import SmallDisk
 from holdfast_jepsen.live.verdict import DamageReport, FinalStateReport
 from holdfast_jepsen.live.worker import live_workload_parameters
 from holdfast_jepsen.nemesis import live_schedule as plan

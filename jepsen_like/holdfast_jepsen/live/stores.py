@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.capabilities import Fencing
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
-from holdfast_jepsen.live.network import Unavailable
-from holdfast_jepsen.live.proxies import ProxyNetwork
+from holdfast_jepsen.live.net.network import Unavailable
+from holdfast_jepsen.live.net.proxies import ProxyNetwork
 from holdfast_jepsen.servers import CannotStart
 from holdfast_jepsen.units import SECOND
 

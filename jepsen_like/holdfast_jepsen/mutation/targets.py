@@ -22,7 +22,7 @@ FILES: Final = (
     f"{NODE}/node.py",
     f"{NODE}/forwarding.py",
     f"{NODE}/orphans.py",
-    f"{NODE}/lag.py",
+    f"{NODE}/diagnostics/lag.py",
     f"{NODE}/applied_table.py",
     f"{NODE}/batcher.py",
     f"{NODE}/submissions.py",
@@ -52,12 +52,12 @@ NOT_SIMULATED_FILES: Final = frozenset(
 )
 """The files that simulated runs cannot reach: operating system adapters, which only live runs use, and offline tools."""
 SEVERITY: Final = {
-    f"{TABLE}/views.py": 2,
-    f"{TABLE}/closed_views.py": 2,
-    f"{TABLE}/deadlocks.py": 1,
-    f"{TABLE}/quotas.py": 1,
-    f"{TABLE}/refusals.py": 2,
-    f"{TABLE}/validation.py": 2,
+    f"{TABLE}/queries/views.py": 2,
+    f"{TABLE}/once/closed_views.py": 2,
+    f"{TABLE}/rules/deadlocks.py": 1,
+    f"{TABLE}/limits/quotas.py": 1,
+    f"{TABLE}/rules/refusals.py": 2,
+    f"{TABLE}/rules/validation.py": 2,
     f"{RAFT}/transport/tls.py": 2,
     f"{RAFT}/transport/rejections.py": 2,
     f"{RAFT}/storage/journal_reader.py": 2,

@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from holdfast.client import Ports, Settings
-from holdfast.connection import stream_frames
 from holdfast.connection.http import HttpTransport, response_from_http
+from holdfast.connection.stream import stream_frames
 from holdfast.connection.transport import NoResponse, NotSent, Response
-from holdfast.core import create_transport
+from holdfast.locking.core import create_transport
 from holdfast.protocol.requests import request_fields
 from holdfast.runtime.clock import SLEEP_SLICE_SECONDS
 from holdfast_jepsen.sim.checker.client_requests import ClientRequestChecker

@@ -12,7 +12,7 @@ import contextlib
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, cast
 
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import is_majority
 from holdfast_jepsen.rng import Rng

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast.table.levels import HIGHEST_LEVEL, LOWEST_LEVEL, STORED_RECORDS_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_LEVEL, STORED_RECORDS_LEVEL
 from holdfast_coordinator.raft.membership.peers import ACCEPTED
 from holdfast_jepsen.history import History
 from holdfast_jepsen.rng import Rng

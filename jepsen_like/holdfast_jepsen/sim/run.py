@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from holdfast.table import check_invariants
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_jepsen.checker import (
     ledger,
     linearizability,

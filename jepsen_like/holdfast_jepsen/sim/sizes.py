@@ -13,36 +13,29 @@ import contextlib
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.protocol import history_search
+from holdfast.protocol.history import history_search
 from holdfast.sessions import session
-from holdfast.table import (
-    attempts,
-    deadlines,
-    done_records,
-    event_log,
-    generations,
-    history,
-    scanning,
-    steps,
-    stored_records,
-    swept_heap,
-)
-from holdfast.table import deadlocks as blocking
-from holdfast.table import snapshot as table_snapshot
-from holdfast.table.limits import DEADLOCK_STEPS_MAX, ELAPSED_MS_MAX, Quota
+from holdfast.table import deadlines, event_log, history
+from holdfast.table.containers import steps, swept_heap
+from holdfast.table.formats import snapshot as table_snapshot
+from holdfast.table.formats import stored_records
+from holdfast.table.limits.limits import DEADLOCK_STEPS_MAX, ELAPSED_MS_MAX, Quota
+from holdfast.table.once import attempts, done_records, generations
+from holdfast.table.queries import scanning
+from holdfast.table.rules import deadlocks as blocking
 from holdfast_coordinator.node import batch_delay, batcher, forwarding, node, orphans
 from holdfast_coordinator.raft.core import apply, follower, replication
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
 from holdfast_coordinator.raft.snapshot import attachments, snapshot_transfer, snapshots
 from holdfast_coordinator.raft.transport import peer_connection
 from holdfast_coordinator.raft.transport import peer_network as transport
-from holdfast_coordinator.store import database, history_writer
+from holdfast_coordinator.record_store import database, history_writer
 from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from holdfast.table.limits import Limits
+    from holdfast.table.limits.limits import Limits
     from holdfast_jepsen.rng import Rng
 
 SHIPPED: Final = -1

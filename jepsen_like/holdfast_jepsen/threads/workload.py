@@ -80,10 +80,16 @@ FAULTS: Final = (*["close"] * 4, *["outage"] * 3, "expiry", "session end", "forc
 SIGNALS: Final = ("interrupt", "handler locks", "")
 CALLS: Final = ("block", "reentered block", "own session", "acquire_lock", "locked", *["once"] * 3)
 
-UNTRACED_MODULES: Final = ("direct_stream", "key_templates", "keys", "options", "wire")
+UNTRACED_MODULES: Final = ("direct_stream", "options", "wire")
 """Modules without shared state. The lock table calls some of them under its mutex, where a switch or a signal would deadlock."""
 
 _PACKAGE: Final = Path(holdfast.__file__).parent
+_TRACED_FOLDERS: Final = (
+    _PACKAGE,
+    _PACKAGE / "blocking",
+    _PACKAGE / "locking",
+    _PACKAGE / "sessions",
+)
 
 
 class Declined(Exception):
@@ -144,7 +150,7 @@ def _is_closing_generator(frame: FrameType) -> bool:
 def _is_traced(filename: str) -> bool:
     """Return whether the scheduler may switch threads inside this source file: true for client modules with shared state."""
     path = Path(filename)
-    is_shared = path.parent in (_PACKAGE, _PACKAGE / "sessions", _PACKAGE / "blocking")
+    is_shared = path.parent in _TRACED_FOLDERS
     return is_shared and path.stem not in UNTRACED_MODULES
 
 

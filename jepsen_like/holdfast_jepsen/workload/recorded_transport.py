@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast.connection.endpoints import Endpoints
-    from holdfast.connection.pending_call import PendingCall
-    from holdfast.connection.stream_connection import StreamConnection
+    from holdfast.connection.stream.pending_call import PendingCall
+    from holdfast.connection.stream.stream_connection import StreamConnection
     from holdfast.connection.transport import Response, Transport
     from holdfast.protocol.requests import Request
     from holdfast_jepsen.workload.recorder import Recorder

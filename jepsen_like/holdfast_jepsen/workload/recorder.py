@@ -22,7 +22,7 @@ from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.connection.transport import NotSent, Response
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
-from holdfast.table.redis_keys import SESSION_PREFIX
+from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.wire import Code
 from holdfast_jepsen.history import Lease, ObservedHolder, Operation
 

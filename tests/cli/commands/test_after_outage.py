@@ -13,9 +13,11 @@ from click.testing import CliRunner
 
 import holdfast
 from holdfast import wire
-from holdfast.cli import batch_resolution, connection, lock_runner, output, resolve_file
+from holdfast.cli import connection, output
 from holdfast.cli.app import command
+from holdfast.cli.closed_keys import batch_resolution, resolve_file
 from holdfast.cli.commands import history, resolve
+from holdfast.cli.run import lock_runner
 from holdfast.stores.memory import store
 from kit.command import run, run_for_json
 

@@ -13,11 +13,11 @@ from click.testing import CliRunner
 from rich.console import Console
 
 import holdfast
-from holdfast.cli import status_watch
 from holdfast.cli.app import command
-from holdfast.cli.cluster_poll import ClusterPoll, has_quorum
+from holdfast.cli.cluster import status_watch
 from holdfast.cli.commands import doctor
-from holdfast.cli.diagnosis import (
+from holdfast.health.cluster_poll import ClusterPoll, has_quorum
+from holdfast.health.diagnosis import (
     CLOCK_DRIFT_BAD,
     DAY_MS,
     Finding,

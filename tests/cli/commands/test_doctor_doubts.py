@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 import holdfast
-from holdfast.cli import doubts
 from holdfast.cli.app import command
-from holdfast.cli.cluster_poll import ClusterPoll
+from holdfast.health import doubts
+from holdfast.health.cluster_poll import ClusterPoll
 from holdfast.results.reports import parse_node_report
 
 

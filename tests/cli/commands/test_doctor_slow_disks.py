@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from holdfast.cli.diagnosis import diagnose
-from holdfast.cli.finding import Finding
-from holdfast.cli.slow_disks import explain_slow_disks
+from holdfast.health.diagnosis import diagnose
+from holdfast.health.finding import Finding
+from holdfast.health.slow_disks import explain_slow_disks
 from holdfast_coordinator.raft.ports import TimingStatus
 
 from .test_doctor import NAMES, NOW_MS, look

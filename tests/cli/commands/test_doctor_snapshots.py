@@ -6,8 +6,8 @@ from dataclasses import asdict
 
 import pytest
 
-from holdfast.cli.snapshot_backlog import check_snapshots
-from holdfast_coordinator.node.report import ThrottleStatus
+from holdfast.health.snapshot_backlog import check_snapshots
+from holdfast_coordinator.node.diagnostics.report import ThrottleStatus
 from holdfast_coordinator.raft.ports import BacklogStatus
 
 from .test_doctor import NAMES, look

@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import pytest
 
 import holdfast
-from holdfast.cli.cluster_poll import ClusterPoll
-from holdfast.cli.diagnosis import diagnose
-from holdfast.cli.proxied_poll import DIRECT_POLLS, poll_all_members
-from holdfast.cli.stalled_nodes import explain_stalls
+from holdfast.cli.cluster.proxied_poll import DIRECT_POLLS, poll_all_members
+from holdfast.health.cluster_poll import ClusterPoll
+from holdfast.health.diagnosis import diagnose
+from holdfast.health.stalled_nodes import explain_stalls
 from holdfast.protocol.stalls import Stall, StallCause, format_stall, parse_stall
 from holdfast_coordinator.stalls.responder import encode_http_refusal
 

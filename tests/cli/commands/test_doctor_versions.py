@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from holdfast.cli.cluster_poll import ClusterPoll
-from holdfast.cli.versions import check_versions
+from holdfast.health.cluster_poll import ClusterPoll
+from holdfast.health.versions import check_versions
 from holdfast.results.reports import parse_node_report
 
 

@@ -14,8 +14,8 @@ import pytest
 from click.testing import CliRunner
 
 import holdfast
-from holdfast.cli import child, lock_runner
 from holdfast.cli.app import command
+from holdfast.cli.run import child, lock_runner
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import holdfast
-from holdfast.cli.once_runner import RECORDING_RETRIES
+from holdfast.cli.run.once_runner import RECORDING_RETRIES
 from holdfast.sessions.session import Session
 from kit.command import run
 from kit.waiting import until

@@ -15,16 +15,17 @@ import pytest
 from click.testing import CliRunner
 
 import holdfast
-from holdfast.cli import connection, lock_runner
+from holdfast.cli import connection
 from holdfast.cli.app import command
 from holdfast.cli.commands import history, watch
-from holdfast.protocol.export import export_event_log
+from holdfast.cli.run import lock_runner
+from holdfast.protocol.history.export import export_event_log
 from holdfast.results.closed import parse_closed_page
 from holdfast.results.explanation import parse_explanation
 from holdfast.results.locks import parse_lock_info
 from holdfast.results.records import parse_event_record, parse_history_page
 from holdfast.table.event_log import EventLog
-from holdfast.table.limits import EVENT_BLOCK_RECORDS
+from holdfast.table.limits.limits import EVENT_BLOCK_RECORDS
 from holdfast_ledger import Ledger
 
 if TYPE_CHECKING:
@@ -408,7 +409,7 @@ def test_lock_maps_cli_options_to_client_options(
         seen.append(request)
         return 0
 
-    monkeypatch.setattr("holdfast.cli.lock_runner.run_under_lock", lock)
+    monkeypatch.setattr("holdfast.cli.run.lock_runner.run_under_lock", lock)
     assert run("lock", *words, "k", "--", "true").exit_code == 0
     assert seen[0].options == options
 
@@ -430,7 +431,7 @@ def test_elect_command_waits_for_the_leadership_lock_without_a_timeout(
         seen.append(request)
         return 75
 
-    monkeypatch.setattr("holdfast.cli.lock_runner.run_under_lock", lock)
+    monkeypatch.setattr("holdfast.cli.run.lock_runner.run_under_lock", lock)
     assert run("elect", "boss", "--", "run", "it").exit_code == 75
     assert (seen[0].key, seen[0].command, seen[0].wait) == ("boss", ("run", "it"), None)
 

@@ -16,8 +16,9 @@ import pytest
 from click.testing import CliRunner
 
 import holdfast
-from holdfast.cli import output, pass_report
+from holdfast.cli import output
 from holdfast.cli.app import command
+from holdfast.cli.records import pass_report
 
 SHOP = """
 import contextlib, functools, signal

@@ -15,9 +15,10 @@ from click.testing import CliRunner
 
 import holdfast
 from holdfast import wire
-from holdfast.cli import connection, output, record_file, record_transfer
+from holdfast.cli import connection, output
 from holdfast.cli.app import command
 from holdfast.cli.commands import history
+from holdfast.cli.records import record_file, record_transfer
 from holdfast.portable import PortableDoubt, PortableRecord
 from kit.cluster import run_in_background
 from kit.command import run, run_for_json

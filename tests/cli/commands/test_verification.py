@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import holdfast
-from holdfast.cli import periods
+from holdfast.cli.records import periods
 from kit.command import run, run_for_json
 
 WHY = ("--reason", "rows lost", "--operator", "olga")

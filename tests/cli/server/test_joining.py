@@ -11,7 +11,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from holdfast.cli import address_probe
+from holdfast.cli.cluster import address_probe
 from holdfast.connection.credentials import Credentials
 from holdfast_coordinator.cli import catch_up, joining
 from holdfast_coordinator.local_cluster import find_free_ports

@@ -14,7 +14,7 @@ from websockets.protocol import Protocol, Side
 from websockets.server import ServerProtocol
 
 from holdfast.blocking import direct_stream
-from holdfast.connection.stream_frames import release_entry
+from holdfast.connection.stream.stream_frames import release_entry
 from holdfast.protocol import stream_wire
 from holdfast.protocol.stream_entries import SessionEndedEntry
 from holdfast.settings import Settings

@@ -11,18 +11,13 @@ import pytest
 from aiohttp import web
 
 import holdfast
-from holdfast.connection import (
-    leader_endpoint,
-    requester,
-    retry,
-    stream_connection,
-    stream_transport,
-)
+from holdfast.connection import requester, retry
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import http_status_of_error
 from holdfast.connection.http import HttpTransport, response_from_http
 from holdfast.connection.requester import Requester
-from holdfast.connection.stream_transport import StreamTransport
+from holdfast.connection.stream import leader_endpoint, stream_connection, stream_transport
+from holdfast.connection.stream.stream_transport import StreamTransport
 from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol import bodies
 from holdfast.protocol import stream_wire as numbers

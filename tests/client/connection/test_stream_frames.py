@@ -8,7 +8,7 @@ import msgpack
 import msgspec
 import pytest
 
-from holdfast.connection import stream_frames
+from holdfast.connection.stream import stream_frames
 from holdfast.connection.transport import FailedAttempt, NoResponse
 from holdfast.protocol import bodies, stream_entries, views
 from holdfast.protocol.calls import CALLS_BY_TYPE

@@ -11,16 +11,16 @@ import msgpack
 import pytest
 
 import holdfast
-from holdfast.protocol.export import export_event_log
+from holdfast.protocol.history.export import export_event_log
 from holdfast.table import Limits, Refused
 from holdfast.table.event_log import GENESIS_HASH
-from holdfast.table.limits import EVENT_BLOCK_RECORDS
+from holdfast.table.limits.limits import EVENT_BLOCK_RECORDS
 from holdfast.table.operations import RedisTransaction, RedisWrite
 from holdfast.verifying import verify
 from holdfast_coordinator.http.routes import history
 from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
-from holdfast_coordinator.store.database import Database
-from holdfast_coordinator.store.history import HistoryArchive, archive_events
+from holdfast_coordinator.record_store.database import Database
+from holdfast_coordinator.record_store.history import HistoryArchive, archive_events
 
 from ..openapi import validator  # noqa: TID252 - tests are not on the path
 
@@ -111,7 +111,7 @@ async def test_history_supports_pagination_and_filtering_by_time_range(worker, n
 async def test_long_history_search_yields_to_event_loop(worker, node, monkeypatch):
     """And finds the same, also what comes after the step in which nothing matched."""
     monkeypatch.setattr("holdfast.table.event_log.EVENT_BLOCK_RECORDS", 4)
-    monkeypatch.setattr("holdfast.protocol.history_search.BLOCKS_PER_STEP", 1)
+    monkeypatch.setattr("holdfast.protocol.history.history_search.BLOCKS_PER_STEP", 1)
     for token in range(1, 11):
         node.wall_ms = token * 1_000
         await _cycle(worker, "k", token)
@@ -195,7 +195,7 @@ async def test_archived_events_answer_who_held_a_key_and_how_it_ended(worker, no
 async def test_lock_explain_route_reports_the_revision_and_time_its_statistics_start_at(
     worker, node, monkeypatch
 ):
-    monkeypatch.setattr("holdfast.protocol.history_details.EVENTS_EXPLAINED_MAX", 4)
+    monkeypatch.setattr("holdfast.protocol.history.history_details.EVENTS_EXPLAINED_MAX", 4)
     for token in range(1, 6):
         node.wall_ms = token * 1_000
         await _cycle(worker, "k", token)
@@ -213,7 +213,7 @@ async def test_listing_of_blocked_keys_spreads_lookups_of_last_owners_over_sever
     node.level = 7
     worker = await serve(node)
     await worker.open(ALICE)
-    monkeypatch.setattr("holdfast.protocol.history_details.CLOSED_PAGE_STEPS_MAX", 1)
+    monkeypatch.setattr("holdfast.protocol.history.history_details.CLOSED_PAGE_STEPS_MAX", 1)
     await _leave_in_doubt(worker, "a", "anna")
     await _leave_in_doubt(worker, "b", "bert")
     for owners, cursor in ((["anna"], "a"), (["anna", "bert"], None)):

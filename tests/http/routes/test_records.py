@@ -11,11 +11,11 @@ from structlog.testing import capture_logs
 from holdfast.protocol import bodies, transfer
 from holdfast.protocol.problems import Problem
 from holdfast.table import Entry, Limits, Machine, Origin, check_invariants
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.outcomes import Imported
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http.auth import audit
-from holdfast_coordinator.node.loss_log import LossLog
+from holdfast_coordinator.node.diagnostics.loss_log import LossLog
 from kit.waiting import until
 
 from ..access import EVERYTHING, access_of, bearer, grant, identity  # noqa: TID252 - tests are not on the path

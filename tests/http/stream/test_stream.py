@@ -12,7 +12,7 @@ import msgpack
 import msgspec
 import pytest
 
-from holdfast.connection import stream_frames
+from holdfast.connection.stream import stream_frames
 from holdfast.protocol import stream_wire as numbers
 from holdfast.table.outcomes import Withdrawn
 from holdfast_coordinator.config import TenantRateLimit

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 import holdfast
-from holdfast.connection.stream_feed import StreamFeed
+from holdfast.connection.stream.stream_feed import StreamFeed
 from holdfast.protocol import stream_wire as numbers
 from holdfast.table import Acquire, Machine, OpenSession, Release
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts

@@ -19,7 +19,7 @@ from holdfast_coordinator.raft.snapshot.compactor import SnapshotJob, build_snap
 from holdfast_coordinator.raft.snapshot.snapshots import HEADER_BYTES, parse_snapshot_index
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
-from holdfast_coordinator.store.generation import StoreGeneration
+from holdfast_coordinator.record_store.generation import StoreGeneration
 from kit.cluster import ClusterFactory
 from kit.waiting import until
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from sqlalchemy import update
 
 from holdfast.runtime.clock import BootClock
-from holdfast.stores.sql import schema, sweeping
+from holdfast.stores.sql import sweeping
+from holdfast.stores.sql.schema import schema
 from holdfast.stores.threads import StoreThreadPool
 
 

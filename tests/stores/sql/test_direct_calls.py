@@ -12,7 +12,8 @@ import sqlalchemy as sa
 import holdfast
 from holdfast.connection.hedging import HedgePolicy
 from holdfast.stores import threads
-from holdfast.stores.sql import direct_calls, transactions
+from holdfast.stores.sql.calls import transactions
+from holdfast.stores.sql.connections import direct_calls
 from holdfast.stores.threads import StoreThreadPool
 from kit.waiting import block_until
 

@@ -9,8 +9,8 @@ import sqlalchemy as sa
 from sqlalchemy.exc import IntegrityError, OperationalError
 
 import holdfast
-from holdfast.stores.sql import pipeline
-from holdfast.stores.sql.libpq_pipeline import LibpqPipeline
+from holdfast.stores.sql.connections import pipeline
+from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
 from kit.proxy import Proxy
 
 NOTES = sa.Table(

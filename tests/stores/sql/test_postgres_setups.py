@@ -26,9 +26,11 @@ from sqlalchemy.ext.asyncio import create_async_engine
 import holdfast
 from holdfast.cli.app import command
 from holdfast.stores.address import parse_store_address
-from holdfast.stores.sql import inspection, namespaces, poolers, schema
-from holdfast.stores.sql.database import Database
-from holdfast.stores.sql.losses import LossDetector
+from holdfast.stores.sql.connections import poolers
+from holdfast.stores.sql.connections.database import Database
+from holdfast.stores.sql.losses import inspection
+from holdfast.stores.sql.losses.losses import LossDetector
+from holdfast.stores.sql.schema import namespaces, schema
 from holdfast_jepsen.servers.postgres import PostgresServer
 from holdfast_ledger import AsyncLedger, Duplicate, Ledger
 from holdfast_ledger import schema as ledger_schema

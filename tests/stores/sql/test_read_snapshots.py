@@ -7,7 +7,9 @@ from sqlalchemy import create_engine, event, update
 
 import holdfast
 from holdfast.stores.base import DoneResult, StoreAcquireRequest
-from holdfast.stores.sql import endings, reads, records, schema, session_calls, transactions
+from holdfast.stores.sql.calls import endings, reads, session_calls, transactions
+from holdfast.stores.sql.rows import records
+from holdfast.stores.sql.schema import schema
 from holdfast.table.operations import Attempt
 from stores.sql.sweeps import run_batch
 

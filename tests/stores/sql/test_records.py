@@ -13,17 +13,10 @@ from sqlalchemy.exc import OperationalError
 
 import holdfast
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
-from holdfast.stores.sql import (
-    endings,
-    generations,
-    migration,
-    obsolete_rows,
-    records,
-    schema,
-    session_calls,
-    sweeping,
-    transactions,
-)
+from holdfast.stores.sql import obsolete_rows, sweeping
+from holdfast.stores.sql.calls import endings, session_calls, transactions
+from holdfast.stores.sql.rows import generations, records
+from holdfast.stores.sql.schema import migration, schema
 from holdfast.table import Granted
 from holdfast.table.operations import Attempt
 from kit.waiting import until

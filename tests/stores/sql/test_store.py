@@ -13,16 +13,11 @@ from sqlalchemy.exc import OperationalError
 import holdfast
 from holdfast.stores import waiting as waits
 from holdfast.stores.base import Refusal, StoreAcquireRequest
-from holdfast.stores.sql import (
-    endings,
-    migration,
-    outcomes,
-    schema,
-    session_calls,
-    sweeping,
-    transactions,
-)
-from holdfast.stores.sql import reads as looking
+from holdfast.stores.sql import sweeping
+from holdfast.stores.sql.calls import endings, session_calls, transactions
+from holdfast.stores.sql.calls import reads as looking
+from holdfast.stores.sql.rows import outcomes
+from holdfast.stores.sql.schema import migration, schema
 from holdfast.stores.sql.store import SqlStore
 from holdfast.table import Granted, Previous
 from kit.waiting import block_until, until

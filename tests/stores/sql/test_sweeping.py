@@ -11,8 +11,10 @@ from sqlalchemy import create_engine, event, func, insert, select, update
 
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import StoreAcquireRequest
-from holdfast.stores.sql import migration, obsolete_rows, schema, session_calls, sweeping
-from holdfast.stores.sql.schema import locks, queue, records, requests, sessions
+from holdfast.stores.sql import obsolete_rows, sweeping
+from holdfast.stores.sql.calls import session_calls
+from holdfast.stores.sql.schema import migration, schema
+from holdfast.stores.sql.schema.schema import locks, queue, records, requests, sessions
 from holdfast.stores.sql.store import SqlStore
 from holdfast.testing.clock import VirtualClock, VirtualTime
 from kit.waiting import until

@@ -15,7 +15,7 @@ import click
 import holdfast
 from holdfast import wire
 from holdfast.cli.arguments import OUTPUT_FILE, TimestampType
-from holdfast.cli.closed_writers import (
+from holdfast.cli.closed_keys.closed_writers import (
     CsvWriter,
     JsonWriter,
     ListedKey,
@@ -23,9 +23,9 @@ from holdfast.cli.closed_writers import (
     TableWriter,
     WorkbookWriter,
 )
+from holdfast.cli.closed_keys.key_history import CONCURRENT_REQUESTS, KeyHistory
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import describe_state, format_count, format_time, is_import_event
-from holdfast.cli.key_history import CONCURRENT_REQUESTS, KeyHistory
 from holdfast.cli.options import after_option, json_option
 from holdfast.cli.output import Progress, print_notice
 from holdfast.results.records import to_unix_ms

@@ -13,16 +13,10 @@ from typing import Final, NamedTuple
 import click
 
 import holdfast
-from holdfast.cli import diagnosis, doubts, exit_codes, periods, reconcilers
-from holdfast.cli.address_probe import find_http_faults
+from holdfast.cli import exit_codes
 from holdfast.cli.arguments import EXISTING_DIRECTORY, SecondsRange
-from holdfast.cli.cluster_poll import (
-    ClusterPoll,
-    find_best_informed,
-    find_connected_nodes,
-    find_member_details,
-    has_leader,
-)
+from holdfast.cli.cluster.address_probe import find_http_faults
+from holdfast.cli.cluster.proxied_poll import poll_all_members
 from holdfast.cli.connection import (
     connect,
     connect_cluster,
@@ -32,11 +26,19 @@ from holdfast.cli.connection import (
     require_existing_store,
 )
 from holdfast.cli.errors import run_coroutine_or_exit
-from holdfast.cli.finding import Finding, Severity
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
-from holdfast.cli.proxied_poll import poll_all_members
-from holdfast.cli.stalled_nodes import explain_stalls
+from holdfast.cli.records import periods
+from holdfast.health import diagnosis, doubts, reconcilers
+from holdfast.health.cluster_poll import (
+    ClusterPoll,
+    find_best_informed,
+    find_connected_nodes,
+    find_member_details,
+    has_leader,
+)
+from holdfast.health.finding import Finding, Severity
+from holdfast.health.stalled_nodes import explain_stalls
 from holdfast.once.heartbeat import ReconcilerSummary
 from holdfast.protocol.advice import advise_on_wrong_http_address
 from holdfast.runtime.clock import BootClock

@@ -6,10 +6,11 @@ import asyncio
 
 import click
 
-from holdfast.cli import exit_codes, lock_runner
+from holdfast.cli import exit_codes
 from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import owner_option
+from holdfast.cli.run import lock_runner
 
 
 @click.command(

@@ -8,8 +8,8 @@ import click
 
 import holdfast
 from holdfast.cli import formatting
+from holdfast.cli.closed_keys.key_history import KeyHistory
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
-from holdfast.cli.key_history import KeyHistory
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json, print_line
 

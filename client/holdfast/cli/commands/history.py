@@ -83,7 +83,9 @@ def show_key_history(
 async def _print_history(
     endpoints: str, key: str, since: datetime | None, until: datetime | None, as_json: bool
 ) -> None:
-    from holdfast.cluster_calls import HISTORY_PAGE_SIZE  # `--help` loads no network library
+    from holdfast.locking.cluster_calls import (
+        HISTORY_PAGE_SIZE,  # `--help` loads no network library
+    )
 
     count = 0
     async with connect(endpoints) as client:

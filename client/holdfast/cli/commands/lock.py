@@ -8,10 +8,10 @@ from typing import Literal
 import click
 
 from holdfast import wire
-from holdfast.cli import lock_runner
 from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import owner_option
+from holdfast.cli.run import lock_runner
 from holdfast.options import LockKeywords
 
 

@@ -9,11 +9,12 @@ import click
 import msgspec
 
 from holdfast import wire
-from holdfast.cli import exit_codes, lock_runner, once_runner
+from holdfast.cli import exit_codes
 from holdfast.cli.arguments import DurationType
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import owner_option
-from holdfast.keys import invalid_key_reason
+from holdfast.cli.run import lock_runner, once_runner
+from holdfast.keys.keys import invalid_key_reason
 
 _VERIFY_CHOICES: Final[dict[str, bool | Literal["always"]]] = {
     "period": True,

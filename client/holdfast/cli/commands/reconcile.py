@@ -14,14 +14,14 @@ import holdfast
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.errors import print_error_and_get_exit_code
-from holdfast.cli.once_discovery import find_functions_by_client, load_django_hooks
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_notice
-from holdfast.cli.pass_report import NoticeHandler, PassReporter, is_in_doubt
+from holdfast.cli.records.once_discovery import find_functions_by_client, load_django_hooks
+from holdfast.cli.records.pass_report import NoticeHandler, PassReporter, is_in_doubt
 from holdfast.once.reconcile import CONCURRENCY_MAX, ReconcileOptions
 
 if TYPE_CHECKING:
-    from holdfast.cli.once_discovery import FoundFunction
+    from holdfast.cli.records.once_discovery import FoundFunction
     from holdfast.results.reconciliation import ReconciledKey
 
 EVERY_SECONDS: Final = 10.0

@@ -18,7 +18,7 @@ import msgspec
 
 import holdfast
 from holdfast import wire
-from holdfast.cli import connection, exit_codes, periods, streams
+from holdfast.cli import connection, exit_codes, streams
 from holdfast.cli.arguments import INPUT_FILE, OUTPUT_FILE
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import print_error_and_get_exit_code
@@ -26,8 +26,15 @@ from holdfast.cli.formatting import format_count, format_duration, format_time
 from holdfast.cli.options import json_option, operator_option, prefix_option
 from holdfast.cli.output import Progress, fail, print_json, print_line, print_notice
 from holdfast.cli.output_file import create_whole_file
-from holdfast.cli.record_file import FORMAT, ExportReader, ExportWriter, Header, InvalidExport
-from holdfast.cli.record_transfer import (
+from holdfast.cli.records import periods
+from holdfast.cli.records.record_file import (
+    FORMAT,
+    ExportReader,
+    ExportWriter,
+    Header,
+    InvalidExport,
+)
+from holdfast.cli.records.record_transfer import (
     CLUSTER_BATCHES_IN_FLIGHT,
     RequestPool,
     import_blocks,
@@ -35,7 +42,7 @@ from holdfast.cli.record_transfer import (
 )
 from holdfast.portable import IMPORT_CONFLICTS, ImportOutcome, PortableRecord
 from holdfast.stores.address import mask_passwords
-from holdfast.table.limits import INCARNATION_BITS
+from holdfast.table.limits.limits import INCARNATION_BITS
 
 CONFLICTS_SHOWN_MAX: Final = 20
 

@@ -10,16 +10,17 @@ import click
 
 import holdfast
 from holdfast import wire
-from holdfast.cli import decisions, exit_codes
+from holdfast.cli import exit_codes
 from holdfast.cli.arguments import INPUT_FILE, SecondsRange
-from holdfast.cli.batch_resolution import awaits_booking
+from holdfast.cli.closed_keys import decisions
+from holdfast.cli.closed_keys.batch_resolution import awaits_booking
+from holdfast.cli.closed_keys.resolve_file import FileRequest, list_risks_of_reopening, resolve_file
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import format_closed_key_reason, format_result
 from holdfast.cli.options import json_option, operator_option, reason_option
 from holdfast.cli.output import fail, has_terminal, print_json, print_line, print_notice
-from holdfast.cli.resolve_file import FileRequest, list_risks_of_reopening, resolve_file
 from holdfast.table.operations import Resolve
-from holdfast.table.validation import check_operator_request
+from holdfast.table.rules.validation import check_operator_request
 
 
 class TokenType(click.IntRange):

@@ -47,6 +47,6 @@ def sql_schema(schema: str, roles: tuple[str, ...], ledger: bool) -> None:
     with explain_missing_extras("postgres"):
         importlib.import_module("sqlalchemy")
     # The client does not import the ledger.
-    package = "holdfast_ledger" if ledger else "holdfast.stores.sql"
+    package = "holdfast_ledger" if ledger else "holdfast.stores.sql.schema"
     migration = importlib.import_module(f"{package}.migration")
     click.echo(migration.build_creation_script(schema, roles), nl=False)

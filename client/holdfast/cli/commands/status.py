@@ -8,14 +8,15 @@ from typing import Any
 import click
 
 import holdfast
-from holdfast.cli import denials, doubts, exit_codes
+from holdfast.cli import exit_codes
 from holdfast.cli.arguments import SecondsRange
-from holdfast.cli.availability import EMPTY_NODES_ADVICE
-from holdfast.cli.cluster_poll import collect_reports
 from holdfast.cli.connection import ENDPOINTS_DEFAULT, call_client_or_exit, endpoints_option
 from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.options import json_option
 from holdfast.cli.output import create_console, create_table, print_json, print_line, print_notice
+from holdfast.health import denials, doubts
+from holdfast.health.availability import EMPTY_NODES_ADVICE
+from holdfast.health.cluster_poll import collect_reports
 from holdfast.stores.address import parse_store_address
 
 
@@ -41,7 +42,9 @@ def status(watch: bool, seconds: float, rounds: int | None, endpoints: str, as_j
       69  no node responded or there is no leader, so no lock can be granted
     """
     if watch:
-        from holdfast.cli.status_watch import watch_status  # imports rich, which slows --help
+        from holdfast.cli.cluster.status_watch import (
+            watch_status,  # imports rich, which slows --help
+        )
 
         watching = watch_status(endpoints, seconds=seconds, rounds=rounds, as_json=as_json)
         raise click.exceptions.Exit(run_coroutine_or_exit(watching))

@@ -7,7 +7,7 @@ import asyncio
 import click
 
 from holdfast.cli import exit_codes
-from holdfast.cli.admin_api import AdminRequest, send_or_exit
+from holdfast.cli.cluster.admin_api import AdminRequest, send_or_exit
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json

@@ -11,8 +11,8 @@ from urllib.parse import quote
 
 import click
 
-from holdfast.cli import denials, exit_codes
-from holdfast.cli.admin_api import (
+from holdfast.cli import exit_codes
+from holdfast.cli.cluster.admin_api import (
     classify_probe_failure,
     error_from_failure,
     open_http_session,
@@ -23,6 +23,7 @@ from holdfast.cli.errors import run_coroutine_or_exit
 from holdfast.cli.output import fail, print_line
 from holdfast.connection.failures import unreachable_error
 from holdfast.connection.transport import NotSent
+from holdfast.health import denials
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -8,7 +8,6 @@ import click
 
 import holdfast
 from holdfast import wire
-from holdfast.cli import periods
 from holdfast.cli.arguments import DefaultCommandGroup, DurationType
 from holdfast.cli.connection import (
     announce_new_store,
@@ -18,6 +17,7 @@ from holdfast.cli.connection import (
 )
 from holdfast.cli.options import json_option, operator_option, prefix_option, reason_option
 from holdfast.cli.output import print_json, print_line, print_notice
+from holdfast.cli.records import periods
 from holdfast.wire import CLUSTER_REPLACED_DETAIL
 
 _DURATION = DurationType(1, int(wire.VERIFICATION_MS_MAX / wire.MS_PER_SECOND))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from holdfast.errors import NoLongerKept
-from holdfast.protocol.watching import events_dropped_problem, filter_events_by_prefix
+from holdfast.protocol.history.watching import events_dropped_problem, filter_events_by_prefix
 from holdfast.results.records import parse_event_record
 from holdfast.table import NoLongerKept as Dropped
 

@@ -32,8 +32,8 @@ from holdfast.table import (
     ReleaseWithOutcome,
     Withdraw,
 )
-from holdfast.table.levels import HIGHEST_LEVEL
-from holdfast.table.limits import with_former_defaults
+from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.limits.limits import with_former_defaults
 from holdfast.table.outcomes import Imported
 from holdfast.wire import INTEGER_MAX, MS_PER_SECOND
 

@@ -24,19 +24,23 @@ from holdfast.protocol.calls import (
     check_field_types,
     problem_for_outcome,
 )
-from holdfast.protocol.export import export_event_log
-from holdfast.protocol.history_details import ClosedKeysSearch, ExplanationSearch, HoldEndCache
-from holdfast.protocol.history_search import HistorySearch
-from holdfast.protocol.history_views import (
+from holdfast.protocol.history.export import export_event_log
+from holdfast.protocol.history.history_details import (
+    ClosedKeysSearch,
+    ExplanationSearch,
+    HoldEndCache,
+)
+from holdfast.protocol.history.history_search import HistorySearch
+from holdfast.protocol.history.history_views import (
     HistoryPage,
     build_event_view,
     build_history_page,
     explanation_view,
 )
+from holdfast.protocol.history.watching import validate_start_revision
 from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.requests import ListPeriodsBody, StatusBody
-from holdfast.protocol.watching import validate_start_revision
 from holdfast.stores.base import WAITERS_SHOWN_MAX, session_ref
 from holdfast.stores.memory.feed import ExportStream, MemoryFeed
 from holdfast.stores.memory.node import NODE_NAME, ExpiryTimer, MemoryNode, QueuedAcquire
@@ -47,11 +51,11 @@ from holdfast.stores.transport import (
     single_node_status,
     success_response,
 )
-from holdfast.table.transfer_rules import WITH_RECORD, read_portable_record
+from holdfast.table.once.transfer_rules import WITH_RECORD, read_portable_record
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
-    from holdfast.protocol.history_search import IncrementalSearch
+    from holdfast.protocol.history.history_search import IncrementalSearch
     from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
     from holdfast.table import Machine

@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from sqlalchemy import and_, case, delete, func, or_, select, tuple_, update
 
 from holdfast.stores.base import ENDED_SESSION_SECONDS
-from holdfast.stores.sql import attempts, generations, key_rows, record_rows
-from holdfast.stores.sql.migration import can_use_records_table
-from holdfast.stores.sql.reads import read_clock_ms
-from holdfast.stores.sql.schema import locks, queue, records, requests, sessions
-from holdfast.stores.sql.statements import session_is_alive
+from holdfast.stores.sql.calls import attempts
+from holdfast.stores.sql.calls.reads import read_clock_ms
+from holdfast.stores.sql.rows import generations, key_rows, record_rows
+from holdfast.stores.sql.rows.statements import session_is_alive
+from holdfast.stores.sql.schema.migration import can_use_records_table
+from holdfast.stores.sql.schema.schema import locks, queue, records, requests, sessions
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:

@@ -20,19 +20,11 @@ from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
 from holdfast.stores import base
 from holdfast.stores.base import DoneResult, Refusal, Resolution, StoreAcquireRequest
 from holdfast.stores.granted_holds import GrantedHolds, RunningAttempts
-from holdfast.stores.sql import (
-    endings,
-    obsolete_rows,
-    periods,
-    reads,
-    records,
-    session_calls,
-    sweeping,
-    transactions,
-    transfer,
-)
-from holdfast.stores.sql.database import Database, DiskFull
-from holdfast.stores.sql.direct_calls import DirectCalls
+from holdfast.stores.sql import obsolete_rows, sweeping
+from holdfast.stores.sql.calls import endings, reads, session_calls, transactions, transfer
+from holdfast.stores.sql.connections.database import Database, DiskFull
+from holdfast.stores.sql.connections.direct_calls import DirectCalls
+from holdfast.stores.sql.rows import periods, records
 from holdfast.stores.threads import StoreThreadPool
 from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
 from holdfast.wire import Code

@@ -127,7 +127,7 @@ install_program() {
     fail "the program was not installed; it needs $needs, and Python 3.11 or later with venv (PYTHON=... chooses one)"
 }
 
-is_program_current() { "$python" -I -c 'import holdfast_coordinator.bundles.machine_restore' 2> /dev/null; }
+is_program_current() { "$python" -I -c 'import holdfast_coordinator.cli.machine_restore' 2> /dev/null; }
 
 restore_node() {
   is_program_current || fail "--restore needs Holdfast 0.3.0 or later in $python; see docs/operations/upgrading.md (with --root, PYTHON=... chooses one)"
@@ -135,7 +135,7 @@ restore_node() {
   [ "$(decide cluster.yml)" != keep ] || config=$etc/cluster.yml
   set -- "$node" "$root" "$config" "$incarnation"
   [ "$restore" = --without-backup ] || set -- "$@" "$restore"
-  incarnation=$("$python" -I -m holdfast_coordinator.bundles.machine_restore -- "$@") ||
+  incarnation=$("$python" -I -m holdfast_coordinator.cli.machine_restore -- "$@") ||
     fail "$node was not restored; its data and configuration are unchanged"
 }
 

@@ -18,8 +18,9 @@ from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
-from holdfast.cli import admin_api, exit_codes, streams
+from holdfast.cli import exit_codes, streams
 from holdfast.cli.arguments import EXISTING_DIRECTORY, INPUT_FILE, DefaultCommandGroup, PathArgument
+from holdfast.cli.cluster import admin_api
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
@@ -181,7 +182,7 @@ def _back_up_cluster(endpoints: str, file: Path) -> dict[str, Any]:
 
 def _keep_unless_superseded(file: Path, found: dict[str, Any]) -> None:
     """Rename the file that a new backup is about to replace, unless it is empty or an earlier backup of the same cluster."""
-    from holdfast_coordinator import backups
+    from holdfast_coordinator.offline import backups
 
     if streams.is_stream(file) or not file.is_file() or not file.stat().st_size:
         return
@@ -228,7 +229,7 @@ def _back_up_into_folder(
 def _back_up_directory(
     source: Path, file: Path, config_path: Path | None, *, as_json: bool
 ) -> None:
-    from holdfast_coordinator import backups, offline_backup
+    from holdfast_coordinator.offline import backups, offline_backup
 
     limits = None if config_path is None else load_config(config_path).initial_limits
     beside = Path(tempfile.gettempdir(), "backup") if streams.is_stream(file) else file
@@ -264,7 +265,7 @@ def _stage_backup(file: Path) -> Iterator[tuple[IO[bytes], Path]]:
 
 @exit_on_import_or_config_error()
 def _inspect_backup(file: Path, content: Path) -> dict[str, Any]:
-    from holdfast_coordinator import backups
+    from holdfast_coordinator.offline import backups
 
     try:
         return backups.inspect_backup(content, ByteProgress("verifying"))
@@ -288,7 +289,7 @@ async def _confirm_backup(endpoints: str) -> None:
 async def _download_backup(endpoints: str, out: IO[bytes], staged: Path) -> dict[str, Any]:
     """Write the first node's backup that passes verification to `out` and return its summary, or print the error and exit."""
     with exit_on_import_or_config_error():
-        from holdfast_coordinator import backups
+        from holdfast_coordinator.offline import backups
 
     damaged: set[str] = set()
     noticed: set[tuple[str, str]] = set()

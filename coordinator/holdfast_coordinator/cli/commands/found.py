@@ -8,7 +8,7 @@ from typing import Final
 
 import click
 
-from holdfast.cli.admin_api import parse_node_urls
+from holdfast.cli.cluster.admin_api import parse_node_urls
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import json_option, wait_option
 from holdfast.cli.output import print_json

@@ -31,7 +31,7 @@ def verify(directory: Path, as_json: bool) -> None:
       0  the journal is usable
       1  a node would not start (standard error gives the file, the offset and the remedy)
     """
-    from holdfast_coordinator import journal_tool
+    from holdfast_coordinator.offline import journal_tool
 
     with exit_on_exception(journal_tool.CorruptJournalError):
         found = journal_tool.verify_journal(directory)
@@ -55,7 +55,7 @@ def dump(directory: Path, first: int | None, last: int | None, as_json: bool) ->
       0  the entries were printed
       1  the journal is corrupt (see standard error)
     """
-    from holdfast_coordinator import journal_tool
+    from holdfast_coordinator.offline import journal_tool
 
     with exit_on_exception(journal_tool.CorruptJournalError):
         for entry in journal_tool.iter_log_entries(directory, first, last):

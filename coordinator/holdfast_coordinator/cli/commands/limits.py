@@ -15,7 +15,8 @@ from typing import Any, Final, NoReturn
 import click
 from click.core import ParameterSource
 
-from holdfast.cli import admin_api, exit_codes
+from holdfast.cli import exit_codes
+from holdfast.cli.cluster import admin_api
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import CommandFunction, json_option
 from holdfast.cli.output import fail, print_json, print_line, print_notice

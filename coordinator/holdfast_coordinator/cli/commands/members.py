@@ -13,7 +13,8 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from holdfast.cli import admin_api, exit_codes
+from holdfast.cli import exit_codes
+from holdfast.cli.cluster import admin_api
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS, endpoints_option
 from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option, wait_option

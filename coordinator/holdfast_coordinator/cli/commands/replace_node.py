@@ -8,8 +8,8 @@ from pathlib import Path
 import click
 
 from holdfast.cli import exit_codes
-from holdfast.cli.admin_api import AdminRequest, send_or_exit
 from holdfast.cli.arguments import EXISTING_FILE
+from holdfast.cli.cluster.admin_api import AdminRequest, send_or_exit
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option, wait_option

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from holdfast_coordinator.config import ClusterConfig
-    from holdfast_coordinator.offline_backup import ReplayedDirectory
+    from holdfast_coordinator.offline.offline_backup import ReplayedDirectory
 
 
 PERIOD_NOTICE: Final = (
@@ -102,7 +102,7 @@ def restore(
       1  not restored: a directory is not empty or in use, a node is running, FILE is corrupt, or the incarnation is too low
       2  invalid configuration
     """
-    from holdfast_coordinator import backups
+    from holdfast_coordinator.offline import backups
 
     if (file is None) != without_backup:
         raise click.UsageError("pass either a backup FILE or --without-backup")
@@ -166,7 +166,7 @@ def restore(
 @contextmanager
 def open_backup(file: Path | None) -> Iterator[Path | None]:
     """Yield `file`, or a temporary copy if it is a stream. Errors name `file` in both cases."""
-    from holdfast_coordinator.backups import BackupError
+    from holdfast_coordinator.offline.backups import BackupError
 
     with nullcontext() if file is None else streams.spool_input(file) as content:
         try:
@@ -179,7 +179,7 @@ def _replay_directory(
     source: Path, config: ClusterConfig, nodes: tuple[str, ...], data_dir: Path | None
 ) -> AbstractContextManager[ReplayedDirectory]:
     """Replay a stopped node's data directory beside the first directory to be restored."""
-    from holdfast_coordinator import backups, offline_backup
+    from holdfast_coordinator.offline import backups, offline_backup
 
     targets = list(backups.resolve_data_dirs(config, nodes, data_dir).values())
     for target in targets:

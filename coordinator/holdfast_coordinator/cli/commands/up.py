@@ -55,8 +55,8 @@ def up(config_path: Path | None, no_restart: bool, show_logs: bool, as_json: boo
       1  a port is in use, or all nodes died (with --no-restart)
       2  invalid configuration, or a node failed to start
     """
-    from holdfast_coordinator import bootstrap_check
     from holdfast_coordinator.cli import placeholder_check
+    from holdfast_coordinator.offline import bootstrap_check
 
     path = _find_or_create_config(config_path)
     loaded = config_loading.load_config(path)

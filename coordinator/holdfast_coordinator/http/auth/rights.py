@@ -18,7 +18,11 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from holdfast.protocol.problems import Problem
-from holdfast.table.redis_keys import DATABASE_PREFIX, has_database_prefix, strip_database_prefix
+from holdfast.table.redis.redis_keys import (
+    DATABASE_PREFIX,
+    has_database_prefix,
+    strip_database_prefix,
+)
 from holdfast.wire import Code
 from holdfast_coordinator.access import PREFIXES_MAX, Identity, Right
 

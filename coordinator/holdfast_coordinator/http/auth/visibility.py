@@ -15,7 +15,7 @@ from holdfast_coordinator.access import Right
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from holdfast.protocol.history_views import ExplanationView
+    from holdfast.protocol.history.history_views import ExplanationView
     from holdfast.protocol.views import DeadlockEdgeView, LockState, QueuedView
     from holdfast_coordinator.access import Identity
 

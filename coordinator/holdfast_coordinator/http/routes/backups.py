@@ -14,10 +14,10 @@ from aiohttp import web
 
 from holdfast.protocol import queries
 from holdfast.protocol.problems import Problem
-from holdfast.table.levels import CLUSTER_ID_LEVEL
+from holdfast.table.formats.levels import CLUSTER_ID_LEVEL
+from holdfast.table.once.succession import is_replacing_another
 from holdfast.table.operations import CloseSession, OpenSession
 from holdfast.table.outcomes import SessionOpened
-from holdfast.table.succession import is_replacing_another
 from holdfast.wire import CLUSTER_REPLACED_DETAIL, Code
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.routes.handler_context import (

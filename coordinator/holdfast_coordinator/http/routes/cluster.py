@@ -28,7 +28,7 @@ from holdfast_coordinator.http.routes.report_views import (
     build_node_report_view,
 )
 from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
-from holdfast_coordinator.node.readiness import why_not_ready
+from holdfast_coordinator.node.diagnostics.readiness import why_not_ready
 
 if TYPE_CHECKING:
     from holdfast.table import Machine

@@ -19,8 +19,8 @@ import msgspec
 from aiohttp import web
 
 from holdfast.protocol import fields, queries
-from holdfast.protocol.history_views import StreamEndEvent, StreamStartEvent
-from holdfast.protocol.watching import filter_events_by_prefix, validate_start_revision
+from holdfast.protocol.history.history_views import StreamEndEvent, StreamStartEvent
+from holdfast.protocol.history.watching import filter_events_by_prefix, validate_start_revision
 from holdfast.table.event_log import NoLongerKept
 from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import ReadableKeys, select_readable_keys

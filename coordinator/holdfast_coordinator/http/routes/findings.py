@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.cli.cluster_poll import ClusterPoll
-from holdfast.cli.diagnosis import diagnose
-from holdfast.cli.finding import Finding
+from holdfast.health.cluster_poll import ClusterPoll
+from holdfast.health.diagnosis import diagnose
+from holdfast.health.finding import Finding
 from holdfast.results.reports import parse_node_report
 
 if TYPE_CHECKING:

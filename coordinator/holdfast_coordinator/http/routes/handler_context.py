@@ -22,10 +22,10 @@ from holdfast.protocol.calls import problem_for_outcome
 from holdfast.protocol.problems import Problem, bad_request, problem_from_refusal
 from holdfast.protocol.views import ConfigReloadedView
 from holdfast.table import Limits
-from holdfast.table.levels import STORED_RECORDS_LEVEL
+from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
 from holdfast.table.operations import Acquire
 from holdfast.table.outcomes import Granted, Outcome
-from holdfast.table.validation import relax_for_retry
+from holdfast.table.rules.validation import relax_for_retry
 from holdfast.wire import Code
 from holdfast_coordinator.config import HistorySettings
 from holdfast_coordinator.http.auth import ownership
@@ -36,9 +36,9 @@ from holdfast_coordinator.http.server.backup_monitor import BackupMonitor
 from holdfast_coordinator.http.server.doubt_monitor import DoubtMonitor
 from holdfast_coordinator.http.server.reconciler_monitor import ReconcilerMonitor
 from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler
+from holdfast_coordinator.node.diagnostics.usage import label_quotas
 from holdfast_coordinator.node.submissions import FutureSubmission
 from holdfast_coordinator.node.types import NodePort, Unknown
-from holdfast_coordinator.node.usage import label_quotas
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping

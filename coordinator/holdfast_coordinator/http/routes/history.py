@@ -9,10 +9,11 @@ from aiohttp import web
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from holdfast.protocol import bodies, history_views, operations, queries
-from holdfast.protocol.export import export_event_log
-from holdfast.protocol.history_details import ExplanationSearch
-from holdfast.protocol.history_search import HistorySearch
+from holdfast.protocol import bodies, operations, queries
+from holdfast.protocol.history import history_views
+from holdfast.protocol.history.export import export_event_log
+from holdfast.protocol.history.history_details import ExplanationSearch
+from holdfast.protocol.history.history_search import HistorySearch
 from holdfast.protocol.problems import Problem
 from holdfast.table.event_log import ArchiveDamaged, NoLongerKept
 from holdfast.wire import HEADER_EXPORT_FORMAT, Code
@@ -32,7 +33,7 @@ from holdfast_coordinator.http.server.chunked_response import ChunkedResponse, S
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from holdfast.protocol.history_search import IncrementalSearch
+    from holdfast.protocol.history.history_search import IncrementalSearch
     from holdfast.table import EventLog, Machine
 
 MEDIA_JSON_LINES: Final = "application/jsonl"

@@ -9,7 +9,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
-from holdfast.protocol.history_views import LateWriteView
+from holdfast.protocol.history.history_views import LateWriteView
 
 if TYPE_CHECKING:
     from collections.abc import Callable

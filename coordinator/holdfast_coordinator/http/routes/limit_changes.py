@@ -11,14 +11,14 @@ import msgspec
 from holdfast import wire
 from holdfast.protocol.bodies import Decoder
 from holdfast.protocol.problems import bad_request
-from holdfast.table.limits import LIMIT_NAMES
+from holdfast.table.limits.limits import LIMIT_NAMES
 from holdfast_coordinator.config import ConfigError, HttpLimits
 from holdfast_coordinator.config.bounds import validate_limits
 from holdfast_coordinator.config.file import QuotaSection
 from holdfast_coordinator.config.quotas import validate_quotas
 from holdfast_coordinator.config.types import did_you_mean
 from holdfast_coordinator.config.values import suggest_integer_spelling
-from holdfast_coordinator.node.usage import QUOTA_KINDS, QUOTA_LIMIT_PREFIX
+from holdfast_coordinator.node.diagnostics.usage import QUOTA_KINDS, QUOTA_LIMIT_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -13,9 +13,9 @@ from aiohttp import web
 
 from holdfast.protocol import queries
 from holdfast.protocol.problems import Problem, bad_request
-from holdfast.table.levels import STORED_RECORDS_LEVEL
-from holdfast.table.limit_rules import build_set_limits
-from holdfast.table.limits import LIMIT_NAMES
+from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
+from holdfast.table.limits.limit_rules import build_set_limits
+from holdfast.table.limits.limits import LIMIT_NAMES
 from holdfast.table.outcomes import Applied
 from holdfast.wire import Code
 from holdfast_coordinator.http.auth.authentication import get_audit_fields, get_identity
@@ -32,7 +32,7 @@ from holdfast_coordinator.http.routes.limit_changes import (
     decode_change_limits,
     describe_quotas,
 )
-from holdfast_coordinator.node import usage
+from holdfast_coordinator.node.diagnostics import usage
 
 if TYPE_CHECKING:
     from holdfast.table import Limits, Machine

@@ -13,11 +13,11 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from holdfast.protocol import bodies, operations, queries, views
-from holdfast.protocol.history_details import ClosedKeysSearch, HoldEndCache
+from holdfast.protocol.history.history_details import ClosedKeysSearch, HoldEndCache
 from holdfast.protocol.problems import Problem
 from holdfast.table.operations import ForceRelease, ForceReleaseWithin, ResolveDone
 from holdfast.table.outcomes import ForceReleased, Granted, Resolved
-from holdfast.table.scanning import IN_USE, KeyFilter, KeyPageScan, closed_key_filter
+from holdfast.table.queries.scanning import IN_USE, KeyFilter, KeyPageScan, closed_key_filter
 from holdfast.table.table import visible_holds_on
 from holdfast.wire import Code
 from holdfast_coordinator.access import Right

@@ -14,7 +14,7 @@ import msgspec
 from aiohttp import web
 
 from holdfast.protocol import bodies, operations, queries
-from holdfast.table.top import (
+from holdfast.table.queries.top import (
     TopKeysSearch,
     TopSessionsSearch,
     resolve_session_owner,

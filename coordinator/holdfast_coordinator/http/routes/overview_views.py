@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from holdfast.protocol.history_views import LateWriteView
+from holdfast.protocol.history.history_views import LateWriteView
 from holdfast.protocol.views import flag_redis_holder
+from holdfast.table.queries.top import find_queued_request_of_holder, resolve_session_owner
 from holdfast.table.table import read_visible_lease, remaining_lease_ms, visible_holds_on
-from holdfast.table.top import find_queued_request_of_holder, resolve_session_owner
 from holdfast_coordinator.http.auth.visibility import filter_readable_keys
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from holdfast.table.queries.top import HolderWaitLink
     from holdfast.table.records import Hold, Session, Waiter
     from holdfast.table.state import State
-    from holdfast.table.top import HolderWaitLink
     from holdfast_coordinator.access import Identity
 
 ITEMS_PER_SESSION_MAX: Final = 5

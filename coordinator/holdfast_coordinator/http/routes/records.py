@@ -13,10 +13,10 @@ from holdfast import wire
 from holdfast.protocol import bodies, transfer
 from holdfast.protocol.problems import bad_request
 from holdfast.table import encode_operation
+from holdfast.table.once.transfer_rules import WITH_RECORD, read_portable_record
 from holdfast.table.outcomes import Imported, VerificationChanged
-from holdfast.table.redis_keys import DATABASE_PREFIX
-from holdfast.table.scanning import KeyPageScan
-from holdfast.table.transfer_rules import WITH_RECORD, read_portable_record
+from holdfast.table.queries.scanning import KeyPageScan
+from holdfast.table.redis.redis_keys import DATABASE_PREFIX
 from holdfast_coordinator.access import Identity, Right
 from holdfast_coordinator.http.auth.audit import qualify_operator_name
 from holdfast_coordinator.http.auth.authentication import get_audit_fields, get_identity
@@ -32,7 +32,7 @@ from holdfast_coordinator.http.routes.handler_context import (
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
-    from holdfast.table.verification import Periods
+    from holdfast.table.once.verification import Periods
 
 IMPORT_BYTES_MAX: Final = 2 * wire.BODY_BYTES_MAX
 """The largest encoded import. It must fit a log entry, however high `body_bytes_max` is set."""

@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.access import IdentityRegistry
     from holdfast_coordinator.node.founding import Founder
     from holdfast_coordinator.node.types import NodePort
-    from holdfast_coordinator.server_certificates import ReloadingServerTlsContext
+    from holdfast_coordinator.process.server_certificates import ReloadingServerTlsContext
 
 SESSION_ID_BYTES: Final = 16
 """Random bytes in a session id: 128 bits rule out guessing and collisions."""

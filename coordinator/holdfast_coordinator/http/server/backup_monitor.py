@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from holdfast.table import doubt_summary
+from holdfast.table.once import doubt_summary
 from holdfast.table.operations import CloseSession, OpenSession, RenewSession
 from holdfast.table.outcomes import Outcome, SessionOpened
 from holdfast.wire import MS_PER_SECOND

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast_coordinator.http.server.fast_path import FastPathRequest, HttpFastPath
-    from holdfast_coordinator.server_certificates import ReloadingServerTlsContext
+    from holdfast_coordinator.process.server_certificates import ReloadingServerTlsContext
 
 log = structlog.get_logger("holdfast.http")
 

@@ -10,8 +10,8 @@ import asyncio
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 
-from holdfast.table import doubt_summary
-from holdfast.table.doubt_summary import DoubtScan, DoubtSummary
+from holdfast.table.once import doubt_summary
+from holdfast.table.once.doubt_summary import DoubtScan, DoubtSummary
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -20,11 +20,11 @@ from prometheus_client.registry import Collector
 from holdfast import wire
 from holdfast._version import __version__
 from holdfast.once.heartbeat import ReconcilerSummary
-from holdfast.table.doubt_summary import DoubtSummary
+from holdfast.table.once.doubt_summary import DoubtSummary
 from holdfast_coordinator.http.server.backup_monitor import BackupSummary
 from holdfast_coordinator.http.server.histogram import DurationHistogram
-from holdfast_coordinator.node import usage
-from holdfast_coordinator.node.report import LimitUsage
+from holdfast_coordinator.node.diagnostics import usage
+from holdfast_coordinator.node.diagnostics.report import LimitUsage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric
 
     from holdfast.table import Machine
-    from holdfast_coordinator.node.report import NodeReport, ProcessHealth
+    from holdfast_coordinator.node.diagnostics.report import NodeReport, ProcessHealth
     from holdfast_coordinator.node.types import ClusterStatus, NodePort
 
 # A grant takes about a millisecond on one machine, a few across a region; a wait lasts up to 30 s.

@@ -11,7 +11,7 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from holdfast.protocol.problems import Problem
-from holdfast.table.prefixes import covers_key
+from holdfast.table.limits.prefixes import covers_key
 from holdfast.wire import Code
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from holdfast.once.heartbeat import (
     compile_templates,
     select_heartbeats,
 )
-from holdfast.table import doubt_summary
+from holdfast.table.once import doubt_summary
 from holdfast_coordinator.http.server.doubt_monitor import SummaryMonitor
 
 if TYPE_CHECKING:

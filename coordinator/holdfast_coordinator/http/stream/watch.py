@@ -13,10 +13,10 @@ import contextlib
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.protocol import fields, stream_wire
-from holdfast.protocol.history_views import build_event_view
+from holdfast.protocol.history.history_views import build_event_view
+from holdfast.protocol.history.watching import events_dropped_problem
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.stream_entries import EventsEntry, WatchStartedEntry
-from holdfast.protocol.watching import events_dropped_problem
 from holdfast.table.event_log import NoLongerKept
 from holdfast_coordinator.http.routes.events import resolve_start_revision
 

@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn
 
 from lupa import lua51
 
-from holdfast.table.redis_rules import hash_script
+from holdfast.table.redis.redis_rules import hash_script
 from holdfast_coordinator.redis.errors import CommandError, RequestRefused
 from holdfast_coordinator.redis.protocol import ErrorReply, Reply, StatusReply
 

@@ -12,7 +12,7 @@ import asyncio
 import functools
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.live import journal_files, store_files
+from holdfast_jepsen.live.disks import journal_files, store_files
 from holdfast_jepsen.live.done_records import DoneRecords
 from holdfast_jepsen.live.nemesis.outages import OutageNemesis
 from holdfast_jepsen.live.verdict import DamageReport

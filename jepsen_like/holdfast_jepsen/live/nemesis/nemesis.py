@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING
 
 from holdfast_coordinator.local_cluster import LocalClusterError
 from holdfast_jepsen.live.clock import draw_rate
+from holdfast_jepsen.live.disks.power import count_unsynced_writes
 from holdfast_jepsen.live.nemesis.clients import ClientNemesis, is_stopped
-from holdfast_jepsen.live.network import CLIENTS, Link
-from holdfast_jepsen.live.power import count_unsynced_writes
+from holdfast_jepsen.live.net.network import CLIENTS, Link
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.units import SECOND
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from holdfast_jepsen.live.client_pool import ClientPool
     from holdfast_jepsen.live.cluster import LiveCluster
-    from holdfast_jepsen.live.small_disk import SmallDisk
+    from holdfast_jepsen.live.disks.small_disk import SmallDisk
     from holdfast_jepsen.nemesis.schedule import Fault
 
 SHUTDOWN_TIMEOUT_SECONDS = 30.0

@@ -13,11 +13,11 @@ import functools
 from typing import TYPE_CHECKING, Final
 
 import holdfast
-from holdfast_jepsen.live import slow_disk
+from holdfast_jepsen.live.disks import slow_disk
 from holdfast_jepsen.live.lock_holders import run_holders
 from holdfast_jepsen.live.nemesis.nemesis import ClusterNemesis, links_between
-from holdfast_jepsen.live.network import CLIENTS
-from holdfast_jepsen.live.round_robin_proxy import round_robin_proxy
+from holdfast_jepsen.live.net.network import CLIENTS
+from holdfast_jepsen.live.net.round_robin_proxy import round_robin_proxy
 from holdfast_jepsen.nemesis.live_schedule import DISK_OUTAGES
 from holdfast_jepsen.units import SECOND
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 from zlib import crc32
 
-from holdfast.table.redis_keys import BUCKETS
+from holdfast.table.redis.redis_keys import BUCKETS
 from holdfast_jepsen.model.reference import doubts
 from holdfast_jepsen.model.reference.transfer import TOKENS_PER_INCARNATION
 

@@ -16,7 +16,7 @@ from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 
 if TYPE_CHECKING:
     from holdfast.connection.open_attempts import OpenAttempts
-    from holdfast.connection.stream_frames import Entry
+    from holdfast.connection.stream.stream_frames import Entry
     from holdfast.connection.transport import Response
 
 _decode_acquire = driver._decode_acquire

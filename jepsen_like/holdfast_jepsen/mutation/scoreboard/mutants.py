@@ -16,10 +16,11 @@ import msgspec
 from holdfast.connection.failures import RetryState
 from holdfast.errors import Unreachable
 from holdfast.sessions.lease_keeper import LeaseKeeper
-from holdfast.table import holder_rules, origins, rules, table
+from holdfast.table import origins, table
 from holdfast.table.event_log import EventLog
 from holdfast.table.machine import Machine
 from holdfast.table.records import Closure, SharedHoldGroup
+from holdfast.table.rules import holder_rules, rules
 from holdfast_coordinator.node.peer_levels import FormatLevelTracker
 from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.core.election import Election

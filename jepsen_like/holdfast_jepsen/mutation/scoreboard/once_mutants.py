@@ -10,15 +10,17 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from holdfast.flows import Call
-from holdfast.grant import Grant
+from holdfast.locking.flows import Call
+from holdfast.locking.grant import Grant
 from holdfast.once import NOT_DONE, OnceFunction
 from holdfast.once.flow import OnceCall
 from holdfast.once.reconcile import KeyLookup, ReconcilePass
 from holdfast.once.serialization.digest import ArgumentHasher
 from holdfast.once.transactions import TransactionOption
 from holdfast.sessions.session import Session
-from holdfast.table import doubts, incarnations, repeats, verification
+from holdfast.table import incarnations
+from holdfast.table.once import doubts, verification
+from holdfast.table.rules import repeats
 from holdfast_jepsen.workload.once import ONCE, WITH_OPERATOR
 
 

@@ -10,19 +10,20 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from holdfast.flows import Complete, Mark
+from holdfast.locking.flows import Complete, Mark
 from holdfast.payments import flow as payment_flow
 from holdfast.payments.flow import PaymentCall
 from holdfast.payments.outcomes import Paid
 from holdfast.payments.progress import Progress
-from holdfast.table import attempts, table
+from holdfast.table import table
+from holdfast.table.once import attempts
 from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 from holdfast_jepsen.workload.once.handlers import HandlerError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.flows import Flow
+    from holdfast.locking.flows import Flow
     from holdfast.payments.progress import Decision
 
 _DAY_MS: Final = 86_400_000

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from holdfast.table import done_records, limit_rules, quotas, snapshot
+from holdfast.table.formats import snapshot
+from holdfast.table.formats.record_store import DONE
+from holdfast.table.formats.stored_records import StoredRecords
 from holdfast.table.history import HoldAndSessionEndHistory
-from holdfast.table.record_store import DONE
+from holdfast.table.limits import limit_rules, quotas
+from holdfast.table.once import done_records
 from holdfast.table.state import State
-from holdfast.table.stored_records import StoredRecords
 from holdfast_coordinator.raft.snapshot.attachments import AttachmentWriter
 from holdfast_coordinator.raft.storage.run_history import RunHistory
-from holdfast_coordinator.store.history_writer import HistoryWriter
+from holdfast_coordinator.record_store.history_writer import HistoryWriter
 from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 from holdfast_jepsen.nemesis.schedule import LIMIT_CHANGE
 

@@ -10,16 +10,10 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from holdfast import wire
-from holdfast.table import (
-    attempts,
-    doubts,
-    holder_rules,
-    redis_rules,
-    rules,
-    snapshot,
-    transfer,
-    transfer_rules,
-)
+from holdfast.table.formats import snapshot
+from holdfast.table.once import attempts, doubts, transfer, transfer_rules
+from holdfast.table.redis import redis_rules
+from holdfast.table.rules import holder_rules, rules
 from holdfast_coordinator.redis.view import KeyspaceView
 from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from holdfast.errors import NotAcquired
-from holdfast.lock import Lock
-from holdfast.stores.sql import losses
+from holdfast.locking.lock import Lock
+from holdfast.stores.sql.losses import losses
 from holdfast_coordinator.node.forwarding import OperationForwarder
 from holdfast_coordinator.raft.core import message_filter, messages
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library

@@ -16,7 +16,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.operations import Acquire
 from holdfast.table.outcomes import Refused, Withdrawn
 from holdfast_coordinator.node.types import Unknown, removed_node_refusal

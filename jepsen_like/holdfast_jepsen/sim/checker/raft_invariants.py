@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast.table import EventRecord
 from holdfast.table.outcomes import Granted, Queued
-from holdfast.table.redis_keys import SESSION_PREFIX
+from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast_coordinator.raft.core import message_filter as shield
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_ADMIT,

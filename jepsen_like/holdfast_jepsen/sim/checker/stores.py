@@ -13,8 +13,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast import verifying
-from holdfast.protocol.export import export_event_log
-from holdfast.protocol.history_search import HistorySearch
+from holdfast.protocol.history.export import export_event_log
+from holdfast.protocol.history.history_search import HistorySearch
 from holdfast.table.event_log import EventQuery
 from holdfast_coordinator.raft.snapshot import snapshots
 from holdfast_jepsen.sim import restore

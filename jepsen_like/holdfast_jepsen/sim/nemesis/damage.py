@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast_coordinator.raft.core.messages import ENTRY_MEMBERS
 from holdfast_coordinator.raft.errors import SnapshotFileError
 from holdfast_coordinator.raft.snapshot import snapshots
-from holdfast_coordinator.store.database import StoreDamaged
+from holdfast_coordinator.record_store.database import StoreDamaged
 from holdfast_jepsen.doubles.memory_paths import MemoryPath
 from holdfast_jepsen.sim.node.server import DATA_DIR
 from holdfast_jepsen.units import MILLISECOND

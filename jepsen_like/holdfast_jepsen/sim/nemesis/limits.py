@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.table.limit_rules import build_set_limits
+from holdfast.table.limits.limit_rules import build_set_limits
 from holdfast.table.outcomes import Applied
 from holdfast_jepsen.nemesis.schedule import LIMIT_CHANGE, Fault
 from holdfast_jepsen.sim import sizes

@@ -23,7 +23,7 @@ from holdfast_coordinator.raft.snapshot.compactor import build_snapshot
 from holdfast_coordinator.raft.snapshot.scrub import Scrubber
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo, SnapshotStore
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
-from holdfast_coordinator.store.database import StoreDamaged
+from holdfast_coordinator.record_store.database import StoreDamaged
 from holdfast_jepsen.sim.net.addresses import url_of
 from holdfast_jepsen.sim.net.messages import Network
 from holdfast_jepsen.sim.node.observed_journal import ObservedJournal

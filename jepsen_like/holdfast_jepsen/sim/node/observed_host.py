@@ -9,8 +9,9 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from holdfast.table import EventRecord, check_invariants, record_store
+from holdfast.table import EventRecord, check_invariants
 from holdfast.table.event_log import compute_block_hash
+from holdfast.table.formats import record_store
 from holdfast.table.outcomes import Applied, Granted, Marked
 from holdfast_coordinator.raft.ports import UNFINISHED, PartlyAppliedMarker
 
@@ -18,9 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Generator, Iterator, Sequence
     from pathlib import Path
 
+    from holdfast.table.formats.stored_records import StoredRecords
     from holdfast.table.operations import Origin
     from holdfast.table.outcomes import Outcome
-    from holdfast.table.stored_records import StoredRecords
     from holdfast_coordinator.node import Node
     from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
     from holdfast_jepsen.sim.node.interfaces import Machine

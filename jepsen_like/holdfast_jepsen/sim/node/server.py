@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast.protocol.problems import Problem
 from holdfast.table import FormatLevelRange, Limits
-from holdfast.table.levels import LOWEST_LEVEL, SUPPORTED_LEVELS
+from holdfast.table.formats.levels import LOWEST_LEVEL, SUPPORTED_LEVELS
 from holdfast.table.operations import Acquire
 from holdfast_coordinator.node import Node, compaction
 from holdfast_coordinator.raft.core.kernel import Kernel

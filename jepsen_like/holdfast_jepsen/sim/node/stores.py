@@ -18,8 +18,8 @@ from holdfast_coordinator.raft.membership.configuration import split_snapshot_pa
 from holdfast_coordinator.raft.snapshot import attachments, compactor, received_parts, snapshots
 from holdfast_coordinator.raft.snapshot.backup_reader import BackupReader
 from holdfast_coordinator.raft.storage import disk
-from holdfast_coordinator.store import database, history, history_salvage
-from holdfast_coordinator.store.generation import StoreGeneration
+from holdfast_coordinator.record_store import database, history, history_salvage
+from holdfast_coordinator.record_store.generation import StoreGeneration
 from holdfast_jepsen.doubles import memory_paths, memory_rocksdb
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 from holdfast_jepsen.doubles.memory_paths import MemoryPath, TreeDirectory, TreeDisk

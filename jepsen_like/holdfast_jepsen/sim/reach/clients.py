@@ -14,7 +14,7 @@ from holdfast.connection.failures import RetryState
 from holdfast.connection.hedger import Hedger
 from holdfast.connection.open_attempts import OpenAttempts
 from holdfast.connection.requester import Requester
-from holdfast.connection.stream_transport import StreamTransport
+from holdfast.connection.stream.stream_transport import StreamTransport
 from holdfast.connection.transport import UnansweredAttempt
 from holdfast.once import OnceFunction, commits
 from holdfast.once.flow import OnceCall
@@ -24,7 +24,8 @@ from holdfast.protocol import bodies
 from holdfast.sessions import cleanup
 from holdfast.sessions.lease_keeper import LeaseKeeper
 from holdfast.sessions.session import Session
-from holdfast.table import doubts, holder_rules, repeats, rules, succession
+from holdfast.table.once import doubts, succession
+from holdfast.table.rules import holder_rules, repeats, rules
 from holdfast.wire import Code
 from holdfast_jepsen.history.payments import PREFIX
 from holdfast_jepsen.nemesis.schedule import Fault

@@ -8,18 +8,18 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from holdfast.table.stored_records import StoredRecords
-from holdfast_coordinator import backups
+from holdfast.table.formats.stored_records import StoredRecords
 from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.node_store import NodeStore
+from holdfast_coordinator.offline import backups
 from holdfast_coordinator.raft.membership.rollback import RollbackGuard
 from holdfast_coordinator.raft.snapshot.attachments import AttachmentWriter
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.received_parts import ReceivedParts
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
-from holdfast_coordinator.store.database import Database
-from holdfast_coordinator.store.history import HistoryArchive
-from holdfast_coordinator.store.records import RocksRecordStore
+from holdfast_coordinator.record_store.database import Database
+from holdfast_coordinator.record_store.history import HistoryArchive
+from holdfast_coordinator.record_store.records import RocksRecordStore
 from holdfast_jepsen.nemesis import schedule
 from holdfast_jepsen.sim.checker.stores import StoreChecker
 from holdfast_jepsen.sim.nemesis.damage import STORE_READ_ERROR

@@ -10,18 +10,12 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.table import (
-    attempts,
-    done_records,
-    doubts,
-    generations,
-    holder_rules,
-    limit_rules,
-    redis_rules,
-    rules,
-)
+from holdfast.table.limits import limit_rules
+from holdfast.table.once import attempts, done_records, doubts, generations
 from holdfast.table.outcomes import Refused
-from holdfast.table.redis_reads import read_version
+from holdfast.table.redis import redis_rules
+from holdfast.table.redis.redis_reads import read_version
+from holdfast.table.rules import holder_rules, rules
 from holdfast_coordinator.node import limits_keeper
 from holdfast_coordinator.redis.requests import PendingCommands
 from holdfast_coordinator.redis.view import KeyspaceView

@@ -25,7 +25,7 @@ from holdfast.table import (
     ResolveDone,
     Terms,
 )
-from holdfast.table.levels import DOUBT_DETAILS_LEVEL, PAYMENTS_LEVEL
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, PAYMENTS_LEVEL
 from holdfast.table.operations import MarkAttempt, ReleaseWithError, ResolveWithNewGeneration
 from holdfast_jepsen.sim.table.operations import (
     CONTEXTS,

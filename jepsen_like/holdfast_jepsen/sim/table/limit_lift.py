@@ -12,8 +12,8 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.table import Limits
-from holdfast.table.levels import STORED_RECORDS_LEVEL
-from holdfast.table.limits import FORMER_DEFAULTS
+from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
+from holdfast.table.limits.limits import FORMER_DEFAULTS
 from holdfast.table.operations import SetLimits
 from holdfast_coordinator.node.limits_keeper import LimitsKeeper
 from holdfast_jepsen.rng import Rng

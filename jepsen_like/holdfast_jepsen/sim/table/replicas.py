@@ -9,7 +9,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final
 
 from holdfast.table import Entry, Machine, Origin
-from holdfast.table.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_coordinator.node.types import Submission, Unknown, overload_refusal
 from holdfast_jepsen.history.redis_requests import Proposal
 from holdfast_jepsen.sim.world import Actor

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from holdfast import wire
 from holdfast.portable import PortableDoubt, PortableRecord
-from holdfast.table.levels import PAYMENTS_LEVEL
+from holdfast.table.formats.levels import PAYMENTS_LEVEL
 from holdfast.table.operations import ImportRecords, SetVerification
 from holdfast_jepsen.model.reference.transfer import TOKENS_PER_INCARNATION, export_records
 

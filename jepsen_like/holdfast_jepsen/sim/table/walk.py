@@ -11,14 +11,14 @@ import traceback
 from collections import deque
 from typing import TYPE_CHECKING, Final, Literal
 
-from holdfast.table.levels import (
+from holdfast.table.formats.levels import (
     ATTEMPTS_LEVEL,
     DOUBT_DETAILS_LEVEL,
     HIGHEST_LEVEL,
     REDIS_KEYS_LEVEL,
     STORED_RECORDS_LEVEL,
 )
-from holdfast.table.limits import ELAPSED_MS_MAX
+from holdfast.table.limits.limits import ELAPSED_MS_MAX
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import sizes
 from holdfast_jepsen.sim.table import boundaries, life_cycle, operations, transfers

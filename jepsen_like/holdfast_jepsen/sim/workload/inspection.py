@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast import wire
 from holdfast.table.operations import Acquire, Terms
 from holdfast.table.outcomes import Refused
-from holdfast.table.scanning import IN_USE, KeyPageScan
+from holdfast.table.queries.scanning import IN_USE, KeyPageScan
 from holdfast.wire import Code
 from holdfast_jepsen.checker import views
 from holdfast_jepsen.sim.checker.liveness import PROGRESS_TIMEOUT, STABLE_PERIOD

@@ -14,7 +14,7 @@ import msgspec
 
 from holdfast.table.operations import ForceRelease, Resolve, ResolveDone
 from holdfast.table.outcomes import ForceReleased, Refused
-from holdfast.table.redis_keys import SESSION_PREFIX
+from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.wire import RETAIN_MS_MAX, Code
 from holdfast_jepsen.checker.views import all_holds
 from holdfast_jepsen.history import ObservedHolder, Operation, payments

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 import pytest
 
 from holdfast.table import Acquire, Entry, Limits, Machine, OpenSession, Origin
-from holdfast_coordinator.bootstrap_check import (
+from holdfast_coordinator.config import load
+from holdfast_coordinator.local_cluster import find_free_ports
+from holdfast_coordinator.offline.bootstrap_check import (
     explain_ignored_bootstrap,
     find_missing_bootstrap_error,
 )
-from holdfast_coordinator.config import load
-from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.raft.membership.configuration import (
     Configuration,
     Member,

@@ -13,12 +13,12 @@ import aiohttp
 import pytest
 import trustme
 
-from holdfast_coordinator import descriptors
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import HttpServer, start_http
 from holdfast_coordinator.http.server import app, connections
 from holdfast_coordinator.http.server.connections import ConnectionLimiter, normalize_peer_address
-from holdfast_coordinator.server_certificates import (
+from holdfast_coordinator.process import descriptors
+from holdfast_coordinator.process.server_certificates import (
     HttpsCertificateFiles,
     ReloadingServerTlsContext,
 )

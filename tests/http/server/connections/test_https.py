@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from holdfast_coordinator.config.certificates import CertificateError
 from holdfast_coordinator.http import HttpServer, start_http
-from holdfast_coordinator.server_certificates import (
+from holdfast_coordinator.process.server_certificates import (
     HttpsCertificateFiles,
     ReloadingServerTlsContext,
     find_certificate_warnings,

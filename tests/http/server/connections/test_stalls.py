@@ -22,12 +22,12 @@ import pytest
 import trustme
 
 from holdfast.protocol.stalls import StallCause, parse_stall
-from holdfast_coordinator.raft.storage.disk import OsDisk
-from holdfast_coordinator.redis import start_redis
-from holdfast_coordinator.server_certificates import (
+from holdfast_coordinator.process.server_certificates import (
     HttpsCertificateFiles,
     ReloadingServerTlsContext,
 )
+from holdfast_coordinator.raft.storage.disk import OsDisk
+from holdfast_coordinator.redis import start_redis
 from holdfast_coordinator.stalls import StallWatchdog, detector, responder, watchdog
 from kit.waiting import until
 

@@ -1,0 +1,1 @@
+"""The list of closed keys that `holdfast closed` writes, and the decisions that `holdfast resolve --from` reads from that list."""

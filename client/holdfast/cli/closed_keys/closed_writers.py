@@ -1,0 +1,180 @@
+"""Writers that print a list of closed keys page by page, as a table, JSON or CSV, or save it as a workbook.
+
+Invariant: a list that breaks off does not look complete, even to a reader who has only standard output.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Protocol
+
+import click
+
+import holdfast
+from holdfast.cli import exit_codes, formatting
+from holdfast.cli.closed_keys import closed_csv
+from holdfast.cli.closed_keys.spreadsheet import UnreadableTable
+from holdfast.cli.errors import explain_missing_extras
+from holdfast.cli.output import fail, format_json
+from holdfast.cli.streams import stage_output
+from holdfast.reading.escaping import escape_unprintable
+
+PADDED_WIDTH_MAX: Final = 60
+"""A longer cell shifts the rest of its own row, instead of widening every row."""
+
+_FIXED_TITLES: Final = ("KEY", "BY", "TOKEN", "ENDED", "LEFT", "RESULT")
+_DETAIL_TITLES: Final = ("HOLDER", "SINCE", "ERROR", "LATER ATTEMPTS", "ARGUMENTS")
+
+
+class ListedKey(NamedTuple):
+    """A closed key, and its object in the response."""
+
+    closed: holdfast.Closure
+    raw: Mapping[str, Any]
+
+
+class ListWriter(Protocol):
+    """Prints one list. `write` is called for each page, and then either `finish` or `break_off`."""
+
+    def write(self, rows: Sequence[ListedKey]) -> None:
+        """Print the keys of one page."""
+
+    def finish(self, total: int, following: str | None) -> None:
+        """Finish the output after `total` keys. `following` is the `--after` value that continues a list cut short by `--limit`."""
+
+    def break_off(self) -> None:
+        """Mark the list as incomplete."""
+
+
+class TableWriter:
+    """Prints aligned columns. A column of details appears, under a new header, with the first page that needs it."""
+
+    def __init__(self, *, has_done_times: bool) -> None:
+        self._has_done_times = has_done_times
+        self._widths: dict[str, int] = {}
+
+    def write(self, rows: Sequence[ListedKey]) -> None:
+        """Print the keys of one page."""
+        from rich.cells import cell_len
+
+        table = [self._build_cells(each.closed) for each in rows]
+        used = {*self._widths, *_FIXED_TITLES, *(title for cells in table for title in cells)}
+        titles = [each for each in (*_FIXED_TITLES, *_DETAIL_TITLES) if each in used]
+        if len(titles) > len(self._widths):
+            table.insert(0, {title: title for title in titles})
+        for title in titles:
+            widest = max((cell_len(cells.get(title, "-")) for cells in table), default=0)
+            self._widths[title] = min(max(widest, self._widths.get(title, 0)), PADDED_WIDTH_MAX)
+        for cells in table:
+            texts = ((cells.get(title, "-"), self._widths[title]) for title in titles)
+            padded = (text + " " * (width - cell_len(text)) for text, width in texts)
+            click.echo("  ".join(padded).rstrip())
+
+    def finish(self, total: int, following: str | None) -> None:
+        """Print the header, if no key did."""
+        self.write(())
+
+    def break_off(self) -> None:
+        """Print a last line that marks the list as incomplete."""
+        click.echo(closed_csv.INCOMPLETE)
+
+    def _build_cells(self, closed: holdfast.Closure) -> dict[str, str]:
+        doubt = closed.doubt
+        cells = {
+            "KEY": closed.key,
+            "BY": formatting.describe_state(closed),
+            "TOKEN": str(closed.token),
+            "ENDED": formatting.describe_ending(closed),
+            "LEFT": "until resolved" if closed.remaining is None else f"{closed.remaining:.1f} s",
+            "RESULT": closed.result if closed.error is None else None,
+            "ERROR": closed.error,
+            "ARGUMENTS": None if doubt is None else doubt.arguments,
+        }
+        if cells["BY"] in ("pending", "overdue"):
+            cells["ENDED"] = None
+        if closed.ended_at is not None:
+            cells["HOLDER"] = formatting.format_holder(closed.owner, closed.context)
+            cells["SINCE"] = formatting.format_time(closed.ended_at)
+        elif closed.result is None or self._has_done_times:
+            cells["HOLDER"] = cells["SINCE"] = closed_csv.UNKNOWN
+        if doubt is not None and doubt.later_attempts:
+            cells["LATER ATTEMPTS"] = formatting.format_later_attempts(doubt)
+        return {title: escape_unprintable(text) for title, text in cells.items() if text}
+
+
+class JsonWriter:
+    """Prints one JSON object on one line. An incomplete list leaves it unclosed, so that no parser accepts it."""
+
+    def __init__(self) -> None:
+        self._separator = '{"closed": ['
+
+    def write(self, rows: Sequence[ListedKey]) -> None:
+        """Print the keys of one page."""
+        click.echo(self._separator + ", ".join(format_json(each.raw) for each in rows), nl=False)
+        self._separator = ", "
+
+    def finish(self, total: int, following: str | None) -> None:
+        """Close the object with its cursor and total."""
+        start = "" if total else self._separator
+        click.echo(f'{start}], "next": {format_json(following)}, "total": {total}}}')
+
+    def break_off(self) -> None:
+        """End the line without closing the object."""
+        click.echo()
+
+
+class CsvWriter:
+    """Prints the CSV of `closed_csv` as UTF-8, whatever the locale."""
+
+    def __init__(self) -> None:
+        self._header = closed_csv.BYTE_ORDER_MARK + closed_csv.format_row(closed_csv.COLUMNS)
+
+    def write(self, rows: Sequence[ListedKey]) -> None:
+        """Print the keys of one page."""
+        self._print([closed_csv.build_cells(each.closed) for each in rows])
+
+    def finish(self, total: int, following: str | None) -> None:
+        """Print the header, if no key did."""
+        self._print([])
+
+    def break_off(self) -> None:
+        """Print a last row that marks the list as incomplete."""
+        self._print([[closed_csv.INCOMPLETE, *[""] * (len(closed_csv.COLUMNS) - 1)]])
+
+    def _print(self, rows: list[list[str]]) -> None:
+        if sys.stdout is not None and sys.stdout.isatty():  # a file needs the exact key
+            rows = [list(map(escape_unprintable, cells)) for cells in rows]
+        click.echo((self._header + "".join(map(closed_csv.format_row, rows))).encode(), nl=False)
+        self._header = ""
+
+
+class WorkbookWriter:
+    """Saves the columns of `closed_csv` as a new .xlsx file, which appears only when the list is complete."""
+
+    def __init__(self, file: Path) -> None:
+        with explain_missing_extras("xlsx", "--xlsx"):
+            from holdfast.cli.closed_keys.workbook import build_workbook
+        self._build = build_workbook
+        self._file = file
+        self._rows: list[Sequence[str]] = [closed_csv.COLUMNS]
+
+    def write(self, rows: Sequence[ListedKey]) -> None:
+        """Collect the keys of one page."""
+        self._rows += [closed_csv.build_cells(each.closed, protect=str) for each in rows]
+
+    def finish(self, total: int, following: str | None) -> None:
+        """Write the file, or exit with an error. An existing file may have a person's decisions, and is never replaced."""
+        try:
+            with stage_output(self._file, may_replace=False) as (stream, _):
+                stream.write(self._build(self._rows))
+        except UnreadableTable as error:
+            fail(f"{self._file} was not written, because it {error}", exit_codes.FAILED)
+        except FileExistsError:
+            fail(f"{self._file} exists, or is being written; choose another name", exit_codes.USAGE)
+        except OSError as error:
+            fail(f"{self._file} cannot be written: {error.strerror}", exit_codes.FAILED)
+
+    def break_off(self) -> None:
+        """Write no file."""

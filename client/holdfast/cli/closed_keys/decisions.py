@@ -1,0 +1,355 @@
+"""Reads and validates the decisions in a list of closed keys, for `holdfast resolve --from`. No store is involved."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+
+from holdfast import wire
+from holdfast.cli.closed_keys import closed_csv, spreadsheet
+from holdfast.cli.errors import explain_missing_extras
+from holdfast.reading.spelling import SPACES, normalize_text, strip_invisible
+from holdfast.table.rules.validation import check_key
+
+DONE: Final = "done"
+DECLINED: Final = "declined"
+REOPEN: Final = "reopen"
+REOPEN_NEW_KEY: Final = "reopen-new-key"
+
+EXACT_DIGITS_MAX: Final = 15
+"""The digits of a number that a spreadsheet keeps. It replaces the rest with zeros."""
+
+ROWS_NAMED_MAX: Final = 10
+"""The rows that one warning names."""
+
+_REQUIRED_COLUMNS: Final = ("key", "token", "decision")
+_OPTIONAL_COLUMNS: Final = ("state", "result", "note")
+
+_TOKEN: Final = re.compile(rf"[tT]([0-9]{{1,16}})|([0-9]{{1,{EXACT_DIGITS_MAX}}})")
+_SCIENTIFIC_NUMBER: Final = re.compile(r"-?[0-9](?:[.,][0-9]+)?E\+[0-9]+")
+_ROUNDED_NUMBER: Final = re.compile(rf"-?[1-9][0-9]{{{EXACT_DIGITS_MAX - 1}}}0+")
+_BARE_NUMBER: Final = re.compile(r"[1-9][0-9]*|0")
+_QUOTED_NUMBER: Final = re.compile('["\u201c-\u201f](-?[0-9][0-9.,E+]*)["\u201c-\u201f]')
+"""A number that a person has protected. A spreadsheet saves quotation marks, but not a leading apostrophe."""
+
+_FORMULA_ERROR: Final = re.compile(r"#(?:N/A|NV|[A-Z/0]+[!?])")
+_WORD_GAP: Final = re.compile(r"[\s_\-\u2010-\u2015\u2212]+")
+_CURLY_QUOTE: Final = re.compile("[\u201c-\u201f]")
+_STRING_OR_SPACE: Final = re.compile(rf'("(?:[^"\\]|\\.)*")|[{SPACES}]')
+_NOT_WESTERN: Final = re.compile("\ufffd|[\xa1-\xff]{3}")
+"""What text in another code page looks like when it is read as Western."""
+
+_COPY_AGAIN: Final = "copy the cell from a new export"
+_KEEP_DIGITS: Final = (
+    'type the reference in quotation marks, as in "004711", or use `holdfast closed --xlsx`'
+)
+
+
+class InvalidCell(ValueError):
+    """A cell cannot be used. The message gives its value and the remedy."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReadOptions:
+    """The options of the command that decide what a row means.
+
+    Attributes:
+        reason: The reason for the history, to which a row's note is added.
+        result: The result for a `done` row that has none.
+        declined: The error class for a `declined` row that has none.
+        is_text: Whether results are stored as they are typed, instead of having to be JSON.
+        result_field: The name of the only field of a JSON object, whose value is the typed result.
+        encoding: The encoding of a file without a byte-order mark.
+    """
+
+    reason: str
+    result: str | None = None
+    declined: str | None = None
+    is_text: bool = False
+    result_field: str | None = None
+    encoding: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """What one row asks for.
+
+    Attributes:
+        row: The number of the row.
+        key: The key.
+        token: The token that the key had at the export.
+        state: Its state at the export, or an empty string if the column was removed.
+        action: `done`, `declined`, `reopen` or `reopen-new-key`.
+        result: The result to store, or None to reopen the key.
+        reason: The reason for the history.
+        other_spellings: What the key may have been before a spreadsheet dropped an apostrophe, or a person added a space.
+    """
+
+    row: int
+    key: str
+    token: int
+    state: str
+    action: str
+    result: str | None
+    reason: str
+    other_spellings: tuple[str, ...] = ()
+
+
+@dataclass(slots=True)
+class DecisionList:
+    """The content of a file. It must not be applied if it has `problems`, each of which names its row."""
+
+    decisions: list[Decision] = field(default_factory=list)
+    undecided_count: int = 0
+    problems: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+
+def read_decisions(data: bytes, options: ReadOptions) -> DecisionList:
+    """Read all rows of a file, merging duplicates, or raise `UnreadableTable`."""
+    rows, is_assumed = _read_table(data, options.encoding)
+    found = DecisionList()
+    rows_with_numbers = []
+    if is_assumed:
+        found.warnings.append(
+            "the file is not UTF-8, and was read as Windows-1252; if letters look wrong, pass --encoding"
+        )
+    for row in rows:
+        try:
+            decision = _read_row(row, options, is_encoding_assumed=is_assumed)
+        except InvalidCell as problem:
+            found.problems.append(f"row {row.number}: {problem}")
+            continue
+        if decision is not None:
+            found.decisions.append(decision)
+            if row.converted is None and _BARE_NUMBER.fullmatch(
+                strip_invisible(row.cells["result"])
+            ):
+                rows_with_numbers.append(str(row.number))
+        elif row.cells["key"] == closed_csv.INCOMPLETE:
+            found.warnings.append("the export of this list broke off, so it lacks keys")
+        elif strip_invisible(row.cells["token"]):
+            found.undecided_count += 1
+    if rows_with_numbers:
+        more = " and others" if len(rows_with_numbers) > ROWS_NAMED_MAX else ""
+        found.warnings.append(
+            f"warning: the result in row {', '.join(rows_with_numbers[:ROWS_NAMED_MAX])}{more} is a number, which may have "
+            f"lost leading zeros in a CSV file; compare it with the provider's, and if they differ, {_KEEP_DIGITS}"
+        )
+    found.decisions, conflicts = merge_duplicates(found.decisions)
+    found.problems += conflicts
+    return found
+
+
+def _read_table(data: bytes, encoding: str | None) -> tuple[Iterable[spreadsheet.Row], bool]:
+    """Return the rows of a workbook or text file, and whether its encoding is only assumed."""
+    if data.startswith(spreadsheet.ZIP_SIGNATURE):
+        with explain_missing_extras("xlsx", "reading a workbook"):
+            from holdfast.cli.closed_keys.workbook import read_rows
+        return read_rows(data, _REQUIRED_COLUMNS, _OPTIONAL_COLUMNS), False
+    text, is_assumed = spreadsheet.decode_table(data, encoding)
+    return spreadsheet.read_rows(text, _REQUIRED_COLUMNS, _OPTIONAL_COLUMNS), is_assumed
+
+
+def merge_duplicates(decisions: Iterable[Decision]) -> tuple[list[Decision], list[str]]:
+    """Return the first decision about each key, and a problem for each later one that differs from it."""
+    firsts: dict[str, Decision] = {}
+    conflicts = []
+    for each in decisions:
+        first = firsts.setdefault(each.key, each)
+        is_same = (first.token, first.action) == (each.token, each.action)
+        if not (is_same and is_same_result(first.result, each.result)):
+            conflicts.append(
+                f"row {each.row}: {each.key!r} is also in row {first.row}, with another token, decision or result; "
+                "delete one of the rows"
+            )
+    return list(firsts.values()), conflicts
+
+
+def is_json(text: str) -> bool:
+    """Return whether `once` can parse a text as JSON."""
+    return _canonicalize_json(text) is not None
+
+
+def is_same_result(one: str | None, other: str | None) -> bool:
+    """Return whether two results are equal apart from JSON's spacing and order, or are errors of the same class."""
+    if one is None or other is None or one == other:
+        return one == other
+    if (error := wire.stored_error_name(one)) is not None:
+        return error == wire.stored_error_name(other)
+    canonical = _canonicalize_json(one)
+    return canonical is not None and canonical == _canonicalize_json(other)
+
+
+def build_declined_result(name: str) -> str:
+    """Return the result that stores an error of the class `name`, or raise `InvalidCell`."""
+    is_name = all(each.isidentifier() for each in name.split("."))
+    if not is_name or len(name.encode()) > wire.ERROR_BYTES_MAX:
+        raise InvalidCell(
+            f"{name!r} is not the name of an error class; give one from the function's final=, such as CardError"
+        )
+    return wire.build_error_result(name)
+
+
+def _canonicalize_json(text: str) -> bytes | None:
+    try:
+        return msgspec.json.encode(msgspec.json.decode(text), order="sorted")
+    except (msgspec.DecodeError, RecursionError):
+        return None
+
+
+def _read_row(
+    row: spreadsheet.Row, options: ReadOptions, *, is_encoding_assumed: bool
+) -> Decision | None:
+    cells = row.cells
+    if row.has_excess:
+        raise InvalidCell(
+            "it has more cells than the header; put a cell that contains the separator in quotation marks"
+        )
+    _refuse_converted_cells(row)
+    is_exact = row.converted is not None
+    action, typed = _read_action(cells["decision"]), strip_invisible(cells["result"])
+    if not action:
+        if typed and strip_invisible(cells["key"] + cells["token"]):
+            raise InvalidCell(
+                f"it has the result {typed!r} but no decision; add one, or clear the result"
+            )
+        return None
+    for name in ("result", "note"):
+        if is_encoding_assumed and _NOT_WESTERN.search(cells[name]):
+            raise InvalidCell(
+                f"the {name} {cells[name]!r} is in an unknown code page; pass --encoding, such as cp1251, or "
+                f"{spreadsheet.SAVE_AS_CSV}"
+            )
+    key, *other_spellings = _read_key(cells["key"], is_exact=is_exact)
+    return Decision(
+        row.number,
+        key,
+        _read_token(cells["token"]),
+        normalize_text(cells["state"]).casefold(),
+        action,
+        _read_result(action, typed, options, is_exact=is_exact),
+        _add_note(options.reason, cells["note"]),
+        tuple(other_spellings),
+    )
+
+
+def _refuse_converted_cells(row: spreadsheet.Row) -> None:
+    """Raise `InvalidCell` if a row with a decision has a cell whose typed text the workbook has not kept."""
+    if not strip_invisible(row.cells["decision"]):
+        return
+    for name, (address, kind) in (row.converted or {}).items():
+        if name != "note" or kind == "formula":
+            remedy = "format the cell as Text, and then type its value again"
+            raise InvalidCell(
+                f"the {name} in cell {address} is not text ({kind}), so it may differ from what was typed; "
+                f"{_COPY_AGAIN if name in ('key', 'token') else remedy}"
+            )
+
+
+def _read_action(cell: str) -> str:
+    action = _WORD_GAP.sub("-", normalize_text(cell).removeprefix("'").casefold())
+    if action not in ("", DONE, DECLINED, REOPEN, REOPEN_NEW_KEY):
+        raise InvalidCell(
+            f"{cell!r} is not a decision; write done, declined, reopen or reopen-new-key, or leave the cell empty"
+        )
+    return action
+
+
+def _read_key(cell: str, *, is_exact: bool) -> list[str]:
+    """Return the valid keys that a cell may stand for, the most literal first. A workbook's text cell `is_exact`."""
+    if not is_exact and (_SCIENTIFIC_NUMBER.fullmatch(cell) or _FORMULA_ERROR.fullmatch(cell)):
+        raise InvalidCell(f"a spreadsheet has turned the key into {cell!r}; {_COPY_AGAIN}")
+    literal = cell if is_exact else cell.removeprefix("'")
+    spellings = (literal, cell, strip_invisible(cell).removeprefix("'"), normalize_text(literal))
+    valid = [each for each in dict.fromkeys(spellings) if check_key(each) is None]
+    if not valid or not strip_invisible(cell):
+        raise InvalidCell(f"{cell!r} is not a valid key; {_COPY_AGAIN}")
+    return valid
+
+
+def _read_token(cell: str) -> int:
+    found = _TOKEN.fullmatch(normalize_text(cell).removeprefix("'"))
+    token = 0 if found is None else int(found[1] or found[2])
+    if not 0 < token <= wire.INTEGER_MAX:
+        raise InvalidCell(f"{cell!r} is not a token, which looks like t1234; {_COPY_AGAIN}")
+    return token
+
+
+def _read_result(action: str, typed: str, options: ReadOptions, *, is_exact: bool) -> str | None:
+    if action in (REOPEN, REOPEN_NEW_KEY):
+        if typed:
+            raise InvalidCell(
+                f"{action} runs the work again, but the row has the result {typed!r}; write done, or clear the result"
+            )
+        return None
+    if action == DECLINED:
+        name = typed.removeprefix("'") or options.declined
+        if name is None:
+            raise InvalidCell(
+                "declined needs an error class, such as CardError, in the column result; or pass --declined CLASS"
+            )
+        return build_declined_result(name)
+    if _FORMULA_ERROR.fullmatch(typed):
+        raise InvalidCell(f"the result {typed!r} is a failed formula; type the result itself")
+    if _SCIENTIFIC_NUMBER.fullmatch(typed) or (not is_exact and _ROUNDED_NUMBER.fullmatch(typed)):
+        raise InvalidCell(
+            f"the result {typed!r} may be a rounded number; compare it with the provider's, and {_KEEP_DIGITS}"
+        )
+    result = _convert_typed_result(typed, options) if typed else options.result
+    if result is None:
+        raise InvalidCell(
+            "done needs the function's return value in the column result; or pass --result for all such rows "
+            "(null for None)"
+        )
+    if wire.stored_error_name(result) is not None:
+        raise InvalidCell(
+            "the result of done is a stored error; write declined, and the error's class"
+        )
+    if (size := len(result.encode())) > wire.RESULT_BYTES_MAX:
+        raise InvalidCell(f"the result takes {size} bytes; shorten it to {wire.RESULT_BYTES_MAX}")
+    return result
+
+
+def _convert_typed_result(typed: str, options: ReadOptions) -> str:
+    text = typed.removeprefix("'")
+    if not text:
+        raise InvalidCell("the result is only an apostrophe; type the result, or clear the cell")
+    if quoted := _QUOTED_NUMBER.fullmatch(text):
+        text = f'"{quoted[1]}"' if options.result_field is None else quoted[1]
+    if options.is_text:
+        return text
+    repaired = _repair_json(text)
+    if options.result_field is not None and not text.startswith("{"):
+        return msgspec.json.encode({options.result_field: text}).decode()
+    if repaired is None:
+        raise InvalidCell(
+            f'the result {text!r} is not JSON; write the return value, such as {{"id": "ch_1"}}, or pass --result-field NAME '
+            "if the function returns an object with that field, or --text if it returns str"
+        )
+    return repaired
+
+
+def _repair_json(text: str) -> str | None:
+    """Return `text` as JSON, undoing what spreadsheets and word processors do to it, or None if it is no JSON."""
+    if text.casefold() in ("true", "false", "null"):
+        return text.casefold()
+    for quoted in (text, _CURLY_QUOTE.sub('"', text)):
+        spaced = _STRING_OR_SPACE.sub(lambda found: found[1] or " ", quoted)
+        if is_json(spaced):
+            return spaced
+    return None
+
+
+def _add_note(reason: str, cell: str) -> str:
+    note = " ".join(re.sub(r"[\x00-\x1f\x7f-\x9f]", " ", strip_invisible(cell)).split())
+    reason = f"{reason}: {note}" if note else reason
+    if (excess := len(reason.encode()) - wire.REASON_BYTES_MAX) > 0:
+        raise InvalidCell(
+            f"--reason and the note are too long for the history; remove {excess} bytes"
+        )
+    return reason

@@ -1,0 +1,1 @@
+"""Support for the commands that work on the records of `once`: `records`, `verification` and `reconcile`."""

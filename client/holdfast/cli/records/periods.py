@@ -1,0 +1,107 @@
+"""What `verification`, `doctor` and `records import` say about verification periods."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from typing import Any, Final
+
+import holdfast
+from holdfast.cli.formatting import format_duration
+from holdfast.health.finding import Finding
+from holdfast.wire import CLUSTER_REPLACED_DETAIL, Code
+
+CHECK: Final = "verification"
+NONE_RUNNING: Final = "no verification period is running"
+EFFECT: Final = (
+    "once functions with verify=True call recover before each first attempt; "
+    "others repeat the work of a key whose record is missing"
+)
+ROUNDING_FACTOR: Final = 1.005
+"""Makes a period of 30 days that has just begun show as 30 days, not as 29."""
+_CAUSES: Final = {
+    "restore": "after a restore",
+    "failover": "after a failover",
+    "missing_tables": "after tables were made again",
+    "import": "after an import",
+    "operator": "started",
+}
+
+
+def _is_cluster_too_old(error: holdfast.HoldfastError) -> bool:
+    return isinstance(error, holdfast.Refused) and (
+        error.code == Code.NOT_FOUND
+        or (error.code == Code.CONFLICT and "format level" in error.detail)
+    )
+
+
+@contextlib.contextmanager
+def explain_refusal(action: str, rights: str) -> Iterator[None]:
+    """Add the remedy to the refusal of an `action` by a cluster that is too old, or that misses `rights` in the identity."""
+    try:
+        yield
+    except holdfast.Refused as error:
+        if error.code == Code.FORBIDDEN:
+            raise holdfast.NotAllowed(f"{error}. To {action}, it needs {rights}") from error
+        if not _is_cluster_too_old(error):
+            raise
+        raise holdfast.Unsuitable(
+            f"the cluster is too old to {action} ({error}); upgrade all nodes, and check with `holdfast doctor` that the "
+            "format level has risen"
+        ) from error
+
+
+def format_keys(prefix: str) -> str:
+    """Name the keys below a prefix."""
+    return f"the keys that start with {prefix!r}" if prefix else "all keys"
+
+
+def format_period(period: holdfast.VerificationPeriod) -> str:
+    """Describe a period in one line: its keys, the time left and its cause."""
+    if not period.remaining:
+        return f"{format_keys(period.prefix)}: exempt, because their period was ended"
+    if period.cause == "replaced":
+        since = f"a client reported another cluster {format_duration(period.age)} ago"
+        return f"{format_keys(period.prefix)}: once and payment are refused, because {since}"
+    by = "" if period.operator is None else f" by {period.operator}"
+    reason = "" if period.reason is None else f": {period.reason}"
+    cause = f"{_CAUSES.get(period.cause, period.cause)}{by} {format_duration(period.age)} ago"
+    left = format_duration(period.remaining * ROUNDING_FACTOR)
+    return f"{format_keys(period.prefix)}: verified for another {left}, {cause}{reason}"
+
+
+def period_to_json(period: holdfast.VerificationPeriod) -> dict[str, Any]:
+    """Return the `--json` representation of a period."""
+    names = {"age": "age_seconds", "remaining": "remaining_seconds"}
+    return {names.get(name, name): value for name, value in asdict(period).items()}
+
+
+def select_periods(
+    periods: Sequence[holdfast.VerificationPeriod], prefix: str
+) -> list[holdfast.VerificationPeriod]:
+    """Return the periods that decide on some key below a prefix. `periods` are sorted by prefix."""
+    enclosing = [each for each in periods if prefix.startswith(each.prefix)]
+    within = [each for each in periods if each.prefix.startswith(prefix) and each.prefix != prefix]
+    return enclosing[-1:] + within
+
+
+async def check_periods(
+    client: holdfast.AsyncClient,
+) -> tuple[list[Finding], list[holdfast.VerificationPeriod] | None]:
+    """Return the findings about periods, and the periods if they are known. Only a period that refuses attempts is a fault."""
+    try:
+        periods = await client.verification_periods()
+    except holdfast.NotAllowed:
+        return [Finding(CHECK, "ok", (), "unknown: listing periods needs the right `read`")], None
+    except holdfast.HoldfastError as error:
+        if _is_cluster_too_old(error):
+            return [], None
+        return [Finding(CHECK, "warning", (), f"the periods are unknown: {error}", "retry")], None
+    findings = [
+        Finding(CHECK, "bad", (), format_period(each), CLUSTER_REPLACED_DETAIL)
+        if each.remaining and each.cause == "replaced"
+        else Finding(CHECK, "ok", (), format_period(each), EFFECT if each.remaining else "")
+        for each in periods
+    ]
+    return findings or [Finding(CHECK, "ok", (), NONE_RUNNING)], periods

@@ -1,0 +1,128 @@
+"""Streams records between a store and an export, with a bounded number of requests in flight.
+
+The main thread reads and writes the file, so Ctrl-C works while a pipe is silent. Other threads wait for the store.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Final, Self, TypeVar
+
+import holdfast
+from holdfast import wire
+from holdfast.cli.output import print_notice
+from holdfast.cli.records.record_file import Block
+from holdfast.portable import RECORDS_PER_IMPORT_MAX, PortableRecord
+from holdfast.protocol.transfer import RECORDS_PER_PAGE_MAX
+
+T = TypeVar("T")
+
+BATCH_BYTES_MAX: Final = wire.BODY_BYTES_MAX - 4 * 1024
+"""The size of a batch as JSON, which leaves room for the longest prefix and operator."""
+CLUSTER_BATCHES_IN_FLIGHT: Final = 4
+"""Enough to share commits, and few enough to leave room for other clients. A SQL store applies one batch at a time."""
+RECORDS_PER_SQL_PAGE: Final = 1_000
+"""Few enough to bound the memory with the largest results. A node bounds the bytes of a page itself."""
+ATTEMPTS_MAX: Final = 12
+"""Attempts of one request. With the timeout of each, they outlast an outage of a minute."""
+RETRY_PAUSE_SECONDS: Final = 0.5
+RETRY_PAUSE_SECONDS_MAX: Final = 10.0
+
+
+class RequestPool:
+    """Runs repeatable requests in threads, and retries them once the store has responded. Leaving it closes the client."""
+
+    def __init__(self, client: holdfast.Client, threads: int) -> None:
+        self.client = client
+        self.threads = threads
+        self._executor = ThreadPoolExecutor(threads, "holdfast-transfer")
+        self._stopped = threading.Event()
+        self._has_responded = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stopped.set()
+        self._executor.shutdown(wait=False, cancel_futures=True)
+        self.client.close()
+
+    def submit(self, request: Callable[[], T]) -> Future[T]:
+        """Start a request."""
+        return self._executor.submit(self._run_with_retries, request)
+
+    def _run_with_retries(self, request: Callable[[], T]) -> T:
+        for _ in range(ATTEMPTS_MAX - 1):
+            try:
+                response = request()
+            except holdfast.HoldfastError as error:
+                pause = self._choose_pause(error)
+                if pause is None or self._stopped.wait(pause):
+                    raise
+                if not isinstance(error, holdfast.LimitReached):
+                    print_notice(f"trying again: {error}")
+            else:
+                self._has_responded = True
+                return response
+        return request()
+
+    def _choose_pause(self, error: holdfast.HoldfastError) -> float | None:
+        """Return the seconds before a retry, or None if none can help. A wrong address fails at once."""
+        if isinstance(error, holdfast.LimitReached) and error.retry_after is not None:
+            return min(max(error.retry_after, RETRY_PAUSE_SECONDS), RETRY_PAUSE_SECONDS_MAX)
+        is_outage = isinstance(error, holdfast.Unreachable) and self._has_responded
+        is_unknown = isinstance(error, holdfast.UnknownOutcome)
+        return RETRY_PAUSE_SECONDS if is_outage or is_unknown else None
+
+
+def read_pages(
+    pool: RequestPool, prefix: str, *, is_cluster: bool
+) -> Iterator[holdfast.RecordPage]:
+    """Yield all pages of records, of which there is at least one. The next is read while the caller writes."""
+    limit = RECORDS_PER_PAGE_MAX if is_cluster else RECORDS_PER_SQL_PAGE
+    read = functools.partial(pool.client.read_records, prefix, limit=limit)
+    page = pool.submit(read).result()
+    while page.next is not None:
+        following = pool.submit(functools.partial(read, after=page.next))
+        yield page
+        page = following.result()
+    yield page
+
+
+def split_into_batches(block: Block) -> Iterator[list[PortableRecord]]:
+    """Split a block into batches that fit a request. An empty block gives one batch, which carries the floor."""
+    batch: list[PortableRecord] = []
+    batch_bytes = 0
+    for record, size in block.records:
+        if batch and (len(batch) == RECORDS_PER_IMPORT_MAX or batch_bytes + size > BATCH_BYTES_MAX):
+            yield batch
+            batch, batch_bytes = [], 0
+        batch.append(record)
+        batch_bytes += size + len(",")
+    yield batch
+
+
+def import_blocks(
+    pool: RequestPool, blocks: Iterable[Block], prefix: str, operator: str
+) -> Iterator[tuple[list[PortableRecord], holdfast.ImportResult]]:
+    """Import blocks of records, and yield each batch with its result, in order.
+
+    The first batch is sent alone, so that a wrong address or a missing right fails once.
+    """
+    send = functools.partial(pool.client.import_records, prefix=prefix, operator=operator)
+    in_flight: deque[tuple[list[PortableRecord], Future[holdfast.ImportResult]]] = deque()
+    queued_max = 0
+    for block in blocks:
+        for batch in split_into_batches(block):
+            request = functools.partial(send, batch, floor=block.floor)
+            in_flight.append((batch, pool.submit(request)))
+            if len(in_flight) > queued_max:
+                sent, result = in_flight.popleft()
+                yield sent, result.result()
+                queued_max = 2 * pool.threads
+    for sent, result in in_flight:
+        yield sent, result.result()

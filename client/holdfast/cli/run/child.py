@@ -1,0 +1,262 @@
+"""Runs the child command of `holdfast lock` or `holdfast once` in its own process group and forwards signals to it.
+
+`run_child` returns when the last process of the group has ended, so that the caller holds its lock until then. If the caller
+is cancelled or killed, the group is stopped. A process that leaves the group, as a daemon does, is neither awaited nor stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from holdfast.cli.output import print_notice
+from holdfast.cli.run.process_group import list_running, signal_group, wait_until_ended
+from holdfast.cli.run.signal_witness import witness_signals
+from holdfast.cli.run.watchdog import Watchdog
+from holdfast.runtime.signals import signals_to_handle
+
+FORWARDED_SIGNALS: Final = (
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+)
+"""Signals that `holdfast lock` forwards to the child command."""
+STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+"""Signals after which the child command's work may be unfinished, even if it exits with 0."""
+LEFTOVER_NOTICE_SECONDS: Final = 0.5
+"""Delay before the wait for leftover processes is reported. The filter of a `>(...)` ends sooner, and must not cause cron mail."""
+
+
+class SignalRelay:
+    """A context manager that routes signals to the handler of a running child, or to a callback if no child runs.
+
+    Enter it inside the running event loop.
+    """
+
+    def __init__(self, interrupted: Callable[[signal.Signals], None]) -> None:
+        self._on_interrupt = interrupted
+        self._handler: Callable[[signal.Signals], None] | None = None
+        self._signals = signals_to_handle(FORWARDED_SIGNALS)
+        self.stop_signals = [each for each in STOP_SIGNALS if each in self._signals]
+        """The stop signals that are in effect; under `nohup`, SIGHUP is not."""
+        self.stopped_by: signal.Signals | None = None
+        """The last stop signal that arrived while a child ran, for this process or for the child's group."""
+
+    def __enter__(self) -> SignalRelay:
+        loop = asyncio.get_running_loop()
+        for number in self._signals:
+            loop.add_signal_handler(number, self._on_signal, number)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        loop = asyncio.get_running_loop()
+        for number in self._signals:
+            loop.remove_signal_handler(number)
+
+    @contextlib.contextmanager
+    def route_to(self, handler: Callable[[signal.Signals], None]) -> Iterator[None]:
+        """Pass signals to `handler` for the duration of the block."""
+        self._handler = handler
+        try:
+            yield
+        finally:
+            self._handler = None
+
+    def record_signal(self, number: signal.Signals) -> None:
+        """Set `stopped_by` if the signal is a stop signal that is in effect, or SIGKILL."""
+        if number in self.stop_signals or number == signal.SIGKILL:
+            self.stopped_by = number
+
+    def _on_signal(self, number: signal.Signals) -> None:
+        if self._handler is None:
+            self._on_interrupt(number)
+        else:
+            self.record_signal(number)
+            self._handler(number)
+
+
+async def run_child(
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    relay: SignalRelay,
+    *,
+    grace: float,
+    inherits_input: bool = True,
+    stopping: Callable[[], None] = lambda: None,
+    started: Callable[[], None] = lambda: None,
+) -> int:
+    """Run `command` until its process group has ended, and return its exit status (negative if a signal killed it).
+
+    With `inherits_input`, it gets standard input and all other descriptors that this process has inherited.
+    On cancellation, calls `stopping`, sends SIGTERM to the group and SIGKILL after `grace` seconds, then re-raises.
+    Raises OSError if the command cannot be executed; `started` has not been called then.
+    """
+    with Watchdog(grace) as watchdog:
+        process = _start_process(command, environment, watchdog, inherits_input)
+        started()
+        try:
+            status = await _wait_for_leader(process, relay, grace, stopping)
+            stopped_by = await _wait_for_leftovers(process.pid, relay, grace, stopping)
+        except BaseException:
+            signal_group(process.pid, signal.SIGKILL)
+            raise
+        return status or -(stopped_by or 0)
+
+
+async def _wait_for_leader(
+    process: subprocess.Popen[bytes], relay: SignalRelay, grace: float, stopping: Callable[[], None]
+) -> int:
+    """Return the exit status of the command's first process. Its group has the terminal and gets all signals until then."""
+    group = process.pid
+    with (
+        relay.route_to(functools.partial(_forward_signal, group)),
+        witness_signals(process, relay.stop_signals, relay.record_signal),
+        _give_terminal_to_group(group, relay),
+    ):
+        # Waiting in a thread is the only method that works on every platform and event loop.
+        ended = asyncio.get_running_loop().run_in_executor(None, process.wait)
+        try:
+            return await asyncio.shield(ended)
+        except asyncio.CancelledError:
+            stopping()
+            await _terminate_group(group, ended, grace)
+            await ended
+            raise
+
+
+async def _wait_for_leftovers(
+    group: int, relay: SignalRelay, grace: float, stopping: Callable[[], None]
+) -> signal.Signals | None:
+    """Wait for the processes that outlive the group's leader, and return the signal on which they were stopped, if any.
+
+    Ctrl-C is not merely forwarded, because the background processes of a script ignore it.
+    """
+    loop = asyncio.get_running_loop()
+    stop: asyncio.Future[signal.Signals] = loop.create_future()
+
+    def handle_signal(number: signal.Signals) -> None:
+        # A closed terminal must not kill a process that was started with `nohup`.
+        if number in STOP_SIGNALS and number != signal.SIGHUP and not stop.done():
+            stop.set_result(number)
+        else:
+            _forward_signal(group, number)
+
+    ended = asyncio.ensure_future(wait_until_ended(group))
+    notice_timer = loop.call_later(LEFTOVER_NOTICE_SECONDS, _print_leftover_notice, group)
+    # Ctrl-Z would suspend the renewal of the lease, but not the leftover processes.
+    with relay.route_to(handle_signal), _ignore_signal(signal.SIGTSTP):
+        try:
+            events: list[asyncio.Future[Any]] = [ended, stop]
+            await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
+            notice_timer.cancel()
+            if not ended.done():
+                print_notice(f"stopping the leftover processes; SIGKILL follows in {grace:g} s")
+                await _terminate_group(group, ended, grace)
+            await asyncio.shield(ended)
+        except asyncio.CancelledError:
+            notice_timer.cancel()
+            stopping()
+            await _terminate_group(group, ended, grace)
+            raise
+        finally:
+            ended.cancel()
+    return stop.result() if stop.done() else None
+
+
+def _print_leftover_notice(group: int) -> None:
+    running = list_running(group)
+    print_notice(
+        f"the command has exited; holding the lock while waiting for its leftover processes {running or f'in group {group}'}. "
+        "Ctrl-C or SIGTERM stops them, and the run then counts as interrupted"
+    )
+
+
+def _forward_signal(group: int, number: signal.Signals) -> None:
+    signal_group(group, number)
+    if number in STOP_SIGNALS:
+        signal_group(group, signal.SIGCONT)  # a suspended process must resume to handle it
+
+
+def _start_process(
+    command: Sequence[str], environment: Mapping[str, str], watchdog: Watchdog, inherits_input: bool
+) -> subprocess.Popen[bytes]:
+    """Start the child process and register it with the watchdog.
+
+    Nothing is awaited between the two steps: if this process were killed there, the child would keep running.
+    """
+    # The child inherits this, so Ctrl-Z cannot suspend it. A suspended child would block every waiter while its lease is
+    # renewed, and the shell cannot resume a group that it did not start.
+    with _ignore_signal(signal.SIGTSTP):
+        process = subprocess.Popen(  # noqa: S603 - what the user typed
+            command,
+            env=dict(environment),
+            process_group=0,
+            stdin=None if inherits_input else subprocess.DEVNULL,
+            # Python, SQLite and libpq open their descriptors as close-on-exec, so only inherited ones remain.
+            close_fds=not inherits_input,
+        )
+    watchdog.register_process_group(process.pid)
+    return process
+
+
+async def _terminate_group(group: int, ended: asyncio.Future[Any], grace: float) -> None:
+    """Send SIGTERM to a group, and SIGKILL as soon as `ended` is done or `grace` seconds have passed."""
+    _forward_signal(group, signal.SIGTERM)
+    await asyncio.wait([ended], timeout=grace)
+    # Kill the group even if the child has exited: its descendants have lost the lock too.
+    signal_group(group, signal.SIGKILL)
+
+
+@contextlib.contextmanager
+def _give_terminal_to_group(group: int, relay: SignalRelay) -> Iterator[None]:
+    """Make a process group the terminal's foreground group, so that it receives input and Ctrl-C.
+
+    Does nothing if there is no terminal or this process runs in the background.
+    """
+    ours = os.getpgrp()
+    if not _is_foreground(ours):
+        yield
+        return
+    _set_foreground(group)
+    # time 0: the command starts, reads, and is stopped by SIGTTIN; time 1: the terminal is given to it. It must continue.
+    signal_group(group, signal.SIGCONT)
+    try:
+        yield
+    finally:
+        _set_foreground(ours)
+        # time 0: the terminal closes; time 1: the command reads the end of its input and exits with 0; time 2: SIGHUP arrives.
+        if not os.isatty(0):
+            relay.record_signal(signal.SIGHUP)
+
+
+def _is_foreground(group: int) -> bool:
+    try:
+        return os.tcgetpgrp(sys.__stdin__.fileno() if sys.__stdin__ else 0) == group
+    except (OSError, ValueError):  # no terminal, or standard input is closed
+        return False
+
+
+def _set_foreground(group: int) -> None:
+    # In the background, tcsetpgrp would suspend this process unless SIGTTOU is ignored.
+    # An OSError means that the group has ended already, or the terminal is gone.
+    with _ignore_signal(signal.SIGTTOU), contextlib.suppress(OSError):
+        os.tcsetpgrp(sys.__stdin__.fileno() if sys.__stdin__ else 0, group)
+
+
+@contextlib.contextmanager
+def _ignore_signal(number: signal.Signals) -> Iterator[None]:
+    before = signal.signal(number, signal.SIG_IGN)
+    try:
+        yield
+    finally:
+        signal.signal(number, before)

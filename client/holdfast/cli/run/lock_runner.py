@@ -1,0 +1,313 @@
+"""Runs a child command while holding a lock, for `holdfast lock` and `holdfast elect`. `holdfast once` shares its parts.
+
+The child never runs without the lock: it starts after the grant and is stopped if the lock is lost. Otherwise its own
+exit status is returned. Messages go to standard error, because standard output belongs to the child.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shlex
+import signal
+import sys
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import click
+
+import holdfast
+from holdfast import wire
+from holdfast.cli import exit_codes
+from holdfast.cli.arguments import SecondsRange
+from holdfast.cli.connection import connect
+from holdfast.cli.errors import print_error_and_get_exit_code
+from holdfast.cli.formatting import describe_ending, format_resolve_command
+from holdfast.cli.options import CommandFunction
+from holdfast.cli.output import print_notice
+from holdfast.cli.run.child import SignalRelay, run_child
+from holdfast.options import LockKeywords
+from holdfast.results.refusals import describe_doubt
+from holdfast.runtime.boot_clock import boot_seconds
+
+TTL_SECONDS_DEFAULT: Final = 10.0
+GRACE_SECONDS_DEFAULT: Final = 5.0
+"""Default time between SIGTERM and SIGKILL for a child whose lock is lost, as in `consul lock`."""
+GRACE_SECONDS_MAX: Final = 24 * 3600.0
+WAIT_NOTICE_SECONDS: Final = 2.0
+"""Delay before a terminal user is notified that the command is waiting for the lock."""
+_EMPTY_KEY_PART: Final = re.compile(r"(^|[-/:._=@|,#])([-/:._=@|,#]|$)")
+"""A separator at an end of a key, or beside another one."""
+_HARMLESS_SEPARATORS: Final = re.compile(
+    r"(?<=\w)://(?=\w)|(?<=[A-Za-z0-9+/]{16})==?$|\[[0-9a-f:]+\]|(?<=[A-Za-z0-9])(-_|_-)(?=[A-Za-z0-9])"
+)
+"""The scheme separator of a URL, the padding of a Base64 digest, an IPv6 address, and a mixed pair inside a random id."""
+
+
+@dataclass(frozen=True, slots=True)
+class LockCommandArguments:
+    """The parsed arguments of `holdfast lock`, `holdfast elect` or `holdfast once`.
+
+    Durations are in seconds; a `wait` of None waits indefinitely.
+    """
+
+    endpoints: str
+    key: str
+    command: tuple[str, ...]
+    wait: float | None
+    conflict_exit_code: int
+    ttl: float
+    grace: float
+    owner: str | None
+    options: LockKeywords = field(default_factory=LockKeywords)
+    """Additional keyword arguments for `client.lock`."""
+    quiet: bool = False
+    """Whether to suppress the message that the lock is held by another owner."""
+
+
+def waiting_options(command: CommandFunction) -> CommandFunction:
+    """Add `-n`, `-w` and `-E`, which work as in flock(1)."""
+    nonblock = click.option(
+        "-n", "--nonblock", is_flag=True, help="Fail immediately if the lock is held."
+    )
+    wait = click.option(
+        "-w",
+        "--wait",
+        type=SecondsRange(min=0),
+        metavar="SEC",
+        help="Maximum time to wait for the lock (default: no limit).",
+    )
+    conflict_exit_code = click.option(
+        "-E",
+        "--conflict-exit-code",
+        type=click.IntRange(0, exit_codes.MAX),
+        default=exit_codes.CONFLICT,
+        show_default=True,
+        metavar="CODE",
+        help="Exit code to use if the lock is held or -w times out.",
+    )
+    return nonblock(wait(conflict_exit_code(command)))
+
+
+def parse_wait(nonblock: bool, wait: float | None) -> float | None:
+    """Return the seconds to wait for the lock, or raise a usage error."""
+    if nonblock and wait is not None:
+        raise click.UsageError("-n and -w cannot be combined: -n does not wait")
+    return 0.0 if nonblock else wait
+
+
+def ttl_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]:
+    """Return a decorator that adds `--ttl` with the given help text."""
+    return click.option(
+        "--ttl",
+        type=SecondsRange(wire.TTL_MS_MIN / 1000, wire.TTL_MS_MAX / 1000),
+        default=TTL_SECONDS_DEFAULT,
+        show_default=True,
+        metavar="SEC",
+        help=help_text,
+    )
+
+
+def grace_option(help_text: str) -> Callable[[CommandFunction], CommandFunction]:
+    """Return a decorator that adds `--grace` with the given help text."""
+    return click.option(
+        "--grace",
+        type=SecondsRange(0, GRACE_SECONDS_MAX),
+        default=GRACE_SECONDS_DEFAULT,
+        show_default=True,
+        metavar="SEC",
+        help=help_text,
+    )
+
+
+def parse_child_command(command: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the child's command line without the leading `--`, or raise a usage error."""
+    if command[0] != "--":
+        if command[0].startswith("-"):
+            raise click.UsageError(
+                f"options must come before the key: {command[0]} would be run as the command"
+            )
+        return command
+    if len(command) == 1:
+        raise click.UsageError("there is no command to run after --")
+    return command[1:]
+
+
+def warn_of_empty_key_part(key: str) -> None:
+    """Print a warning if `key` looks as if a shell variable in it was unset. `--quiet` does not suppress it."""
+    if key and _EMPTY_KEY_PART.search(_HARMLESS_SEPARATORS.sub("x", key)):
+        print_notice(
+            f"warning: the key {key!r} has an empty part, so unrelated runs may share it; "
+            "if a variable is unset, write ${NAME:?} to stop the script"
+        )
+
+
+async def run_under_lock(request: LockCommandArguments) -> int:
+    """Run the requested command under its lock, handling signals, and return the exit code."""
+    warn_of_empty_key_part(request.key)
+    return await run_with_signals(lambda relay, ended: _acquire_and_run(request, relay, ended))
+
+
+async def run_with_signals(
+    run: Callable[[SignalRelay, list[int]], Awaitable[int]], *, late_signals_ignored: int = 0
+) -> int:
+    """Return the exit code of `run`, which is cancelled by a signal that arrives while no child runs.
+
+    `run` appends the exit code to its list as soon as it is known. From then on a signal cannot change the code, and the first
+    `late_signals_ignored` of them cancel nothing.
+    """
+    interrupted_by: list[signal.Signals] = []
+    ended: list[int] = []
+
+    def interrupted(number: signal.Signals) -> None:
+        interrupted_by.append(number)
+        if not ended or len(interrupted_by) > late_signals_ignored:
+            work.cancel()
+
+    with SignalRelay(interrupted) as relay:
+        work = asyncio.ensure_future(run(relay, ended))
+        try:
+            return await work
+        except asyncio.CancelledError:
+            if not interrupted_by:
+                raise
+            return ended[-1] if ended else 128 + interrupted_by[0]
+
+
+async def _acquire_and_run(
+    request: LockCommandArguments, relay: SignalRelay, ended: list[int]
+) -> int:
+    """Acquire the lock, run the child command, release the lock, and return the exit code.
+
+    Cancellation during the wait withdraws the request from the queue. The exit code is appended to `ended` as soon as
+    it is known, so that a signal during the release cannot change it.
+    """
+
+    def stopping() -> None:
+        print_notice(f"lost the lock {request.key!r}; stopping the command")
+        ended.append(exit_codes.LOST)
+
+    options: LockKeywords = {**request.options, "wait": request.wait}
+    notice_timer = schedule_wait_notice(request)
+    try:
+        async with (
+            connect(request.endpoints, ttl=request.ttl, owner=request.owner) as client,
+            _untyped_lock_method(client)(request.key, **options) as grant,
+        ):
+            notice_timer.cancel()
+            environment = build_child_environment(request.key, grant)
+            status = await run_child(
+                request.command, environment, relay, grace=request.grace, stopping=stopping
+            )
+            # A command that is asked to stop may clean up and exit with 0 without having finished its work.
+            if status != 0 or relay.stopped_by is not None:
+                grant.mark_failed()
+            ended.append(exit_codes.from_child_return_code(status))
+            return ended[-1]
+    except OSError as error:
+        return report_start_failure(request, error)
+    except holdfast.NotAcquired as error:
+        is_declined = _is_declined(error)
+        if not request.quiet or is_declined or isinstance(error, holdfast.InDoubt):
+            print_notice(describe_conflict(request.key, error))
+        # With -E 0, a script takes a conflict for work that another process does or has done.
+        return exit_codes.FAILED if is_declined else request.conflict_exit_code
+    except holdfast.HoldfastError as error:
+        code = report_error(error)
+        # Only a lost lock replaces the command's own exit code. A release without response does not undo its work.
+        return ended[-1] if ended and not isinstance(error, holdfast.LockLost) else code
+    finally:
+        notice_timer.cancel()
+
+
+def report_start_failure(request: LockCommandArguments, error: OSError) -> int:
+    """Print why the command could not be started, and return the exit code that a shell would."""
+    command = request.command
+    print_notice(
+        f"cannot run {command[0]!r} under {request.key!r}: {error.strerror}{_suggest_shell_wrapper(command)}"
+    )
+    is_missing = isinstance(error, FileNotFoundError)
+    return exit_codes.NOT_FOUND if is_missing else exit_codes.NOT_EXECUTABLE
+
+
+def schedule_wait_notice(request: LockCommandArguments) -> asyncio.TimerHandle:
+    """Start the timer that tells a terminal user about a long wait. Cancel it at the grant."""
+    return asyncio.get_running_loop().call_later(WAIT_NOTICE_SECONDS, _print_wait_notice, request)
+
+
+def _print_wait_notice(request: LockCommandArguments) -> None:
+    """Report that the command is waiting for the lock, if standard error is a terminal."""
+    if sys.stderr.isatty() and not request.quiet:
+        show_command = f"holdfast show {shlex.quote(request.key)}"
+        print_notice(
+            f"waiting for {request.key!r} (Ctrl-C cancels); to see who holds it: {show_command}"
+        )
+
+
+def report_error(error: holdfast.HoldfastError) -> int:
+    """Print `error`, and return an exit code that scripts cannot mistake for "the lock is held".
+
+    A script skips its work when another process holds the lock. If a bad credential looked the same, the work would
+    never run.
+    """
+    code = print_error_and_get_exit_code(error)
+    if code != exit_codes.CONFLICT:
+        return code
+    return exit_codes.UNREACHABLE if isinstance(error, holdfast.LimitReached) else exit_codes.USAGE
+
+
+def _suggest_shell_wrapper(command: tuple[str, ...]) -> str:
+    """Return a hint to use `sh -c` if the command looks like a quoted shell line, which `consul lock` accepts."""
+    is_line = len(command) == 1 and " " in command[0]
+    return "; to run a shell command line, use: -- sh -c '...'" if is_line else ""
+
+
+def _untyped_lock_method(client: holdfast.AsyncClient) -> Callable[..., holdfast.Lock[Any]]:
+    """Return `client.lock` without its overloads, for keyword arguments chosen at run time."""
+    return client.lock
+
+
+def build_child_environment(key: str, grant: holdfast.Grant) -> Mapping[str, str]:
+    """Return this process's environment with the variables that describe the grant."""
+    deadline = boot_seconds() + grant.remaining()
+    fence = {} if grant.fence is None else {"HOLDFAST_FENCE": str(grant.fence)}
+    return {
+        **os.environ,
+        **fence,
+        "HOLDFAST_LOCK": key,
+        "HOLDFAST_TOKEN": str(grant.token),
+        "HOLDFAST_DEADLINE": f"{deadline:.3f}",
+        "HOLDFAST_PREVIOUS": "" if grant.previous is None else describe_ending(grant.previous),
+    }
+
+
+def _is_declined(error: holdfast.NotAcquired) -> bool:
+    return isinstance(error, holdfast.AlreadyDone) and error.closed.error is not None
+
+
+def describe_conflict(key: str, error: holdfast.NotAcquired) -> str:
+    """Return why `key` was not granted, and the remedy if there is one."""
+    if isinstance(error, holdfast.AlreadyDone) and _is_declined(error):
+        return f"{error.closed.key!r} was declined with {error.closed.error}; its work was not done"
+    if isinstance(error, holdfast.AlreadyDone):
+        return f"{error}: {error.result}"
+    if isinstance(error, holdfast.InDoubt):
+        doubt = describe_doubt(error.keys, error.closed)
+        if error.closed is not None and error.closed.by == "pending":
+            return f"{doubt}; a webhook or `holdfast reconcile` settles it"
+        command_line = format_resolve_command(
+            key, None if error.closed is None else error.closed.token
+        )
+        return (
+            f"{doubt}. `holdfast explain` gives the cause, and `holdfast reconcile` settles the keys of `once`. "
+            f"To run the work again: {command_line} (if it was done, add --result TEXT)"
+        )
+    if isinstance(error, holdfast.KeyClosed):
+        return str(error)
+    if not error.holders:
+        return f"{key!r} was not acquired: {error.code}"
+    holder = error.holders[0]
+    owner = holder.owner or f"session {holder.session_ref or 'unknown'}"
+    return f"{key!r} is held by {owner} (token {holder.token}), for another {holder.remaining:.1f} s unless renewed"

@@ -1,0 +1,320 @@
+"""Runs a child command as the body of a `once` function, for `holdfast once`.
+
+Invariant: the exit code is 0 only if the work is done, or if `-E 0` asks for it while another process holds the key. After the
+command has succeeded it is always 0, even if the success could not be recorded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Final, Literal, Unpack
+
+import holdfast
+from holdfast import wire
+from holdfast.cli import exit_codes
+from holdfast.cli.connection import connect, find_store_kind
+from holdfast.cli.formatting import format_resolve_command
+from holdfast.cli.output import print_notice
+from holdfast.cli.run import lock_runner
+from holdfast.cli.run.child import SignalRelay, run_child
+from holdfast.cli.run.watchdog import SHELL
+from holdfast.locking.flows import run_flow
+from holdfast.locking.grant import hold_of
+from holdfast.once import OnceFunction, OnceKeywords
+from holdfast.once.serialization.results import ResultCodec
+from holdfast.results.refusals import describe_doubt
+
+NOT_DONE_EXIT_CODE: Final = 199
+"""The exit code by which `--recover` allows another run. Shells, signals, interpreters and common tools do not fail with it."""
+
+RECORDING_RETRIES: Final = 3
+"""Further tries to record a success. Each may take the request timeout, so together they outlast a failover."""
+
+
+@dataclass(frozen=True, slots=True)
+class OnceCommandArguments:
+    """The parsed arguments of `holdfast once`. `retain` is in seconds, and `recover` is a shell command line."""
+
+    lock: lock_runner.LockCommandArguments
+    retain: float
+    result: str
+    no_effect: frozenset[int]
+    recover: str | None
+    verify: bool | Literal["always"]
+
+
+class CommandFailed(Exception):
+    """The command or the lookup has ended without a result, and has reported that."""
+
+
+class NoEffect(CommandFailed):
+    """The command could not be started, or its exit code says that it has changed nothing."""
+
+
+class _TextCodec(ResultCodec):
+    """Passes results through as text, so that a result of any function or language reads as done."""
+
+    def encode(self, value: object) -> str:
+        return str(value)
+
+    def decode(self, text: str) -> str:
+        return text
+
+
+class _CommandFunction(OnceFunction):
+    """A `once` function of its key alone.
+
+    Its payload is empty, because command lines differ between machines, and a key may be shared with a function that has arguments.
+    """
+
+    def __init__(
+        self, body: Callable[[str], Awaitable[str]], **keywords: Unpack[OnceKeywords]
+    ) -> None:
+        keywords |= {"payload": (), "transaction": False}
+        super().__init__(body, "{key}", **keywords)
+        self.codec = _TextCodec(str, {})
+
+    def warn_of_unverified_attempt(self, key: str, period: int) -> None:
+        print_notice(
+            f"the store may have lost the record of {key!r} (see `holdfast verification`), so finished work may run again; "
+            "--recover looks first, unless --verify is never"
+        )
+
+
+async def run_once(request: OnceCommandArguments) -> int:
+    """Run the requested command unless its key is done or in doubt, handling signals, and return the exit code."""
+    lock_runner.warn_of_empty_key_part(request.lock.key)
+    # One signal just after the command's exit must not turn a known outcome into a doubt.
+    return await lock_runner.run_with_signals(
+        lambda relay, ended: _OnceRun(request, relay, ended).run(), late_signals_ignored=1
+    )
+
+
+class _OnceRun:
+    """One invocation of `holdfast once`. It appends the exit code to `ended` as soon as that is known."""
+
+    def __init__(self, request: OnceCommandArguments, relay: SignalRelay, ended: list[int]) -> None:
+        self._request, self._lock = request, request.lock
+        self._relay, self._ended = relay, ended
+        self._notice_timer = lock_runner.schedule_wait_notice(request.lock)
+        self._token: int | None = None  # of the attempt that has started the command
+        self._has_succeeded = False
+        self._is_recovered = False
+        self._is_reported = False
+
+    async def run(self) -> int:
+        """Make the call, report its outcome, and return the exit code."""
+        lock = self._lock
+        try:
+            async with connect(lock.endpoints, ttl=lock.ttl, owner=lock.owner) as client:
+                if find_store_kind(lock.endpoints) == "redis":
+                    raise holdfast.Unsuitable(
+                        "--endpoints: Redis cannot keep attempts and results; use a cluster's HTTP URLs, PostgreSQL or SQLite"
+                    )
+                await self._attempt(client)
+        except asyncio.CancelledError:
+            if self._has_succeeded and not self._is_reported:
+                self._report_unrecorded_success("interrupted")
+            raise
+        except CommandFailed:
+            return self._ended[-1]
+        except holdfast.HoldfastError as error:
+            code = self._report_error(error)
+            return self._ended[-1] if self._ended else code
+        finally:
+            self._notice_timer.cancel()
+        return exit_codes.OK
+
+    async def _attempt(self, client: holdfast.AsyncClient) -> None:
+        request, key = self._request, self._lock.key
+        function = _CommandFunction(
+            self._run_command,
+            recover=None if request.recover is None else self._run_lookup,
+            verify=request.verify,
+            no_effect=NoEffect,
+            retain=request.retain,
+            wait=self._lock.wait,
+        )
+        try:
+            with function.begin_call((key,), {}) as flow:
+                await run_flow(flow, client)
+        except holdfast.HoldfastError as error:
+            if not self._has_succeeded:
+                raise
+            await self._record_success_again(client, error)
+        self._is_reported = True
+        if not (self._has_succeeded or self._lock.quiet):
+            state = "is done, as --recover found" if self._is_recovered else "is done already"
+            print_notice(f"{key!r} {state}; the command was not run")
+
+    # -- the body and `recover`
+
+    async def _run_command(self, key: str) -> str:
+        grant = holdfast.current_grant()
+
+        def started() -> None:
+            self._token = grant.token
+
+        try:
+            status = await self._run_child(self._lock.command, started, inherits_input=True)
+        except OSError as error:
+            if self._token is not None:
+                raise
+            self._ended.append(lock_runner.report_start_failure(self._lock, error))
+            raise NoEffect from error
+        # A command that is asked to stop may clean up and exit with 0 without having finished its work.
+        stop = self._relay.stopped_by
+        self._ended.append(exit_codes.from_child_return_code(status or -(stop or 0)))
+        if status == 0 and stop is None:
+            self._has_succeeded = True
+            return self._request.result
+        ending = f"the command {self._describe_exit(status)}"
+        if status not in self._request.no_effect:
+            print_notice(f"{ending}, so {key!r} is in doubt. {_format_remedy(key, grant.token)}")
+            raise CommandFailed
+        if hold_of(grant).response.recovering is not None:
+            print_notice(f"{ending} and had no effect; {key!r} stays in doubt from an earlier run")
+        elif not self._lock.quiet:
+            print_notice(f"{ending} and had no effect; it may run again for {key!r}")
+        raise NoEffect
+
+    async def _run_lookup(self, key: str) -> str | holdfast.NotDone:
+        self._notice_timer.cancel()
+        await self._outwait_previous_command(holdfast.current_grant())
+        lookup = (SHELL, "-c", str(self._request.recover))
+        try:
+            status = await self._run_child(lookup, inherits_input=False)
+        except OSError as error:
+            ending = f"failed ({error.strerror})"
+        else:
+            if self._relay.stopped_by is None and status == 0:
+                self._is_recovered = True
+                return self._request.result
+            if self._relay.stopped_by is None and status == NOT_DONE_EXIT_CODE:
+                return holdfast.NOT_DONE
+            ending = self._describe_exit(status)
+        stop = self._relay.stopped_by
+        self._ended.append(exit_codes.FAILED if stop is None else 128 + stop)
+        print_notice(
+            f"--recover {ending}, so {key!r} is not settled and the command was not run; "
+            f"it must exit with 0 if the work is done, or with {NOT_DONE_EXIT_CODE} if it is not"
+        )
+        raise CommandFailed
+
+    async def _outwait_previous_command(self, grant: holdfast.Grant) -> None:
+        """Wait until the command of a hold that has just expired or been forced has been killed, if it had the same options.
+
+        time 0   a lease expires; its command gets SIGTERM, and keeps working
+        time 1   a lookup without this wait finds nothing, and the command starts again
+        time 2   the first command finishes within its grace period
+        """
+        age_ms, previous = hold_of(grant).response.doubt_age_ms, grant.previous
+        if age_ms is None or previous is None or previous.ended not in ("expired", "forced"):
+            return
+        # A holder may learn of a force only at the end of its lease.
+        unnoticed = self._lock.ttl if previous.ended == "forced" else 0.0
+        if (seconds := unnoticed + self._lock.grace - age_ms / wire.MS_PER_SECOND) > 0:
+            if not self._lock.quiet:
+                print_notice(f"waiting {seconds:.1f} s for the last run of {grant.key!r} to stop")
+            await asyncio.sleep(seconds)
+
+    async def _run_child(
+        self,
+        command: Sequence[str],
+        started: Callable[[], None] = lambda: None,
+        *,
+        inherits_input: bool,
+    ) -> int:
+        self._notice_timer.cancel()
+        key, grant = self._lock.key, holdfast.current_grant()
+
+        def stopping() -> None:
+            print_notice(f"lost the lock {key!r}; stopping the command")
+            self._ended.append(exit_codes.LOST)
+
+        environment = {
+            **lock_runner.build_child_environment(key, grant),
+            "HOLDFAST_IDEMPOTENCY_KEY": grant.idempotency_key,
+        }
+        return await run_child(
+            command,
+            environment,
+            self._relay,
+            grace=self._lock.grace,
+            inherits_input=inherits_input,
+            stopping=stopping,
+            started=started,
+        )
+
+    # -- outcomes
+
+    async def _record_success_again(self, client: holdfast.AsyncClient, cause: Exception) -> None:
+        """Settle the doubt that this run's own attempt has left, or say that the success may be unrecorded."""
+
+        async def confirm(key: str) -> str | holdfast.NotDone:
+            is_own = hold_of(holdfast.current_grant()).response.recovering in (None, self._token)
+            return self._request.result if is_own else holdfast.NOT_DONE
+
+        lock = self._lock
+        function = _CommandFunction(
+            self._run_command, recover=confirm, retain=self._request.retain, wait=lock.ttl
+        )
+        print_notice(f"the command succeeded, but recording that is not confirmed yet: {cause}")
+        for _ in range(RECORDING_RETRIES):
+            try:
+                with function.begin_call((lock.key,), {}, is_settling=True) as flow:
+                    found = await run_flow(flow, client)
+            except holdfast.HoldfastError as error:
+                cause = error
+                continue
+            if found is holdfast.NOT_DONE:
+                print_notice(f"a later run has left {lock.key!r} in doubt; it may have run twice")
+            else:
+                print_notice(f"{lock.key!r} is recorded as done")
+            return
+        self._report_unrecorded_success(str(cause))
+
+    def _report_unrecorded_success(self, cause: str) -> None:
+        key = self._lock.key
+        print_notice(
+            f"the work is done, but {key!r} may be in doubt ({cause}). If `holdfast show` says so: "
+            f"{format_resolve_command(key, self._token)} --result {shlex.quote(self._request.result)}"
+        )
+
+    def _report_error(self, error: holdfast.HoldfastError) -> int:
+        """Print why the command was not run or was stopped, and return the exit code."""
+        key = self._lock.key
+        closed = getattr(error, "closed", None)
+        if isinstance(error, holdfast.InDoubt) and not (closed and closed.by == "pending"):
+            remedy = _format_remedy(key, closed and closed.token)
+            print_notice(f"{describe_doubt(error.keys, closed)}; the command was not run. {remedy}")
+        elif isinstance(error, holdfast.InDoubt | holdfast.Pending):
+            print_notice(f"{key!r} is pending at the provider; the command was not run")
+        elif isinstance(error, holdfast.ResultNotReadable) and closed:
+            print_notice(f"{key!r} was declined with {closed.error}; the command was not run")
+        elif isinstance(error, holdfast.NotAcquired):
+            if not self._lock.quiet:
+                print_notice(lock_runner.describe_conflict(key, error))
+            return self._lock.conflict_exit_code
+        else:
+            code = lock_runner.report_error(error)
+            if self._token is not None and not self._has_succeeded:
+                print_notice(f"{key!r} is in doubt. {_format_remedy(key, self._token)}")
+            return code
+        return exit_codes.FAILED
+
+    def _describe_exit(self, status: int) -> str:
+        if status < 0:
+            return f"was killed by signal {-status}"
+        stop = self._relay.stopped_by
+        return f"exited with {status}" + ("" if stop is None else f" after {stop.name}")
+
+
+def _format_remedy(key: str, token: int | None) -> str:
+    return (
+        f"Check what it did, or let --recover check. To allow another run: {format_resolve_command(key, token)} "
+        "(if the work is done, add --result null)"
+    )

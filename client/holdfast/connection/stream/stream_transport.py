@@ -1,0 +1,261 @@
+"""The default cluster transport: one WebSocket stream for each endpoint in use, with plain HTTP as the fallback.
+
+When a stream breaks, its requests raise `NoResponse`. The client retries them elsewhere under the same request ids, and
+watches resume after their last revision. If an old node or a proxy refuses the stream, HTTP is used and the stream is
+retried later. A stream that has fallen silent keeps its open requests, but gets no new ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+import aiohttp
+
+from holdfast.connection.connect_errors import CONNECT_ERRORS, classify_connect_error
+from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
+from holdfast.connection.http import CONNECT_SECONDS_MAX, RESPONSE_BYTES_MAX
+from holdfast.connection.stream.leader_endpoint import LeaderTracker
+from holdfast.connection.stream.stream_connection import StreamConnection
+from holdfast.connection.stream.stream_feed import StreamFeed
+from holdfast.connection.stream.stream_frames import encode_request
+from holdfast.connection.transport import EventFeed, NoResponse, NotSent
+from holdfast.errors import ClientClosed
+from holdfast.protocol import stream_wire
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+
+    from holdfast.connection.endpoints import Endpoints
+    from holdfast.connection.http import HttpTransport
+    from holdfast.connection.stream.stream_frames import Entry
+    from holdfast.connection.transport import ByteStream, Response
+    from holdfast.protocol.requests import Request
+    from holdfast.runtime.clock import Clock
+
+log: logging.Logger = logging.getLogger("holdfast")
+
+CLOSE_SECONDS: Final = 1.0
+"""The timeout of the WebSocket close handshake, which a frozen node never completes."""
+
+RETRY_AFTER_REFUSAL_SECONDS: Final = 60.0
+"""How long to use plain HTTP after a node or proxy refused the WebSocket upgrade."""
+RETRY_AFTER_FAILURE_SECONDS: Final = 5.0
+"""How long to use plain HTTP after a transient failure to open a stream."""
+
+
+class StreamTransport:
+    """A transport that multiplexes requests over WebSocket streams. It belongs to one event loop."""
+
+    def __init__(self, plain: HttpTransport, clock: Clock) -> None:
+        self._plain = plain
+        self._clock = clock
+        self.connections: dict[str, StreamConnection] = {}
+        """The open stream connections by endpoint. The fast path (`Requester.send_on_fast_path`) uses them directly."""
+        self._retired: set[StreamConnection] = set()
+        """The connections that take no new requests and close after their last response."""
+        self._closing: set[asyncio.Task[None]] = set()
+        self._opening: dict[str, asyncio.Task[StreamConnection | float]] = {}
+        self._opening_since: dict[str, float] = {}
+        self._refused_until: dict[str, float] = {}
+        self._push_callbacks: dict[str, Callable[[tuple[int, ...] | None], None]] = {}
+        self._is_closed = False
+        self._leader_tracker = LeaderTracker(clock, self._ensure_stream, self._retire_if_no_watches)
+
+    def send_once(
+        self, endpoint: str, request: Request, *, seconds: float
+    ) -> Coroutine[Any, Any, Response]:
+        """Send one request over the stream if possible, and otherwise over HTTP.
+
+        Returning the connection's own coroutine saves a stack frame for each request.
+        """
+        entry = encode_request(request)
+        if entry is None:
+            return self._plain.send_once(endpoint, request, seconds=seconds)
+        connection = self.connections.get(endpoint)
+        if connection is None:
+            return self._connect_and_attempt(endpoint, request, entry, seconds)
+        return connection.request(entry, request, seconds)
+
+    async def _connect_and_attempt(
+        self, endpoint: str, request: Request, entry: Entry, seconds: float
+    ) -> Response:
+        """Open a stream to the endpoint and send one request, falling back to HTTP."""
+        give_up_at = self._clock.now() + seconds
+        connection = await self._open_connection(endpoint, seconds)
+        seconds = max(0.0, give_up_at - self._clock.now())
+        if connection is None:
+            return await self._plain.send_once(endpoint, request, seconds=seconds)
+        return await connection.request(entry, request, seconds)
+
+    async def probe(self, endpoint: str, *, seconds: float) -> bool:
+        """Return whether the endpoint responds within `seconds`, on its stream if it has one."""
+        connection = self.connections.get(endpoint)
+        if connection is None:
+            return await self._plain.probe(endpoint, seconds=seconds)
+        return await connection.probe(seconds)
+
+    def distrust_connection(self, endpoint: str, since: float) -> None:
+        """Stop using the endpoint's stream if nothing has succeeded on it after `since`, until something does."""
+        connection = self.connections.get(endpoint)
+        if connection is not None and not connection.has_succeeded_since(since):
+            del self.connections[endpoint]
+            self._retired.add(connection)
+            connection.retire_unless_it_recovers(lambda: self._reinstate(endpoint, connection))
+
+    def _reinstate(self, endpoint: str, connection: StreamConnection) -> bool:
+        """Take a distrusted stream back into use unless it has a successor, and return whether that happened."""
+        if endpoint in self.connections or endpoint in self._opening:
+            return False
+        self._retired.discard(connection)
+        self.connections[endpoint] = connection
+        return True
+
+    async def open_export(self, endpoint: str, after: int, *, seconds: float) -> ByteStream:
+        """Start downloading the event log over HTTP."""
+        return await self._plain.open_export(endpoint, after, seconds=seconds)
+
+    async def open_feed(
+        self, endpoint: str, prefix: str, after: int | None, *, seconds: float
+    ) -> EventFeed:
+        """Open an event feed on the stream, falling back to server-sent events."""
+        connection = self.connections.get(endpoint) or await self._open_connection(
+            endpoint, seconds
+        )
+        if connection is None or not connection.can_watch:
+            return await self._plain.open_feed(endpoint, prefix, after, seconds=seconds)
+        feed = StreamFeed(connection, self._clock, endpoint)
+        await feed.start_watch(prefix, after, seconds)
+        return feed
+
+    def subscribe_session(
+        self, session: str, callback: Callable[[tuple[int, ...] | None], None]
+    ) -> None:
+        """Register a callback for pushed notifications about a session."""
+        self._push_callbacks[session] = callback
+
+    def unsubscribe_session(self, session: str) -> None:
+        """Remove the push callback of a session."""
+        self._push_callbacks.pop(session, None)
+
+    def track_leader(self, endpoints: Endpoints) -> None:
+        """Start redirecting `endpoints` to the leader that the nodes report."""
+        self._leader_tracker.track_leader(endpoints)
+
+    async def aclose(self) -> None:
+        """Close all streams and HTTP connections."""
+        self._is_closed = True
+        await self._leader_tracker.aclose()
+        opening = list(self._opening.values())
+        for task in opening:
+            task.cancel()
+        await asyncio.gather(*opening, return_exceptions=True)
+        connections = [*self.connections.values(), *self._retired]
+        await asyncio.gather(*(each.aclose() for each in connections), *self._closing)
+        await self._plain.aclose()
+
+    async def _open_connection(self, endpoint: str, seconds: float) -> StreamConnection | None:
+        """Open one stream for all concurrent callers; return None if the endpoint offers none, or raise `NotSent`."""
+        if self._is_closed:
+            raise ClientClosed("the client was closed")
+        if self._clock.now() < self._refused_until.get(endpoint, 0.0):
+            return None
+        opening = self._opening.get(endpoint)
+        if opening is None:
+            opening = asyncio.get_running_loop().create_task(
+                self._connect(endpoint), name="holdfast: stream"
+            )
+            self._opening[endpoint], self._opening_since[endpoint] = opening, self._clock.now()
+            opening.add_done_callback(lambda task: self._on_stream_open(endpoint, task))
+        elif self._clock.now() >= self._opening_since[endpoint] + HEDGE_DELAY_SECONDS:
+            # A hedge must not wait for the same handshake, because a proxy may choose another node. The check keeps the
+            # outcome definite if the address is silent. One request at a time goes this way, or a crowd of resent waiters
+            # would each open a connection and starve the handshake.
+            self._opening_since[endpoint] = self._clock.now()
+            await self._plain.require_reachable(endpoint, seconds)
+            return None
+        # A caller's cancellation or timeout must not cancel the shared connection attempt.
+        await asyncio.wait({opening}, timeout=seconds)
+        if not opening.done():
+            raise NotSent(f"{endpoint} cannot be reached in {seconds:.3g} s")
+        if opening.cancelled():
+            raise ClientClosed("the client was closed")
+        connection = opening.result()
+        return None if isinstance(connection, float) else connection
+
+    def _on_stream_open(self, endpoint: str, task: asyncio.Task[StreamConnection | float]) -> None:
+        self._opening.pop(endpoint, None)
+        if task.cancelled() or task.exception() is not None:
+            return  # the waiting callers get the error from the task
+        connection = task.result()
+        if isinstance(connection, float):
+            self._refused_until[endpoint] = self._clock.now() + connection
+        elif not connection.is_closed:
+            self.connections[endpoint] = connection
+            connection.on_closed = lambda: self._on_closed(endpoint, connection)
+
+    async def _ensure_stream(self, endpoint: str) -> bool:
+        """Open a stream to the endpoint if necessary and return whether one is open; may raise `NotSent`."""
+        if endpoint not in self.connections:
+            await self._open_connection(endpoint, CONNECT_SECONDS_MAX)
+        return endpoint in self.connections
+
+    def _retire_if_no_watches(self, endpoint: str) -> None:
+        """Retire the connection to the previous endpoint, unless it still carries watches."""
+        connection = self.connections.get(endpoint)
+        if connection is not None and connection.has_watches:
+            return
+        if connection is not None:
+            del self.connections[endpoint]
+            self._retired.add(connection)
+            connection.close_when_idle()
+        for callback in list(self._push_callbacks.values()):
+            callback(())
+
+    def _on_closed(self, endpoint: str, connection: StreamConnection) -> None:
+        self._retired.discard(connection)
+        if self.connections.get(endpoint) is connection:
+            del self.connections[endpoint]
+        if not self._is_closed:
+            closing = asyncio.get_running_loop().create_task(connection.aclose())
+            self._closing.add(closing)
+            closing.add_done_callback(self._closing.discard)
+
+    async def _connect(self, endpoint: str) -> StreamConnection | float:
+        """Return a new stream connection, or the seconds for which to use HTTP instead; may raise `NotSent`."""
+        try:
+            async with asyncio.timeout(CONNECT_SECONDS_MAX):
+                socket = await self._plain.long_lived_http_session().ws_connect(
+                    endpoint + stream_wire.STREAM_PATH,
+                    headers=self._plain.headers,
+                    max_msg_size=RESPONSE_BYTES_MAX,
+                    timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
+                )
+                connection = StreamConnection(
+                    socket,
+                    endpoint=endpoint,
+                    clock=self._clock,
+                    on_session_push=self._dispatch_push,
+                    on_leader=self._leader_tracker.set_leader,
+                    on_members=self._leader_tracker.update_members,
+                )
+                await connection.start()
+                return connection
+        except CONNECT_ERRORS as error:
+            raise classify_connect_error(endpoint, error) from error
+        except TimeoutError:
+            # Either the host is down or a proxy swallowed the upgrade. An HTTP request distinguishes the two.
+            log.info("opening a stream to %s timed out; falling back to plain HTTP", endpoint)
+            return RETRY_AFTER_REFUSAL_SECONDS
+        except (aiohttp.ClientError, OSError, ValueError, NoResponse) as error:
+            log.info("cannot open a stream to %s (%s); falling back to plain HTTP", endpoint, error)
+            is_refused = isinstance(error, ValueError) or (
+                isinstance(error, aiohttp.WSServerHandshakeError) and error.status < 500
+            )
+            return RETRY_AFTER_REFUSAL_SECONDS if is_refused else RETRY_AFTER_FAILURE_SECONDS
+
+    def _dispatch_push(self, session: str, tokens: tuple[int, ...] | None) -> None:
+        callback = self._push_callbacks.get(session)
+        if callback is not None:
+            callback(tokens)

@@ -1,0 +1,36 @@
+"""What `doctor` says about the age of the last backup."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from holdfast.cli.formatting import format_duration
+from holdfast.health.finding import Finding
+from holdfast.wire import MS_PER_SECOND
+
+if TYPE_CHECKING:
+    from holdfast.health.cluster_poll import ClusterPoll
+
+CHECK: Final = "backups"
+OVERDUE_SECONDS: Final = 25 * 3600
+"""The age from which a backup is overdue, as in the alert. A daily backup may be an hour late."""
+ADVICE: Final = (
+    "check the schedule and its log, or schedule: holdfast backup FOLDER --keep N --pipe COMMAND"
+)
+
+
+def check_backups(poll: ClusterPoll) -> list[Finding]:
+    """Report the last backup that the most advanced ready node knows. Older versions do not know it."""
+    reports = [each.raw for each in poll.reports if each.ready and "backups" in each.raw]
+    if not reports:
+        return []
+    newest = max(reports, key=lambda raw: raw["applied_index"])
+    if (age_ms := newest["backups"]["age_ms"]) is None:
+        if not any(newest["locks"][name] for name in ("grants_total", "done", "in_doubt")):
+            return [Finding(CHECK, "ok", (), "there is no backup yet, and nothing to lose")]
+        seen = "no verified backup of this cluster has been recorded"
+        return [Finding(CHECK, "warning", (), seen, ADVICE)]
+    seen = f"the last verified backup was made {format_duration(age_ms / MS_PER_SECOND)} ago"
+    if age_ms > OVERDUE_SECONDS * MS_PER_SECOND:
+        return [Finding(CHECK, "warning", (), seen, ADVICE)]
+    return [Finding(CHECK, "ok", (), seen)]

@@ -1,0 +1,52 @@
+"""The health checks for settings of cluster.yml that are unsafe, ineffective, or waiting for a restart."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from holdfast.health.finding import Finding
+
+if TYPE_CHECKING:
+    from holdfast.health.cluster_poll import ClusterPoll
+
+_TEXTS_BY_KIND: Final = {
+    "placeholder_secret": (
+        "a cluster secret is a placeholder, which anybody can guess",
+        "rotate it. Make a secret with `openssl rand -hex 32`. Then, on all nodes and with `holdfast reload` after each "
+        "step: add it as secondary_secret_file, swap the two secrets, remove the placeholder. A secret from the "
+        "environment needs a rolling restart instead of each reload (docs/operations/security.md)",
+    ),
+    "placeholder_token": (
+        "a bearer token is a placeholder, which anybody can guess",
+        "rotate it: add the digest from `holdfast credential new` and reload, give the caller the new token, then "
+        "remove the old digest and reload",
+    ),
+    "literal_pattern": (
+        "a wildcard or a variable is compared literally, so a right or a quota misses the intended keys",
+        "write the plain beginning of the keys, such as payments/, then run: holdfast reload",
+    ),
+    "plaintext_raft": (
+        "the nodes replicate over the network without TLS",
+        "set raft_tls unless the network encrypts; all nodes must stop for that (docs/operations/security.md)",
+    ),
+    "needs_restart": (
+        "changed settings are not in force until a restart",
+        "restart these nodes one at a time; a change to or from raft_tls needs all nodes stopped",
+    ),
+}
+"""The finding and the advice for each kind of concern that a node reports about its cluster.yml."""
+_UNKNOWN_KIND: Final = ("a setting needs attention", "run holdfast config check on these nodes")
+"""The finding and the advice for a kind of concern that only a newer node knows."""
+
+
+def check_config_concerns(poll: ClusterPoll) -> list[Finding]:
+    """Return one warning for each kind of concern, shared by the nodes that report the same settings."""
+    nodes_by_concern: dict[tuple[str, str], list[str]] = {}
+    for report in poll.reports:
+        for kind, settings in report.raw.get("config", {}).get("concerns", {}).items():
+            nodes_by_concern.setdefault((kind, ", ".join(settings)), []).append(report.node)
+    return [
+        Finding("cluster.yml", "warning", tuple(nodes), f"{seen}: {settings}", advice)
+        for (kind, settings), nodes in nodes_by_concern.items()
+        for seen, advice in [_TEXTS_BY_KIND.get(kind, _UNKNOWN_KIND)]
+    ]

@@ -1,0 +1,42 @@
+"""The findings of `holdfast doctor` about damaged stores, and about the scrub that finds them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from holdfast.health.finding import Finding
+
+if TYPE_CHECKING:
+    from holdfast.health.cluster_poll import ClusterPoll
+    from holdfast.results.reports import NodeReport
+
+SCRUB_AGE_SECONDS_MAX: Final = 86_400
+
+
+def find_damaged_nodes(poll: ClusterPoll) -> set[str]:
+    """Return the nodes that await a peer's copy of the store. Their reports describe an empty lock table."""
+    return {each.node for each in poll.reports if each.raw["storage"].get("damage")}
+
+
+def check_stores(poll: ClusterPoll) -> list[Finding]:
+    """Report the nodes whose store is damaged or was removed to make room, or has not been verified for a day."""
+    return [finding for each in poll.reports if (finding := _check_store(each)) is not None]
+
+
+def _check_store(report: NodeReport) -> Finding | None:
+    storage, nodes = report.raw["storage"], (report.node,)
+    if damage := storage.get("damage"):
+        cause = "enlarge its disk" if storage.get("removed_for_room") else "check its disk"
+        advice = f"wait: the node votes, and is fetching a copy from the leader. Then {cause}"
+        if storage["waiting_for_copy"]:
+            advice = (
+                "no healthy node sends it a copy. Fix its disk or mount: it resumes by itself if its files are intact. Then "
+                "start, reconnect or upgrade the other nodes. Keep this node and its data directory, because it still votes. If "
+                "all stay damaged, try `holdfast backup --data-dir DIR FILE` on each stopped node. An older backup loses "
+                "records, so restore it last"
+            )
+        return Finding("store", "bad", nodes, f"the node serves no clients: {damage}", advice)
+    if (age := storage.get("scrub_age_seconds", 0)) > SCRUB_AGE_SECONDS_MAX:
+        seen = f"the store has not been verified for {age // 3600} hours"
+        return Finding("store", "warning", nodes, seen, "see scrub_failed in the node's log")
+    return None

@@ -1,0 +1,195 @@
+"""What `doctor`, `status` and the console's findings say about keys in doubt and pending keys.
+
+A node's report has the counts and the greatest age, but no keys. The keys come from a listing, which needs the right to read them
+and is cut short after `LISTING_SECONDS_MAX`. A store without nodes is counted from the listing alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import asdict, dataclass, replace
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast.cli.formatting import format_duration
+from holdfast.errors import HoldfastError, NotAllowed, Unsuitable
+from holdfast.health.cluster_poll import has_leader
+from holdfast.health.finding import Finding
+from holdfast.results.records import ms_to_seconds
+
+if TYPE_CHECKING:
+    from holdfast.client import AsyncClient
+    from holdfast.health.cluster_poll import ClusterPoll
+    from holdfast.results.closed import Closure
+
+CHECK: Final = "doubts"
+KEYS_NAMED_MAX: Final = 3
+LISTING_SECONDS_MAX: Final = 3.0
+"""The time for listing keys: enough for tens of thousands, and short enough not to look hung."""
+
+ADVICE: Final = (
+    "run `holdfast reconcile MODULE` with the module of the handlers; "
+    "to decide by hand with `holdfast resolve`, list the keys: holdfast closed --by in_doubt"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class KeyInDoubt:
+    """A key in doubt. Its age counts from its first attempt or, if it is overdue, from its last lookup; None if unknown."""
+
+    key: str
+    age_seconds: float | None
+    error: str | None
+    overdue: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Doubts:
+    """The keys of a cluster or store that wait for an outcome.
+
+    Attributes:
+        in_doubt: The number of keys in doubt, including overdue ones.
+        overdue: The number of pending keys whose lookup is due.
+        pending: The number of pending keys that are not yet due.
+        oldest_age_seconds: The age of the oldest doubt, or None if there is none or it is unknown.
+        oldest: The oldest keys among those that could be listed.
+        complete: False if the counts are lower bounds.
+        note: Why `oldest` may lack older keys.
+    """
+
+    in_doubt: int = 0
+    overdue: int = 0
+    pending: int = 0
+    oldest_age_seconds: float | None = None
+    oldest: tuple[KeyInDoubt, ...] = ()
+    complete: bool = True
+    note: str | None = None
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the `--json` representation."""
+        return asdict(self)
+
+
+def count_reported_doubts(poll: ClusterPoll) -> Doubts | None:
+    """Return the counts of the node that has applied most, or None if no node reports any."""
+    reports = [each.raw for each in poll.reports if "in_doubt" in each.raw["locks"]]
+    if not reports:
+        return None
+    newest = max(reports, key=lambda raw: (raw["applied_index"], "doubts" in raw))
+    if (counts := newest.get("doubts")) is None:  # an older node
+        return Doubts(newest["locks"]["in_doubt"])
+    age = ms_to_seconds(counts["oldest_age_ms"]) if counts["in_doubt"] else None
+    return Doubts(counts["in_doubt"], counts["overdue"], counts["pending"], age)
+
+
+async def read_cluster_doubts(client: AsyncClient, poll: ClusterPoll) -> Doubts | None:
+    """Return the counts of a poll with the oldest keys, or with a note that says why they are unknown."""
+    counted = count_reported_doubts(poll)
+    if counted is None or not counted.in_doubt:
+        return counted
+    if not has_leader(poll):
+        return replace(counted, note="naming them needs a leader")
+    try:
+        listed = await _list_doubts(client, with_pending=False)
+    except NotAllowed:
+        return replace(counted, note="naming them needs the right `read`")
+    except HoldfastError as error:
+        return replace(counted, note=f"they could not be listed: {error}")
+    note = None
+    if listed.in_doubt < counted.in_doubt:
+        note = f"{listed.in_doubt:,} of them could be listed"
+    ages = (counted.oldest_age_seconds, listed.oldest_age_seconds)  # the listing is more recent
+    age = max((each for each in ages if each is not None), default=None)
+    return replace(counted, oldest_age_seconds=age, oldest=listed.oldest, note=note)
+
+
+async def read_store_doubts(client: AsyncClient) -> Doubts | None:
+    """Count and name the doubts of a store without nodes. Return None if it cannot close keys."""
+    try:
+        return await _list_doubts(client, with_pending=True)
+    except Unsuitable:
+        return None
+    except HoldfastError as error:
+        return Doubts(complete=False, note=f"they could not be listed: {error}")
+
+
+async def _list_doubts(client: AsyncClient, *, with_pending: bool) -> Doubts:
+    found: list[KeyInDoubt] = []
+    now, pending, is_complete = datetime.now(UTC), 0, True
+    try:
+        async with asyncio.timeout(LISTING_SECONDS_MAX):
+            async for closed in client.all_closures(by="in_doubt"):
+                found.append(_describe_key(closed, now))  # noqa: PERF401 - a timeout must keep these
+            if with_pending:
+                async for _ in client.all_closures(by="pending"):
+                    pending += 1
+    except TimeoutError:
+        is_complete = False
+    # A listing does not say since when a key is overdue, so such keys come last.
+    found.sort(key=lambda each: (each.overdue, -(each.age_seconds or 0.0)))
+    return Doubts(
+        len(found),
+        sum(each.overdue for each in found),
+        pending,
+        found[0].age_seconds if found and not found[0].overdue else None,
+        tuple(found[:KEYS_NAMED_MAX]),
+        is_complete,
+        None if is_complete else f"the listing was stopped after {LISTING_SECONDS_MAX:g} s",
+    )
+
+
+def _describe_key(closed: Closure, now: datetime) -> KeyInDoubt:
+    doubt = closed.doubt
+    if doubt is not None and doubt.check_after is not None:
+        age = doubt.age if doubt.later_age is None else doubt.later_age
+        return KeyInDoubt(closed.key, age, None, overdue=True)
+    ages = [] if doubt is None else [doubt.age]
+    # A repeated body restarts the store's age, and older nodes have none.
+    if closed.ended_at is not None and (doubt is None or doubt.later_attempts):
+        ages.append(max(0.0, round((now - closed.ended_at).total_seconds(), 3)))
+    return KeyInDoubt(closed.key, max(ages, default=None), closed.error, overdue=False)
+
+
+def check_doubts(poll: ClusterPoll) -> list[Finding]:
+    """Report the doubts that the nodes have counted, without naming keys."""
+    doubts = count_reported_doubts(poll)
+    return [] if doubts is None else [build_finding(doubts)]
+
+
+def build_finding(doubts: Doubts) -> Finding:
+    """Return the finding about doubts. It is at most a warning, because the cluster itself works."""
+    seen = format_counts(doubts)
+    if doubts.oldest:
+        seen += ": " + ", ".join(map(_format_key, doubts.oldest))
+        if more := max(0, doubts.in_doubt - len(doubts.oldest)):
+            seen += f" and {more:,} more"
+    if doubts.note is not None:
+        seen += f"; {doubts.note}"
+    if doubts.in_doubt:
+        return Finding(CHECK, "warning", (), seen, ADVICE)
+    return Finding(CHECK, "ok", (), seen)
+
+
+def format_counts(doubts: Doubts) -> str:
+    """Describe the numbers of pending keys and of keys in doubt, and the age of the oldest doubt."""
+    if not (doubts.complete or doubts.in_doubt):
+        return "the number of keys in doubt is unknown"
+    bound = "" if doubts.complete else "at least "
+    text = f"{bound}{_count_keys(doubts.in_doubt)} in doubt"
+    if doubts.overdue:
+        text += f" ({doubts.overdue:,} pending and overdue)"
+    if doubts.oldest_age_seconds is not None:
+        text += f", the oldest for {format_duration(doubts.oldest_age_seconds)}"
+    return f"{bound}{_count_keys(doubts.pending)} pending; {text}" if doubts.pending else text
+
+
+def _count_keys(count: int) -> str:
+    return {0: "no key is", 1: "1 key is"}.get(count, f"{count:,} keys are")
+
+
+def _format_key(key: KeyInDoubt) -> str:
+    details = [] if key.age_seconds is None else [format_duration(key.age_seconds)]
+    if key.overdue:
+        details = ["overdue", *(f"checked {age} ago" for age in details)]
+    details += [] if key.error is None else [key.error]
+    return f"{key.key} ({', '.join(details)})" if details else key.key

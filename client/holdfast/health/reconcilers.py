@@ -1,0 +1,81 @@
+"""What `doctor` and the console's findings say about the heartbeats of reconcilers."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from holdfast.cli.formatting import format_duration
+from holdfast.errors import HoldfastError, Unsuitable
+from holdfast.health.damaged_stores import find_damaged_nodes
+from holdfast.health.finding import Finding
+from holdfast.once.heartbeat import ReconcilerSummary, read_store_summary
+from holdfast.wire import MS_PER_SECOND
+
+if TYPE_CHECKING:
+    from holdfast.client import AsyncClient
+    from holdfast.health.cluster_poll import ClusterPoll
+
+CHECK: Final = "reconcilers"
+STOPPED_SECONDS: Final = 600
+"""The age from which a reconciler counts as stopped, as in the alert. A job that runs every five minutes may miss one turn."""
+
+STOPPED_ADVICE: Final = (
+    "if it was retired on purpose, this warning ends a day after its last pass; "
+    "otherwise read its log and start it again: holdfast reconcile MODULE"
+)
+UNCOVERED_ADVICE: Final = (
+    "find their functions with `holdfast closed --by in_doubt` and `--by pending`, resolve the keys of those "
+    "without recover, and keep a reconciler running for the others: holdfast reconcile MODULE"
+)
+
+
+def find_reported_summary(poll: ClusterPoll) -> ReconcilerSummary | None:
+    """Return the summary of the undamaged node that has applied most, or None if no node reports one."""
+    damaged = find_damaged_nodes(poll)
+    reports = [it.raw for it in poll.reports if "reconcilers" in it.raw and it.node not in damaged]
+    newest = max(reports, key=lambda raw: raw["applied_index"], default=None)
+    return None if newest is None else msgspec.convert(newest["reconcilers"], ReconcilerSummary)
+
+
+def check_reconcilers(poll: ClusterPoll) -> list[Finding]:
+    """Report the reconcilers that the nodes know."""
+    summary = find_reported_summary(poll)
+    return [] if summary is None else _build_findings(summary)
+
+
+async def check_store(client: AsyncClient) -> tuple[list[Finding], ReconcilerSummary | None]:
+    """Return the findings about the reconcilers of a SQL store, and their summary if it is known."""
+    try:
+        summary = await read_store_summary(client)
+    except Unsuitable:  # without the table of records, `once` cannot run
+        return [], None
+    except HoldfastError as error:
+        return [Finding(CHECK, "warning", (), f"they are unknown: {error}", "retry")], None
+    return _build_findings(summary), summary
+
+
+def summary_to_json(summary: ReconcilerSummary) -> dict[str, Any]:
+    """Return the `--json` representation of a summary."""
+    heartbeats = [
+        {"template": each.template, "age_seconds": each.age_ms / MS_PER_SECOND}
+        for each in summary.heartbeats
+    ]
+    return {"heartbeats": heartbeats, "uncovered_keys": summary.uncovered_keys}
+
+
+def _build_findings(summary: ReconcilerSummary) -> list[Finding]:
+    findings = []
+    for each in summary.heartbeats:
+        name, age = each.template or "keys that you may not read", each.age_ms / MS_PER_SECOND
+        seen = f"the reconciler of {name} last ran {format_duration(age)} ago"
+        if age > STOPPED_SECONDS:
+            findings.append(Finding(CHECK, "warning", (), seen, STOPPED_ADVICE))
+        else:
+            findings.append(Finding(CHECK, "ok", (), seen))
+    if count := summary.uncovered_keys:
+        keys = "1 key that is" if count == 1 else f"{count:,} keys that are"
+        seen = f"none has run in the last day for {keys} in doubt or pending"
+        findings.append(Finding(CHECK, "warning", (), seen, UNCOVERED_ADVICE))
+    return findings or [Finding(CHECK, "ok", (), "none has run in the last day, and no key waits")]

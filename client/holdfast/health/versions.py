@@ -1,0 +1,65 @@
+"""The check of `holdfast doctor` that all nodes run the same software.
+
+A version number alone does not identify it: the builds of 0.1.0 support format levels up to 2, 4 or 7. So nodes count as
+equal only if they also support the same level.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from holdfast.health.cluster_poll import find_members
+from holdfast.health.finding import Finding
+
+if TYPE_CHECKING:
+    from holdfast.health.cluster_poll import ClusterPoll
+
+
+class Build(NamedTuple):
+    """A node's version, and the highest format level that it supports or that `format_level_max` allows."""
+
+    version: str
+    level_max: int
+
+
+def find_builds(poll: ClusterPoll) -> dict[str, Build]:
+    """Return the build of each node that responded, or that is connected to one that did."""
+    builds = {
+        peer["name"]: Build(peer["version"], int(peer["format_level_max"]))
+        for report in poll.reports
+        for peer in report.raw["peers"]
+        if peer["connected"] and peer["version"] and peer["format_level_max"]
+    }
+    return builds | {
+        report.node: Build(report.version, int(report.raw["format_levels"]["max"]))
+        for report in poll.reports
+    }
+
+
+def check_versions(poll: ClusterPoll) -> list[Finding]:
+    """Warn if the nodes differ in their version or their highest format level, and name those that cannot be compared."""
+    builds = find_builds(poll)
+    nodes = tuple(sorted(builds))
+    distinct = sorted(set(builds.values()))
+    versions = sorted({build.version for build in distinct})
+    if len(distinct) == 1:
+        seen = f"version {versions[0]} and support format level {distinct[0].level_max}"
+        if unknown := sorted(find_members(poll) - builds.keys()):
+            seen = f"the version of {', '.join(unknown)} is unknown; the others run {seen}"
+        else:
+            seen = f"all nodes run {seen}"
+        return [Finding("versions", "ok", nodes, seen)]
+    groups = "; ".join(
+        f"{', '.join(node for node in nodes if builds[node] == build)}: "
+        f"{build.version} up to level {build.level_max}"
+        for build in distinct
+    )
+    advice = "finish the rolling upgrade, one node at a time (docs/operations/upgrading.md)"
+    if len(versions) > 1:
+        seen = f"nodes run different versions: {', '.join(versions)} ({groups})"
+    else:
+        seen = (
+            f"nodes run different builds of one version, or differ in format_level_max ({groups})"
+        )
+        advice += ", and give all nodes the same format_level_max"
+    return [Finding("versions", "warning", nodes, seen, advice)]

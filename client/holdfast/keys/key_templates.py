@@ -1,0 +1,208 @@
+"""The templates from which `locked`, `once` and the Celery tasks build lock keys.
+
+Templates are checked at decoration, so a misspelled argument fails at import. A value is refused if it would give different
+things one key (None, an empty string), or one thing a different key in each process. `key_values.py` has the harder cases.
+"""
+
+from __future__ import annotations
+
+import enum
+import operator
+import re
+import string
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast.keys.key_values import unstable_text_reason
+from holdfast.keys.keys import invalid_key_reason
+from holdfast.runtime.functions import function_name, signature_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+_FIELD: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z]\w*)*")
+
+
+@dataclass(frozen=True)
+class ConvertedArgument:
+    """An argument that a framework converts on its way to the function, such as a dict that becomes a model.
+
+    In keys and digests, its name alone means the value as it was sent, and a dotted name reads the converted value.
+    """
+
+    sent: Any
+    converted: Any
+
+
+class KeyTemplates:
+    """Templates such as `"customers/{customer}"` that build lock keys from the arguments of a function."""
+
+    def __init__(
+        self,
+        function: Callable[..., object],
+        templates: str | Sequence[str],
+        to_text: Callable[[Any], str] = str,
+    ) -> None:
+        self._to_text = to_text
+        self._name = function_name(function)
+        self._signature = signature_of(function)
+        parameters = self._signature.parameters
+        is_simple = all(each.kind is each.POSITIONAL_OR_KEYWORD for each in parameters.values())
+        self._simple_names = parameters.keys() if is_simple else None
+        self._templates = [
+            self._parse_template(each)
+            for each in ([templates] if isinstance(templates, str) else templates)
+        ]
+        if not self._templates:
+            raise ValueError("no template was given; pass at least one key template")
+
+    def __call__(self, args: tuple[object, ...], kwargs: dict[str, Any]) -> list[str]:
+        """Return the lock keys for one call, or raise `ValueError` if an argument cannot be part of a key."""
+        return self.render_keys(self.bind_arguments(args, kwargs))
+
+    def bind_arguments(self, args: tuple[object, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Return all arguments of a call by name, including defaults."""
+        names = self._simple_names
+        if names is not None and len(args) + len(kwargs) == len(names):
+            arguments = dict(zip(names, args, strict=False), **kwargs)
+            if arguments.keys() == names:
+                return arguments
+        bound = self._signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        return bound.arguments
+
+    def render_keys(self, arguments: dict[str, Any]) -> list[str]:
+        """Return one key for each template."""
+        keys = []
+        for template in self._templates:
+            key = ""
+            for text, path in template:
+                key += text if path is None else text + self._render_placeholder(path, arguments)
+            keys.append(key)
+        return keys
+
+    def render_values(self, arguments: dict[str, Any]) -> list[str]:
+        """Return the text of each placeholder of the first template."""
+        return [self._render_placeholder(path, arguments) for _, path in self._templates[0] if path]
+
+    @property
+    def literal_texts(self) -> tuple[str, ...]:
+        """The texts before, between and after the placeholders of the first template."""
+        texts = [""]
+        for text, path in self._templates[0]:
+            texts[-1] += text
+            texts += [] if path is None else [""]
+        return tuple(texts)
+
+    @property
+    def prefix(self) -> str:
+        """The text with which every key of the first template starts."""
+        prefix = ""
+        for text, path in self._templates[0]:
+            prefix += text
+            if path is not None:
+                break
+        return prefix
+
+    @property
+    def plain_names(self) -> set[str]:
+        """The names of the arguments that stand in a key as a whole."""
+        return {path for each in self._templates for _, path in each if path and "." not in path}
+
+    def parse_key(self, key: str) -> dict[str, str] | None:
+        """Return the text of each placeholder in a key of the first template, or None if that is not certain.
+
+        A value with a slash may belong to a longer template, and one that contains the text beside it can be split in two ways.
+        """
+        if (values := self.split_key(key)) is None:
+            return None
+        template = self._templates[0]
+        paths = [path for _, path in template if path is not None]
+        between = [text for text, path in template[1:] if path is not None]
+        if any(each in value for value in values for each in ("/", *between)):
+            return None
+        return dict(zip(paths, values, strict=True))
+
+    def split_key(self, key: str) -> list[str] | None:
+        """Return the shortest non-empty values that give `key` with the first template, in linear time, or None."""
+        texts = self.literal_texts
+        if len(texts) == 1:
+            return [] if key == texts[0] else None
+        if not (key.startswith(texts[0]) and key.endswith(texts[-1])):
+            return None
+        values, start, end = [], len(texts[0]), len(key) - len(texts[-1])
+        for text in texts[1:-1]:
+            if (found := key.find(text, start + 1, end)) < 0:
+                return None
+            values.append(key[start:found])
+            start = found + len(text)
+        return [*values, key[start:end]] if start < end else None
+
+    def _parse_template(self, template: str) -> list[tuple[str, str | None]]:
+        """Split a template into pairs of literal text and the placeholder that follows it."""
+        pieces: list[tuple[str, str | None]] = []
+        for text, path, spec, conversion in string.Formatter().parse(template):
+            if path is None:
+                pieces.append((text, None))
+                continue
+            if spec or conversion:
+                raise ValueError(
+                    f"{template!r}: values are rendered by str(), without !r and :formats"
+                )
+            if not _FIELD.fullmatch(path):
+                raise ValueError(
+                    f"{template!r}: {{{path}}} must be an argument's name, optionally followed by dotted attributes"
+                )
+            self._check_placeholder_name(template, path.partition(".")[0])
+            pieces.append((text, path))
+        return pieces
+
+    def _check_placeholder_name(self, template: str, name: str) -> None:
+        parameter = self._signature.parameters.get(name)
+        if parameter is None:
+            known = ", ".join(self._signature.parameters) or "none"
+            raise ValueError(
+                f"{template!r}: {self._name} has no argument {name!r} (it has: {known})"
+            )
+        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            raise ValueError(f"{template!r}: {name!r} of {self._name} is a collection of arguments")
+
+    def _render_placeholder(self, path: str, arguments: dict[str, Any]) -> str:
+        name, _, attributes = path.partition(".")
+        value = arguments[name]
+        if type(value) is ConvertedArgument:
+            value = value.converted if attributes else value.sent
+        if attributes:
+            value = operator.attrgetter(attributes)(value)
+        if type(value) is str and value and invalid_key_reason(value) is None:
+            return value
+        kind = value.__class__  # for a lazy object or a proxy, the class of what it stands for
+        if kind is type(None):
+            raise ValueError(f"{path} is None: every such call would share one lock")
+        if kind in (bytes, bytearray, memoryview):
+            raise ValueError(
+                f"{path} is bytes, which would be another lock than the same text: decode it first"
+            )
+        if kind.__str__ is object.__str__ and kind.__repr__ is object.__repr__:
+            raise ValueError(
+                f"{path} is a {kind.__name__} that has no str() of its own: it would be rendered as its address in memory"
+            )
+        text = self._to_text(value)
+        if (why_not := unstable_text_reason(value, text)) is not None:
+            raise ValueError(f"{path} {why_not}: use an id in the template instead")
+        if not text:
+            raise ValueError(f"{path} is empty: every such call would share one lock")
+        if (why_not := invalid_key_reason(text)) is not None:
+            raise ValueError(f"{path} {why_not}")
+        return text
+
+
+def canonical_key_text(value: object) -> str:
+    """Render a value for a key, so that arguments with the same digest also give the same key."""
+    if isinstance(value, enum.Enum):
+        value = value.value
+    if isinstance(value, Decimal):
+        return f"{value:f}".rstrip("0").rstrip(".") if "." in f"{value:f}" else f"{value:f}"
+    return str(value.astimezone(UTC) if isinstance(value, datetime) and value.tzinfo else value)

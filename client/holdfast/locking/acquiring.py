@@ -1,0 +1,329 @@
+"""The acquire loop, which chooses a session and turns the cluster's response into a grant.
+
+* A grant is delivered only while its session is certainly alive. One that arrives too late is given back.
+* Cancellation never strands a lock. Until delivery this module gives the hold back, and there is no `await` between the
+  delivery and the caller.
+* If the session ends during an acquire, the request is retried on a new session.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
+
+from holdfast import tracing, wire
+from holdfast.connection.error_responses import error_from_response
+from holdfast.connection.requester import SESSION_GONE_CODES
+from holdfast.connection.transport import Response
+from holdfast.errors import (
+    BadRequest,
+    ClientClosed,
+    ClusterReplaced,
+    NotAllowed,
+    SessionLost,
+    UnknownOutcome,
+    Unreachable,
+)
+from holdfast.keys.keys import describe_keys, invalid_key_reason
+from holdfast.locking.async_grant import SharedGrant
+from holdfast.locking.grant import wrap_hold
+from holdfast.options import DEFAULTS, AttemptOptions, SkippableOptions
+from holdfast.results.granted import GrantResponse
+from holdfast.runtime.contexts import TaskAndThreadNames
+from holdfast.sessions.hold import MANUAL, Hold
+from holdfast.sessions.kept_holds import show_borrowed_keys
+from holdfast.sessions.lease import HoldTimeLimit
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.connection.requester import FirstAttempt, Requester
+    from holdfast.locking.grant import Grant
+    from holdfast.options import LockOptions
+    from holdfast.sessions.holds import HoldRegistry
+    from holdfast.sessions.pool import SessionPool
+    from holdfast.sessions.session import Session
+    from holdfast.settings import Settings
+
+SESSION_REPLACEMENTS_MAX: Final = 3
+"""The number of sessions that an acquire may replace before it raises `SessionLost`, once its wait is over."""
+REPLACEMENT_PAUSE_SECONDS: Final = 0.1
+"""The base backoff before opening a replacement session; it doubles up to one second."""
+OWN_RELEASE_SECONDS: Final = 0.05
+"""The pause before a waiting acquire is repeated that has overtaken its caller's own release."""
+STARTUP_RETRY_SECONDS: Final = 0.5
+"""The delay between attempts to reach a cluster that may still be starting."""
+
+MISSING_VALUE_MESSAGE: Final = (
+    "the key %r seems to be built from None or from an object without an id, so workers may lock different keys for the same "
+    "work; check the values in it"
+)
+
+
+class BlockingAcquire(NamedTuple):
+    """An acquire of a blocking caller, which takes delivery on its own thread, and the attempt that it has made there."""
+
+    started_at: float
+    context: str | None = None
+    session: Session | None = None
+    hold: Hold | None = None
+    first: GrantResponse | FirstAttempt | None = None
+
+
+class Acquirer:
+    """Acquires locks for one client."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        requester: Requester,
+        sessions: SessionPool,
+        holds: HoldRegistry,
+        make_grant: Callable[[], Grant],
+    ) -> None:
+        """Create an acquirer. `make_grant` allocates an exclusive grant of the asynchronous or the blocking API."""
+        self._settings = settings
+        self._requester = requester
+        self._clock = requester.clock
+        self._sessions = sessions
+        self._holds = holds
+        self._contexts = TaskAndThreadNames()
+        self._make_grant = make_grant
+
+    def _check_open(self) -> None:
+        if self._sessions.is_closed:
+            raise ClientClosed("the client was closed")
+        self._requester.bind_loop()
+
+    def check_request(self, keys: tuple[str, ...], options: LockOptions, holder: object) -> str:
+        """Refuse invalid keys and a holder that would wait for itself, and return its context name. Safe from any thread."""
+        for key in keys:
+            if (reason := invalid_key_reason(key)) is not None:
+                raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
+            if "None" in key or " at 0x" in key:
+                self._holds.warn_once(MISSING_VALUE_MESSAGE, key)
+        is_holding = self._holds.is_holding(holder)
+        if is_holding:
+            self._holds.raise_if_self_deadlock(keys, options, holder, self._settings)
+        return self._contexts.context_name_of(holder, options.context, is_holding)
+
+    async def acquire(
+        self,
+        keys: tuple[str, ...],
+        options: LockOptions,
+        holder: object,
+        user: object,
+        stop_body: Callable[[], object] | None = None,
+        blocking: BlockingAcquire | None = None,
+        in_span: bool = False,
+    ) -> Hold:
+        """Acquire the keys for a task or thread, and return a valid hold that `user` has entered.
+
+        With `blocking`, the hold is only granted: the calling thread must enter it, or give it back.
+        """
+        if (recorder := tracing.recorder) is not None and not in_span:
+            work = self.acquire(
+                keys, options, holder, user, stop_body, blocking=blocking, in_span=True
+            )
+            return await recorder.trace_acquire(work, keys, _may_skip(options, user))
+        lenders = self._holds.find_lenders(keys, options, holder)
+        if lenders and (rest := tuple(each for each in keys if each not in lenders)):
+            hold = await self.acquire(rest, options, holder, user, stop_body, blocking, True)
+            hold.lenders = tuple(set(lenders.values()))
+            for lender in hold.lenders:
+                lender.users[hold] = None
+            show_borrowed_keys(cast("Grant", hold.grant), keys, lenders)
+            return hold
+        if (lenders or options.reentrant) and (
+            held := self._find_hold_to_enter(keys, options, holder, lenders)
+        ):
+            held.is_reentered = True
+            held.is_unclean_on_error |= options.unclean_on_error
+            if blocking is not None or held.enter(user, stop_body):
+                return held
+            held.give_back(user)
+        now = started_at = self._clock.now()
+        context, session, begun, first = None, None, None, None
+        if blocking is not None:
+            started_at, context, session, begun, first = blocking
+        context = context or self.check_request(keys, options, holder)
+        wait_until, own_ttl = started_at, None
+        if options is not DEFAULTS:
+            own_ttl = options.session_ttl(self._settings.ttl)
+            wait_until += options.wait_seconds
+        replaced = 0
+        while True:
+            if session is None and own_ttl is None:
+                session = self._sessions.shared_session_if_usable(now)
+            if session is None:
+                session = await self._open_session(keys, options, own_ttl, started_at, replaced > 0)
+                _refuse_foreign_attempt(session, options)
+            response, is_granted = None, False
+            hold = begun or Hold(session, session.lease, self._clock, holder)
+            try:
+                if hold is begun or session.begin_request(hold):
+                    request = session.acquire(hold, keys, wait_until, context, options, first)
+                    if recorder is not None and wait_until > now:
+                        request = recorder.trace_wait(request, keys)
+                    response = await request
+                if isinstance(response, GrantResponse):
+                    self.create_grant(hold, response, options)
+                    if session.accept_grant(hold, user) and not self._sessions.is_closed:
+                        is_granted = (
+                            hold.enter(user, stop_body)
+                            if blocking is None
+                            else hold.remaining() > 0.0
+                        )
+                    if is_granted:
+                        session.start_monitoring(hold)
+                        return hold
+            finally:
+                if not is_granted:
+                    hold.give_back(user)
+                    session.end_if_expired()
+                    session.clean_up(hold)
+                if own_ttl is not None:
+                    session.stop_accepting_acquires()  # a dedicated session ends with its only hold
+            session, begun, first = None, None, None
+            if isinstance(response, Response) and _is_final_refusal(response):
+                await self._raise_refusal_unless_waiting(response, keys, options, wait_until)
+            else:
+                replaced += 1
+                await self._back_off_before_new_session(replaced, wait_until)
+            now = self._clock.now()
+
+    def _find_hold_to_enter(
+        self, keys: tuple[str, ...], options: LockOptions, holder: object, lenders: dict[str, Hold]
+    ) -> Hold | None:
+        """Return the hold that a reentrant lock enters again, or the one that lends all `keys`, with a new grant for them."""
+        if len(set(lenders.values())) != 1:
+            return (
+                self._holds.find_reenterable(keys, options, holder) if options.reentrant else None
+            )
+        grant = self._make_grant() if options.mode == "exclusive" else _new_shared_grant()
+        wrap_hold(grant, lenders[keys[0]])
+        show_borrowed_keys(grant, keys, lenders)
+        return lenders[keys[0]]
+
+    async def _open_session(
+        self,
+        keys: tuple[str, ...],
+        options: LockOptions,
+        ttl: float | None,
+        started_at: float,
+        is_replacement: bool,
+    ) -> Session:
+        """Return the shared session, or a dedicated one if `ttl` is given. An error says what became of the lock request."""
+        while True:
+            self._check_open()
+            try:
+                return await self._sessions.get_or_open_session(ttl)
+            except Unreachable as error:
+                if is_replacement:  # the previous session may have been granted the lock
+                    raise UnknownOutcome(
+                        f"the session ended during the acquire, and a new one cannot be opened: {error}"
+                    ) from error
+                if not await self._back_off_if_cluster_starting(error, options, started_at):
+                    raise
+            except UnknownOutcome as error:
+                if is_replacement:
+                    raise
+                # Only the opening of the session is uncertain; the lock was never requested.
+                raise Unreachable(
+                    f"{describe_keys(keys)} was not requested, because no session could be opened: {error}"
+                ) from error
+            except NotAllowed as error:  # the node was not told the keys, so it cannot name them
+                message = f"{error} (to lock {describe_keys(keys)})"
+                raise NotAllowed(
+                    message, code=error.code, detail=error.detail, status=error.status
+                ) from error
+
+    async def _raise_refusal_unless_waiting(
+        self, response: Response, keys: tuple[str, ...], options: LockOptions, wait_until: float
+    ) -> None:
+        now = self._clock.now()
+        if _is_behind_own_release(response, options) and now < wait_until:
+            await self._clock.sleep_until(min(now + OWN_RELEASE_SECONDS, wait_until))
+        elif not (response.code == wire.Code.WAIT_TIMEOUT and now < wait_until):
+            raise error_from_response(response, keys)
+        self._check_open()
+
+    async def _back_off_before_new_session(self, replaced: int, wait_until: float) -> None:
+        self._check_open()
+        now = self._clock.now()
+        check_replacements(replaced, now, wait_until)
+        pause = min(REPLACEMENT_PAUSE_SECONDS * 2 ** min(replaced - 1, 8), 1.0)
+        await self._clock.sleep_until(now + (pause if replaced > 1 else 0.0))
+
+    async def _back_off_if_cluster_starting(
+        self, error: Unreachable, options: LockOptions, started_at: float
+    ) -> bool:
+        """Sleep and return True if a waiting acquire should retry because the cluster may still be starting."""
+        now = self._clock.now()
+        is_waiting = options.wait_seconds > 0 and error.may_be_starting
+        if not (is_waiting and now < started_at + self._settings.timeout):
+            return False
+        await self._clock.sleep_until(now + STARTUP_RETRY_SECONDS)
+        return True
+
+    def create_grant(self, hold: Hold, response: GrantResponse, options: LockOptions) -> None:
+        """Store the cluster's response in a hold, and wrap it in a grant. Safe from any thread."""
+        hold.lease.extend_deadline(response.sent_at, response.remaining)
+        hold.response, hold.token, hold.hooks = response, response.token, self._settings.hooks
+        make = self._make_grant
+        if options is not DEFAULTS:
+            hold.hooks = options.hooks.merged_with(hold.hooks)
+            hold.is_attempt = type(options) is AttemptOptions
+            hold.is_unclean_on_error = options.unclean_on_error
+            if options.is_bounded:
+                hold.time_limit = _build_time_limit(options, self._clock.now())
+            if options.mode != "exclusive":
+                make = _new_shared_grant
+        wrap_hold(make(), hold)
+
+
+def check_replacements(replaced: int, now: float, wait_until: float) -> None:
+    """Raise `SessionLost` if an acquire whose wait is over has outlived too many sessions."""
+    if replaced > SESSION_REPLACEMENTS_MAX and now >= wait_until:
+        raise SessionLost("the session ended repeatedly during the acquire; retry, or raise ttl")
+
+
+def _refuse_foreign_attempt(session: Session, options: LockOptions) -> None:
+    """Refuse an attempt in place of a cluster that is too old to do so. The next call checks again, with a new session."""
+    if session.is_foreign and isinstance(options, AttemptOptions):
+        session.stop_accepting_acquires()
+        code, detail = wire.Code.CLUSTER_REPLACED, wire.CLUSTER_REPLACED_DETAIL
+        message = f"{code}: {detail}. Do not restart this worker: the nodes are too old to refuse the next one"
+        raise ClusterReplaced(message, code=code, detail=detail, status=wire.HTTP_STATUS[code])
+
+
+def _may_skip(options: LockOptions, user: object) -> bool:
+    """Return whether the caller goes on without the lock if it is held."""
+    return user is MANUAL or type(options) is SkippableOptions
+
+
+def _new_shared_grant() -> Grant:
+    return SharedGrant.__new__(SharedGrant)
+
+
+def _build_time_limit(options: LockOptions, now: float) -> HoldTimeLimit:
+    return HoldTimeLimit(
+        now,
+        math.inf if options.max_hold is None else options.max_hold,
+        math.inf if options.progress_within is None else options.progress_within,
+    )
+
+
+def _is_behind_own_release(response: Response, options: LockOptions) -> bool:
+    """Return whether the cluster sees the caller waiting for itself.
+
+    `check_request` has ruled that out, except between shared holds. So the hold is one that is being released in the background.
+    """
+    is_deadlock = response.code == wire.Code.DEADLOCK and options.mode == "exclusive"
+    return is_deadlock and len(response.body.get("cycle") or ()) == 1
+
+
+def _is_final_refusal(response: Response) -> bool:
+    """Return whether a refusal ends the acquire, rather than calling for a retry on a new session."""
+    code = response.code
+    return code not in SESSION_GONE_CODES and code != wire.Code.NOT_HELD

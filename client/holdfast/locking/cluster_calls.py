@@ -1,0 +1,651 @@
+"""The client's inspection and operator calls: status, lock reads, history, watches, force release and resolve.
+
+`force_release` and `resolve` identify a hold by its token, so a retry never affects the next hold.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+
+from holdfast import wire
+from holdfast.connection.endpoints import Endpoints
+from holdfast.connection.error_responses import error_from_response
+from holdfast.connection.export import download_event_log
+from holdfast.connection.failures import unreachable_error
+from holdfast.connection.requester import ATTEMPT_SECONDS
+from holdfast.connection.transport import NoResponse, NotSent
+from holdfast.errors import (
+    BadRequest,
+    ClientClosed,
+    HoldfastError,
+    Refused,
+    UnknownOutcome,
+    Unreachable,
+)
+from holdfast.keys.keys import check_key
+from holdfast.locking.async_grant import require_string, retention_to_ms
+from holdfast.locking.watch import EventSource, Watch
+from holdfast.protocol import bodies
+from holdfast.protocol.requests import ListPeriodsBody, NodeReportBody, Request, StatusBody
+from holdfast.results.closed import Forced, parse_closed_page
+from holdfast.results.explanation import parse_explanation
+from holdfast.results.locks import parse_cluster_info, parse_lock_info, parse_lock_page
+from holdfast.results.records import HistoryGap, parse_history_page, to_unix_ms
+from holdfast.results.reports import parse_node_report
+from holdfast.results.transfer import ImportResult, parse_periods, parse_record_page
+from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
+from holdfast.runtime.forks import count_forks
+from holdfast.runtime.mistakes import guard_unawaited_calls
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterable
+    from datetime import datetime
+
+    from holdfast.connection.requester import Requester
+    from holdfast.connection.transport import Response
+    from holdfast.locking.core import ClientCore
+    from holdfast.portable import PortableRecord
+    from holdfast.results.closed import ClosedBy, ClosedPage, Closure
+    from holdfast.results.explanation import Explanation
+    from holdfast.results.locks import ClusterInfo, LockInfo, LockPage
+    from holdfast.results.records import HistoryPage, Record
+    from holdfast.results.reports import NodeReport
+    from holdfast.results.transfer import RecordPage, VerificationPeriod
+    from holdfast.settings import Ports, Settings
+
+log: logging.Logger = logging.getLogger("holdfast")
+
+T = TypeVar("T")
+
+HISTORY_PAGE_SIZE: Final = 500
+"""The number of history records fetched in one request; well below a megabyte."""
+
+
+@guard_unawaited_calls
+class ClusterCalls:
+    """The inspection and operator methods of `AsyncClient`."""
+
+    _settings: Settings
+    _ports: Ports
+    _is_closed: bool
+    _core: ClientCore
+
+    def _current_core(self) -> ClientCore:
+        """Return the core of this process, which is a new one after a fork."""
+        count_forks()
+        return self._core
+
+    @property
+    def _requester(self) -> Requester:
+        return self._current_core().requester
+
+    # -- status and locks
+
+    async def status(self) -> ClusterInfo:
+        """Fetch the cluster status from the first node that responds.
+
+        Returns:
+            The leader, the term and the members.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+        """
+        return parse_cluster_info(await self._send_read_request(StatusBody()))
+
+    async def statuses(self) -> dict[str, ClusterInfo | HoldfastError]:
+        """Fetch the cluster status from every configured endpoint.
+
+        Returns:
+            The status or the error of each endpoint.
+        """
+        self._check_open()
+        return await self._query_all_endpoints(
+            StatusBody(), lambda response: parse_cluster_info(response.body)
+        )
+
+    async def reports(self) -> dict[str, NodeReport | HoldfastError]:
+        """Fetch the diagnostic report of the node at every configured endpoint.
+
+        Returns:
+            The report or the error of each endpoint.
+        """
+        self._check_open()
+
+        def report(response: Response) -> NodeReport:
+            return parse_node_report(response.body, response.sent_at, self._ports.clock.now())
+
+        return await self._query_all_endpoints(NodeReportBody(), report)
+
+    async def _query_all_endpoints(
+        self, request: Request, parse: Callable[[Response], T]
+    ) -> dict[str, T | HoldfastError]:
+        """Send a request to all endpoints concurrently, without retries or failover."""
+        seconds = min(self._settings.timeout, ATTEMPT_SECONDS)
+        transport = self._requester.transport
+
+        async def query(endpoint: str) -> T | HoldfastError:
+            try:
+                response = await transport.send_once(endpoint, request, seconds=seconds)
+                return parse(response) if response.code is None else error_from_response(response)
+            except (NotSent, NoResponse) as error:
+                if isinstance(error, NotSent) and not error.may_be_starting:
+                    return unreachable_error(error)
+                return Unreachable(str(error))  # omit the hint on starting a cluster
+
+        endpoints = self._settings.endpoints
+        return dict(zip(endpoints, await asyncio.gather(*map(query, endpoints)), strict=True))
+
+    async def read_lock(self, key: str) -> LockInfo:
+        """Read the state of one lock linearizably.
+
+        Args:
+            key: The key to read.
+
+        Returns:
+            The holders and waiters of the key.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+        """
+        check_key(key)
+        return parse_lock_info(await self._send_read_request(bodies.ReadLocksBody(key)))
+
+    async def is_locked(self, key: str) -> bool:
+        """Return whether anybody holds a key, for display and diagnosis.
+
+        Another worker may acquire the key right after the answer, so False is no permission to work. Call `acquire_lock` for that.
+
+        Args:
+            key: The key to read.
+
+        Returns:
+            True if the key has a holder, which may be the caller. A key that is only done or in doubt has none.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+        """
+        return bool((await self.read_lock(key)).holders)
+
+    async def list_locks(
+        self, prefix: str = "", *, limit: int = 100, after: str | None = None
+    ) -> LockPage:
+        """List the locks that have a holder or a waiter, sorted by key.
+
+        Args:
+            prefix: The prefix of the keys to list.
+            limit: The maximum size of the page.
+            after: The `next` value of the previous page.
+
+        Returns:
+            One page of locks.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+        """
+        check_key(prefix)
+        return parse_lock_page(
+            await self._send_read_request(bodies.ReadLocksBody(None, prefix, limit, after))
+        )
+
+    async def explain(self, key: str) -> Explanation:
+        """Explain what blocks a key.
+
+        Args:
+            key: The key to explain.
+
+        Returns:
+            The holders and waiters, the holder that blocks each waiter, recent wait and hold times, and the last holder.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is SQL or Redis.
+        """
+        check_key(key)
+        return parse_explanation(await self._send_read_request(bodies.ExplainBody(key)))
+
+    async def closures(
+        self,
+        prefix: str = "",
+        *,
+        by: ClosedBy | None = None,
+        limit: int = 100,
+        after: str | None = None,
+    ) -> ClosedPage:
+        """List the closed keys, which cannot be acquired, sorted by key. A key in doubt stays listed while `recover` runs.
+
+        Args:
+            prefix: The prefix of the keys to list.
+            by: The kind of closure, `"delay"`, `"in_doubt"`, `"pending"` or `"done"`, which includes declined keys. None lists all.
+            limit: The maximum size of the page.
+            after: The `next` value of the previous page.
+
+        Returns:
+            One page of closed keys.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is Redis.
+        """
+        check_key(prefix)
+        return parse_closed_page(
+            await self._send_read_request(bodies.ListClosedKeysBody(prefix, by, limit, after))
+        )
+
+    async def all_closures(
+        self, prefix: str = "", *, by: ClosedBy | None = None
+    ) -> AsyncIterator[Closure]:
+        """Iterate over all closed keys, sorted by key. Each page is read when it is needed.
+
+        Args:
+            prefix: The prefix of the keys to list.
+            by: The kind of closure, as for `closures`.
+
+        Yields:
+            Each closed key.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is Redis.
+        """
+        check_key(prefix)
+        request = bodies.ListClosedKeysBody(prefix, by, wire.LIST_LIMIT_MAX)
+        while True:
+            try:
+                page = parse_closed_page(await self._send_read_request(request))
+            except BadRequest as refusal:
+                if refusal.field != "limit" or request.limit is None:
+                    raise
+                request = msgspec.structs.replace(request, limit=None)  # the node allows fewer
+                continue
+            for closed in page.closed:
+                yield closed
+            if page.next is None:
+                return
+            request = msgspec.structs.replace(request, after=page.next)
+
+    # -- history and events
+
+    def watch(self, prefix: str = "", *, after: int | None = None, restart: bool = False) -> Watch:
+        """Watch the events of all keys under a prefix, failing over between nodes without gaps.
+
+        The watch starts when its block is entered, or at the first iteration if there is no block, and misses no later event.
+
+        With asyncio, write `async with client.watch("payments/") as watch`, then `async for event in watch`.
+
+        Args:
+            prefix: The prefix of the keys to watch.
+            after: The revision to resume after, such as `revision` of an earlier watch. None starts now.
+            restart: If needed events are no longer retained, yield `Restarted` and continue from now, instead of raising
+                `NoLongerKept`.
+
+        Returns:
+            An iterator of events.
+
+        Raises:
+            ValueError: `after` is negative.
+            Unsuitable: The store is SQL or Redis.
+        """
+        if after is not None and after < 0:
+            raise ValueError(f"after must be a revision of 0 or more, not {after!r}")
+        check_key(prefix)
+        self._check_open()
+        return Watch(self._create_event_source(), prefix, after=after, restart=restart)
+
+    async def history_page(
+        self,
+        key: str,
+        *,
+        since: datetime | float | None = None,
+        until: datetime | float | None = None,
+        after: int = 0,
+        limit: int = 100,
+        before: int | None = None,
+    ) -> HistoryPage:
+        """Read one page of a key's retained events, oldest first.
+
+        Args:
+            key: The key whose events to read.
+            since: The earliest time, inclusive, as an aware datetime or Unix seconds.
+            until: The latest time, inclusive, in the same form.
+            after: The `next` value of the previous page.
+            limit: The maximum size of the page.
+            before: Read the events before this revision instead, newest first. Older nodes refuse it.
+
+        Returns:
+            One page of events, and the time at which the history begins.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is SQL or Redis.
+        """
+        check_key(key)
+        request = bodies.HistoryBody(
+            key, to_unix_ms(since), to_unix_ms(until), after, limit, before
+        )
+        return parse_history_page(await self._send_read_request(request))
+
+    async def history(
+        self,
+        key: str,
+        *,
+        since: datetime | float | None = None,
+        until: datetime | float | None = None,
+    ) -> AsyncIterator[Record]:
+        """Iterate over all retained events of a key, oldest first.
+
+        Each gap in the range is logged as a warning; `history_page` returns them.
+
+        Args:
+            key: The key whose events to read.
+            since: The earliest time, inclusive, as an aware datetime or Unix seconds.
+            until: The latest time, inclusive, in the same form.
+
+        Yields:
+            Each event in the time range.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is SQL or Redis.
+        """
+        after: int | None = 0
+        reported: set[HistoryGap] = set()
+        while after is not None:
+            page = await self.history_page(
+                key, since=since, until=until, after=after, limit=HISTORY_PAGE_SIZE
+            )
+            for gap in page.gaps:
+                if gap not in reported:
+                    reported.add(gap)
+                    log.warning("%s, so events of the key may be missing", gap)
+            for record in page.records:
+                yield record
+            after = page.next
+
+    def export_history(self, *, after: int = 0) -> AsyncIterator[bytes]:
+        """Export the retained event log as JSON Lines, which `holdfast.verifying` can check.
+
+        Args:
+            after: The revision up to which blocks are left out.
+
+        Returns:
+            An iterator of chunks to write to a file.
+
+        Raises:
+            NoLongerKept: The events after `after` were dropped.
+            Unreachable: No node responded, or the download broke off. The file then has no `end` line.
+            Unsuitable: The store is SQL or Redis.
+        """
+        self._check_open()
+        return download_event_log(self._create_event_source(), after)
+
+    # -- for operators
+
+    async def force_release(
+        self, key: str, *, reason: str, operator: str, token: int | None = None
+    ) -> Forced:
+        """End a hold without its holder's cooperation.
+
+        The holder finds out by its next renewal at the latest. Each request names a token, so a retry returns the same
+        floor and never ends a later hold. All readers of a shared lock end together.
+
+        Args:
+            key: The locked key.
+            reason: The reason to record in the history.
+            operator: The operator's name to record in the history.
+            token: The token of the hold to end. None ends all current holds of the key.
+
+        Returns:
+            The ended tokens and a new `floor`. Pass the floor to the resource's `raise_floor` to fence off the old holder.
+
+        Raises:
+            Refused: There is no such hold (code `not_held`), or the request is not allowed.
+            UnknownOutcome: Some or all holds may have ended. Call again.
+            Unreachable: No node accepted the request in time.
+            Unsuitable: The store is SQL or Redis.
+        """
+        check_key(key)
+        request = bodies.ForceReleaseBody(key, reason, operator)
+        if token is not None:
+            return await self._force_release_tokens([token], request, Forced((), 0))
+        holders = (await self.read_lock(key)).holders
+        if not holders:
+            raise Refused(
+                f"not_held: {key!r} has no holder to release", code="not_held", status=409
+            )
+        tokens = [each.token for each in holders]
+        if holders[0].limit is None:
+            return await self._force_release_tokens(tokens[:1], request, Forced((), 0))
+        ended = Forced((), 0)
+        # One response lists only some of many holders. Later holders are spared: their tokens are above the first floor.
+        newest = 0
+        while tokens:
+            ended = await self._force_release_tokens(tokens, request, ended)
+            newest = newest or ended.floor
+            holders = (await self.read_lock(key)).holders
+            tokens = [each.token for each in holders if each.token < newest]
+        return ended
+
+    async def _force_release_tokens(
+        self, tokens: list[int], request: Request, before: Forced
+    ) -> Forced:
+        """Force-release each token with its own request, and merge the results into `before`."""
+        ended, floor = list(before.tokens), before.floor
+        not_held: Refused | None = None
+        for each in tokens:
+            try:
+                body = await self._request_or_raise(msgspec.structs.replace(request, token=each))
+            except HoldfastError as error:
+                if isinstance(error, Refused) and error.code == wire.Code.NOT_HELD:
+                    not_held = error
+                    continue
+                if ended:  # some holds have ended, so this is not a plain refusal
+                    raise UnknownOutcome(
+                        f"force release ended only the tokens {ended}; call it again: {error}"
+                    ) from error
+                raise
+            ended += map(int, body["released"])
+            floor = max(floor, int(body["floor"]))
+        if not_held is not None and not ended:
+            raise not_held
+        return Forced(tuple(ended), floor)
+
+    async def resolve(
+        self,
+        key: str,
+        *,
+        token: int,
+        reason: str,
+        operator: str,
+        result: str | None = None,
+        retain: Duration | None = None,
+        new_idempotency_key: bool = False,
+    ) -> bool:
+        """Reopen a key that is in doubt, delayed or done, or mark it as done with `result`.
+
+        Args:
+            key: The closed key.
+            token: The token of the hold that closed it.
+            reason: The reason to record in the history.
+            operator: The operator's name to record in the history.
+            result: The result to store; for a `once` function, its return value as JSON. Without it the work runs again.
+            retain: Seconds to keep `result`; the default is 30 days.
+            new_idempotency_key: Give the reopened work a new `idempotency_key`, so that the provider does not replay its old
+                response. A request under the old one that is still on its way would then take effect too.
+
+        Returns:
+            False if the key is not closed under `token`. After a lost response, this same call may have reopened it.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            UnknownOutcome: The key may have been resolved. Call again.
+            Unreachable: No node accepted the request in time.
+            Unsuitable: The store is Redis.
+        """
+        check_key(key)
+        if result is not None:
+            require_string("a result", result)
+        retain_ms = None if retain is None else retention_to_ms(retain)
+        request = bodies.ResolveClosedKeyBody(
+            key, token, reason, operator, result, retain_ms, new_idempotency_key
+        )
+        return bool((await self._request_or_raise(request))["resolved"])
+
+    # -- records that may be missing
+
+    async def verification_periods(self) -> list[VerificationPeriod]:
+        """List the periods in which a `once` function with `verify=True` runs `recover` before a first attempt.
+
+        Returns:
+            The periods, sorted by prefix. The list is empty unless the store may lack records.
+
+        Raises:
+            Refused: The request is not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is Redis.
+        """
+        return parse_periods(await self._send_read_request(ListPeriodsBody()))
+
+    async def start_verification(
+        self, prefix: str = "", *, reason: str, operator: str, duration: Duration | None = None
+    ) -> None:
+        """Start a verification period, after a loss of records that the store cannot detect. No running period is shortened.
+
+        Args:
+            prefix: The prefix of the keys whose records may be missing.
+            reason: The reason to show with the period.
+            operator: The operator's name to show with the period.
+            duration: Its length in seconds; the default is the longest retention, 30 days.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            UnknownOutcome: The period may have begun. Call again.
+            Unreachable: No node accepted the request in time.
+            Unsuitable: The store is Redis.
+        """
+        check_key(prefix)
+        duration_ms = None if duration is None else _duration_to_ms("duration", duration)
+        request = bodies.SetVerificationBody("start", reason, operator, prefix, duration_ms)
+        await self._request_or_raise(request)
+
+    async def end_verification(
+        self, prefix: str = "", *, reason: str, operator: str, after: Duration = 0
+    ) -> None:
+        """End or shorten the verification period of some or all keys. No period is lengthened.
+
+        Args:
+            prefix: The prefix of the keys for which no duplicate from before the loss will arrive any more.
+            reason: The reason to log.
+            operator: The operator's name to log.
+            after: Seconds until the period ends at the latest.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            UnknownOutcome: The period may have ended. Call again.
+            Unreachable: No node accepted the request in time.
+            Unsuitable: The store is Redis.
+        """
+        check_key(prefix)
+        after_ms = _duration_to_ms("after", after)
+        await self._request_or_raise(
+            bodies.SetVerificationBody("end", reason, operator, prefix, after_ms)
+        )
+
+    async def read_records(
+        self, prefix: str = "", *, limit: int = 1000, after: str | None = None
+    ) -> RecordPage:
+        """Read one page of the results and doubts, in the form that `import_records` takes. A running attempt is a doubt.
+
+        Args:
+            prefix: The prefix of the keys to read.
+            limit: The maximum size of the page, up to 5,000.
+            after: The `next` value of the previous page.
+
+        Returns:
+            One page of records, and the fence floor.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is Redis.
+        """
+        check_key(prefix)
+        request = bodies.ReadRecordsBody(prefix, limit, after)
+        return parse_record_page(await self._send_read_request(request))
+
+    async def import_records(
+        self, records: Iterable[PortableRecord], *, floor: int, operator: str, prefix: str = ""
+    ) -> ImportResult:
+        """Add one batch of records from another store, and start a verification period. A different record is never replaced.
+
+        Args:
+            records: At most 500 records, and 60 KiB as JSON.
+            floor: The `floor` of their page. Later fences are above it.
+            operator: The operator's name to record in the history.
+            prefix: The prefix that was read, for which the period starts.
+
+        Returns:
+            The outcome of each record.
+
+        Raises:
+            Refused: A record is invalid, a limit is reached, or the request is not allowed. Nothing of this batch was imported.
+            UnknownOutcome: The batch may have been imported. Call again.
+            Unreachable: No node accepted the request in time.
+            Unsuitable: The store is Redis.
+        """
+        check_key(prefix)
+        request = bodies.ImportRecordsBody(list(records), floor, operator, prefix)
+        body = await self._request_or_raise(request)
+        return ImportResult(list(body["outcomes"]), int(body["floor"]))
+
+    # -- requests
+
+    async def _send_read_request(self, request: Request) -> Any:
+        try:
+            return await self._request_or_raise(request)
+        except UnknownOutcome as error:  # a read has no effect, so its outcome cannot be unknown
+            raise Unreachable(str(error)) from error
+
+    async def _request_or_raise(self, request: Request) -> Any:
+        self._check_open()
+        give_up_at = self._requester.clock.now() + self._settings.timeout
+        response = (await self._requester.send_and_retry(request, give_up_at=give_up_at)).response
+        if response.code is not None:
+            raise error_from_response(response)
+        return response.body
+
+    def _create_event_source(self) -> EventSource:
+        endpoints = Endpoints(self._settings.endpoints, self._ports.draw)
+        clock, draw = self._ports.clock, self._ports.draw
+        return EventSource(
+            self._requester.transport,
+            endpoints,
+            clock,
+            draw,
+            self._settings.timeout,
+            has_responded=self._requester.has_responded,
+        )
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise ClientClosed("the client was closed")
+        self._requester.bind_loop()
+
+
+def _duration_to_ms(name: str, duration: Duration) -> int:
+    seconds, seconds_max = to_seconds(duration), wire.VERIFICATION_MS_MAX // 1000
+    if not 0 <= seconds <= seconds_max:
+        raise ValueError(f"{name} must be 0 to {seconds_max} seconds, not {seconds!r}")
+    return round(confirm_seconds(name, seconds) * wire.MS_PER_SECOND)

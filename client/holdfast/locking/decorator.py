@@ -1,0 +1,58 @@
+"""The flow of the `locked` decorator."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Literal, ParamSpec, TypeAlias, TypeVar
+
+from holdfast.errors import InDoubt, NotAcquired
+from holdfast.locking.flows import Acquire
+from holdfast.locking.grant import current_grant as current_grant
+from holdfast.options import SkippableOptions, lock_options, option_values
+from holdfast.runtime.durations import to_seconds
+
+if TYPE_CHECKING:
+    from holdfast.keys.key_templates import KeyTemplates
+    from holdfast.locking.flows import Call, Flow
+    from holdfast.options import CallbackWrapper, LockKeywords, LockOptions
+
+log: logging.Logger = logging.getLogger("holdfast")
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+OnHeld: TypeAlias = Literal["raise", "skip", "wait"]
+
+
+def warn_if_in_doubt(error: NotAcquired) -> None:
+    """Log a warning if a refusal that the caller will not see concerns a key in doubt."""
+    if isinstance(error, InDoubt):
+        log.warning("the key stays blocked until it is resolved: %s", error)
+
+
+def locked_options(
+    keywords: LockKeywords, on_held: OnHeld, wrap_callback: CallbackWrapper | None = None
+) -> LockOptions:
+    """Build the validated lock options of a `locked` function, with the wait that `on_held` implies."""
+    if on_held not in ("raise", "skip", "wait"):
+        raise ValueError(f"on_held must be 'raise', 'skip' or 'wait', not {on_held!r}")
+    if on_held == "wait":
+        if to_seconds(keywords.get("wait", 0.0)) not in (0.0, None):
+            raise ValueError(
+                "on_held='wait' waits without a time limit; to set one, use 'raise' or 'skip' with `wait`"
+            )
+        keywords = {**keywords, "wait": None}
+    options = lock_options(keywords, wrap_callback)
+    return SkippableOptions(*option_values(options)) if on_held == "skip" else options
+
+
+def call_locked(keys_for: KeyTemplates, options: LockOptions, body: Call) -> Flow:
+    """Return the result of the body under its lock, or None if the call is skipped."""
+    try:
+        yield Acquire(tuple(keys_for(body.args, body.kwargs)), options)
+    except NotAcquired as error:
+        if type(options) is not SkippableOptions:
+            raise
+        warn_if_in_doubt(error)
+        return None
+    return (yield body)

@@ -1,0 +1,1 @@
+"""The responses that are built from the event log: history, explanations, watches and exports."""

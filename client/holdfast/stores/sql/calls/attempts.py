@@ -1,0 +1,158 @@
+"""The writes in the life of an attempt: its grant, its marks, and its end without a result.
+
+The lock table's rules decide (`table/once/doubts.py`). The caller has locked the key's row in `holdfast_locks`.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from msgspec.structs import replace
+
+from holdfast.stores.sql.connections.notify import notify_all_waiters
+from holdfast.stores.sql.connections.pipeline import Rows
+from holdfast.stores.sql.rows import generations, key_rows, records
+from holdfast.stores.sql.rows.record_rows import (
+    DatabaseMoment,
+    KeyRecord,
+    encode_attempt,
+    encode_closure,
+)
+from holdfast.stores.sql.rows.statements import FAILED_FLAG
+from holdfast.table.once import doubts, verification
+from holdfast.table.once.attempts import describe_inheritance
+from holdfast.table.operations import Terms
+from holdfast.table.records import Hold
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from sqlalchemy import Connection, Row
+
+    from holdfast.protocol.views import HolderView
+    from holdfast.stores.base import StoreAcquireRequest
+    from holdfast.table.once.verification import Periods
+    from holdfast.table.operations import Attempt, MarkAttempt, ReleaseOutcome
+    from holdfast.table.outcomes import Granted, Previous
+    from holdfast.table.records import Closure
+
+
+class HeldAttempt(NamedTuple):
+    """An attempt whose hold lasts, and the moment at which it was read. The other fields are those of `KeyRecord`."""
+
+    key: str
+    hold: Hold
+    found: Previous | None
+    moment: DatabaseMoment
+    completed_by: str | None
+
+
+def read_locked_keys(
+    connection: Connection, rows: dict[str, Row[Any]], record_rows: Rows | None = None
+) -> tuple[list[HolderView], dict[str, Previous | None], dict[str, KeyRecord]]:
+    """Return the holders of locked key rows, the last hold of each free key, and the records.
+
+    An attempt whose lease has run out gets its end recorded first. `record_rows` were read after the keys were locked.
+    """
+    holders, free = key_rows.read_holds_and_expire_sessions(connection, rows)
+    if record_rows is None or not all(each.ended for each in rows.values()):
+        record_rows = records.send_records_query(connection, list(rows))  # after any end of a lease
+    found = records.decode_records(record_rows, [each.token for each in holders])
+    for key, record in list(found.items()):
+        if record.is_outdated:
+            _write_closure(connection, key, record.closure)
+            if record.restores_found:
+                key_rows.free_keys(connection, {key: record.found})
+                free[key] = record.found
+            if record.closure is None:
+                del found[key]
+    return holders, free, found
+
+
+def begin_attempt(
+    connection: Connection,
+    request: StoreAcquireRequest,
+    attempt: Attempt,
+    owner: str | None,
+    granted: Granted,
+    record: KeyRecord | None,
+    now_ms: int,
+    generation: int | None,
+    periods: Periods,
+) -> Granted:
+    """Write a granted attempt over the key's record, and return the grant with the inherited doubt and `generation`."""
+    record = record or KeyRecord(attempt.key, now_ms)
+    terms, now_ms = Terms(attempt=attempt), record.now_ms
+    hold = Hold(granted.token, request.session, request.keys, owner, terms, request.context, now_ms)
+    moment = DatabaseMoment(now_ms)
+    doubts.inherit_closed_key(moment, hold, attempt, record.closure)
+    verification.set_first_stage(hold, periods, now_ms)
+    columns = encode_attempt(hold, granted.previous[0], record.completed_by)
+    records.replace_records(connection, [attempt.key], **columns)
+    return describe_inheritance(moment, hold, generation, granted)
+
+
+def describe_repeated_grant(connection: Connection, granted: Granted) -> Granted:
+    """Add the inherited doubt and the generation to the repeated grant of an attempt."""
+    key = granted.keys[0]
+    attempt = find_attempt(records.send_attempt_query(connection, granted.token), [key])
+    if attempt is None:
+        return granted
+    generation = generations.read_generation(connection, key)
+    return describe_inheritance(attempt.moment, attempt.hold, generation, granted)
+
+
+def find_attempt(rows: Rows, keys: Sequence[str]) -> HeldAttempt | None:
+    """Return a hold of the keys, which lasts, if it is an attempt. `rows` are those of `records.send_attempt_query`."""
+    own = [each for each in rows if each.key in keys]
+    return next(iter(_decode_held_attempts(own, [each.token for each in own])), None)
+
+
+def _decode_held_attempts(rows: Rows, tokens: Collection[int]) -> list[HeldAttempt]:
+    return [
+        HeldAttempt(key, each.hold, each.found, each.moment, each.completed_by)
+        for key, each in records.decode_records(rows, tokens).items()
+        if each.hold is not None
+    ]
+
+
+def write_mark(connection: Connection, attempt: HeldAttempt, operation: MarkAttempt) -> None:
+    """Write a mark that fits the attempt."""
+    key, hold, found, moment, completed_by = attempt
+    if (doubt := doubts.apply_mark(moment, hold, operation)) is not None:
+        if found and found.token == doubt.token and key_rows.has_failed_or_expired(found):
+            found = replace(found, resolved=True)
+        generations.extend_generations(connection, [key])
+    records.replace_records(connection, [key], **encode_attempt(hold, found, completed_by))
+
+
+def end_attempt(
+    connection: Connection, attempt: HeldAttempt, outcome: ReleaseOutcome | None, error: str | None
+) -> None:
+    """Write what a released attempt leaves of its key, whose row has just been freed."""
+    key, hold, found, moment, completed_by = attempt
+    hold.error = error
+    closure = doubts.find_doubt_after_attempt(moment, hold, "released", outcome)
+    _write_closure(connection, key, closure, completed_by)
+    is_unused = outcome == "unused" and found and key_rows.has_failed_or_expired(found)
+    if is_unused or doubts.leaves_key_as_found(moment, hold, outcome):
+        key_rows.free_keys(connection, {key: found})
+    notify_all_waiters(connection, [key])
+
+
+def end_attempts_without_outcome(connection: Connection, freed: Sequence[Row[Any]]) -> None:
+    """End the attempts among the rows that a statement of `build_release_updates` has returned."""
+    failed = {each.key: each.token for each in freed if each.session == FAILED_FLAG}
+    if failed:
+        rows = records.send_records_query(connection, list(failed))
+        for attempt in _decode_held_attempts(rows, set(failed.values())):
+            end_attempt(connection, attempt, None, None)
+
+
+def _write_closure(
+    connection: Connection, key: str, closure: Closure | None, completed_by: str | None = None
+) -> None:
+    if closure is None:
+        records.delete_record(connection, key)
+    else:
+        records.replace_records(connection, [key], **encode_closure(closure, completed_by))

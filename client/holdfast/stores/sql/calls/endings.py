@@ -1,0 +1,236 @@
+"""The SQL transactions for release, mark, complete and resolve.
+
+Invariant: before a holder changes a record, it locks its keys and then checks its session in a new statement. Otherwise, on
+PostgreSQL:
+
+    time 0   complete takes its snapshot, in which the session is alive, and waits for the key's row
+    time 1   the lease ends; resolve, which has that row, ends the session and stores the operator's result
+    time 2   complete gets the row and overwrites that result
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from msgspec.structs import replace
+
+from holdfast.stores.base import Refusal, Resolution, Work, convert_table_refusal, not_held_refusal
+from holdfast.stores.sql.calls import attempts, reads
+from holdfast.stores.sql.calls.session_calls import (
+    read_session,
+    require_live_session,
+    send_session_query,
+)
+from holdfast.stores.sql.connections.notify import notify_all_waiters, notify_first_waiters
+from holdfast.stores.sql.connections.pipeline import first_row, send
+from holdfast.stores.sql.rows import generations, key_rows, outcomes, records
+from holdfast.stores.sql.rows.record_rows import DatabaseMoment, encode_closure
+from holdfast.stores.sql.rows.statements import LOCK_HOLD, NEXT_COUNTER_VALUE, RELEASE_ONE_HOLD
+from holdfast.stores.sql.schema.migration import can_use_records_table, require_records_table
+from holdfast.table.once import doubts
+from holdfast.table.outcomes import Previous
+from holdfast.table.records import Closure
+from holdfast.table.rules.holder_rules import check_mark_fits
+from holdfast.wire import Code
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sqlalchemy import Connection, Row
+
+    from holdfast.stores.base import DoneResult
+    from holdfast.table.operations import MarkAttempt, ReleaseOutcome
+
+
+class _LockedHold(NamedTuple):
+    """The keys of a hold, or none if it has ended, with its session and its attempt as they are once those keys are locked."""
+
+    keys: list[str]
+    session: Row[Any] | None
+    attempt: attempts.HeldAttempt | None
+
+
+def release_hold(
+    connection: Connection,
+    session: str,
+    token: int,
+    outcome: ReleaseOutcome | None = None,
+    error: str | None = None,
+) -> None:
+    """Release a hold. A retry succeeds without effect."""
+    if outcome is None:
+        end = RELEASE_ONE_HOLD[can_use_records_table(connection)]
+        freed = list(send(connection, end, {"a_session": session, "a_token": token}))
+        if freed:
+            attempts.end_attempts_without_outcome(connection, freed)
+            notify_first_waiters(connection, [each.key for each in freed])
+            return
+    elif end_hold(connection, session, token, outcome, error):
+        return
+    require_live_session(read_session(connection, session))
+    ended = outcomes.read_hold_end_reason(connection, session, token)
+    if ended != "released":
+        raise not_held_refusal(ended)
+
+
+def end_hold(
+    connection: Connection,
+    session: str,
+    token: int,
+    outcome: ReleaseOutcome,
+    error: str | None = None,
+) -> bool:
+    """End a hold with an outcome, and return whether the session held it."""
+    keys, holder, attempt = _lock_hold(connection, session, token)
+    if not keys:
+        return False
+    require_live_session(holder)
+    holds = dict.fromkeys(
+        keys, Previous(token, "released", failed=outcome in ("failed", "unclean"))
+    )
+    if outcome == "unused":
+        found = outcomes.read_replaced_holds(connection, session, token)
+        holds |= {key: each for key, each in found.items() if key_rows.has_failed_or_expired(each)}
+    key_rows.free_keys(connection, holds)
+    if attempt is not None:
+        attempts.end_attempt(connection, attempt, outcome, error)
+    notify_first_waiters(connection, keys)
+    return True
+
+
+def mark_attempt(connection: Connection, operation: MarkAttempt) -> None:
+    """Record what the holder of an attempt reports."""
+    session, token = operation.session, operation.token
+    keys, holder, attempt = _lock_hold(connection, session, token)
+    if not keys:
+        ended = outcomes.read_hold_end_reason(connection, session, token)
+        raise _build_ended_hold_refusal(connection, session, ended)
+    _read_time_of_live_hold(holder)
+    if attempt is None:
+        detail = "only an attempt can be marked, and this hold is none"
+        raise Refusal(Code.CONFLICT, detail, field="token")
+    if refused := check_mark_fits(attempt.hold, operation):
+        raise convert_table_refusal(refused)
+    attempts.write_mark(connection, attempt, operation)
+
+
+def complete_hold(
+    connection: Connection, session: str, token: int, done: DoneResult, named: Sequence[str] | None
+) -> int:
+    """End a hold, close its named keys as done, and return the milliseconds of retention left."""
+    require_records_table(connection)
+    keys, holder, attempt = _lock_hold(connection, session, token)
+    if not keys:
+        return _replay_completion(connection, session, token, done)
+    now_ms = _read_time_of_live_hold(holder)
+    work = (
+        done.work
+        if attempt is None
+        else Work(attempt.key, doubts.read_attempt_digest(attempt.hold))
+    )
+    allowed = keys if work is None else [work.key]
+    closed = named or allowed
+    for key in closed:
+        if key not in allowed:
+            detail = f"this hold cannot complete {key!r}; name one of {allowed}"
+            raise Refusal(Code.CONFLICT, detail, field="keys")
+    key_rows.free_keys(
+        connection,
+        {key: Previous(token, "completed" if key in closed else "released") for key in keys},
+    )
+    records.replace_records(
+        connection,
+        closed,
+        token=token,
+        session=session,
+        digest=None if work is None else work.digest,
+        result=done.result.encode(),
+        expires_ms=now_ms + done.retain_ms,
+    )
+    outcomes.mark_completed(connection, session, token)
+    notify_all_waiters(connection, closed)
+    notify_first_waiters(connection, [key for key in keys if key not in closed])
+    return done.retain_ms
+
+
+def resolve_closed_key(
+    connection: Connection, key: str, token: int, done: DoneResult | None, is_renewed: bool = False
+) -> Resolution | None:
+    """Reopen a key, with a new generation if `is_renewed`, or mark it done. Return None if `token` left nothing to resolve.
+
+    The done record gets a new token, so that a second operator who still sees the doubt cannot reopen finished work.
+    """
+    require_records_table(connection)
+    rows = key_rows.create_and_lock_rows(connection, [key])
+    _, free, found = attempts.read_locked_keys(connection, rows)
+    record = found[key].closure if key in found else None
+    if record and done and doubts.repeats_operator_result(record, done.result, token):
+        return Resolution(done.result)
+    last = free.get(key)
+    if last is not None and not (last.token == token and key_rows.has_failed_or_expired(last)):
+        last = None
+    has_unresolved_unclean_end = (
+        last is not None and not last.resolved and (record is not None or not last.failed)
+    )
+    is_unfinished = has_unresolved_unclean_end if done is None else last is not None
+    if not (is_unfinished if record is None else record.token == token):
+        return None
+    if last is not None and has_unresolved_unclean_end:
+        key_rows.free_keys(connection, {key: replace(last, resolved=True)})
+    if done is None:
+        records.delete_record(connection, key)
+        if is_renewed:
+            generations.start_generation(connection, key, token)
+        else:
+            generations.extend_generations(connection, [key])
+    else:
+        draw = NEXT_COUNTER_VALUE[connection.dialect.name, "token"]
+        new_token, now_ms = connection.execute(draw).scalar_one(), reads.read_clock_ms(connection)
+        closure = doubts.record_operator_result(
+            DatabaseMoment(now_ms), record, done.result, new_token
+        )
+        if closure is None:
+            closure = Closure(
+                key, "done", new_token, "completed", now_ms + done.retain_ms, done.result
+            )
+            closure.digest = None if record is None else record.digest
+        records.replace_records(connection, [key], **encode_closure(closure))
+    notify_all_waiters(connection, [key])
+    return Resolution(None if record is None else record.result)
+
+
+def _lock_hold(connection: Connection, session: str, token: int) -> _LockedHold:
+    locked = send(connection, LOCK_HOLD, {"a_session": session, "a_token": token})
+    holder = send_session_query(connection, session)
+    written = records.send_attempt_query(connection, token)
+    keys = [each.key for each in locked]
+    return _LockedHold(keys, first_row(holder), attempts.find_attempt(written, keys))
+
+
+def _read_time_of_live_hold(holder: Row[Any] | None) -> int:
+    """Return the database's time, or raise `Refusal` if the lease of a hold's session has run out."""
+    if holder is None or holder.ended is not None or holder.deadline_ms <= holder.now:
+        raise not_held_refusal("expired")
+    return int(holder.now)
+
+
+def _replay_completion(connection: Connection, session: str, token: int, done: DoneResult) -> int:
+    """Return the original response to a retried `complete`, even after its session ended; refuse any other caller."""
+    record = records.read_done_record_of_hold(connection, session, token)
+    if record is not None:
+        if record.result != done.result.encode():
+            detail = "the work was already completed with a different result"
+            raise Refusal(Code.CONFLICT, detail, field="result")
+        return max(0, int(record.expires_ms - record.now))
+    ended = outcomes.read_hold_end_reason(connection, session, token)
+    if ended == "completed":
+        return 0
+    raise _build_ended_hold_refusal(connection, session, ended)
+
+
+def _build_ended_hold_refusal(connection: Connection, session: str, ended: str | None) -> Refusal:
+    """Build the refusal for a hold whose stored request says `ended`. One that seems released may have expired."""
+    holder = read_session(connection, session)
+    if ended == "released" and holder is not None:
+        ended = holder.ended or ended
+    return not_held_refusal(ended)

@@ -1,0 +1,124 @@
+"""Read-only SQL queries for the state of locks."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+from msgspec import UNSET
+from sqlalchemy import and_, func, select, union
+
+from holdfast.protocol.views import (
+    LockState,
+    QueuedView,
+    build_closed_key_view,
+    build_previous_hold_view,
+)
+from holdfast.stores.base import WAITERS_SHOWN_MAX, build_holder_view, build_queued_view
+from holdfast.stores.sql.rows import key_rows, records
+from holdfast.stores.sql.rows.generations import read_generations
+from holdfast.stores.sql.rows.statements import session_is_alive
+from holdfast.stores.sql.schema.schema import locks, now_ms, queue, sessions
+from holdfast.table.once import closed_views
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sqlalchemy import ColumnElement, Connection
+
+
+def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockState]:
+    """Return the holder, waiters and closure of each key, in the order given."""
+    lasts = and_(sessions.c.id == locks.c.session, locks.c.ended.is_(None), session_is_alive())
+    rows = connection.execute(
+        select(locks, (sessions.c.deadline_ms - now_ms()).label("left_ms"))
+        .outerjoin(sessions, lasts)
+        .where(locks.c.key.in_(keys))
+    ).all()
+    holders = {
+        each.key: [build_holder_view(each.token, each.session, each.owner, each.left_ms)]
+        for each in rows
+        if each.left_ms is not None
+    }
+    previous = {
+        each.key: key_rows.decode_last_hold(each.token, each.ended, each.session)
+        for each in rows
+        if each.left_ms is None
+    }
+    held = {each.token for each in rows if each.left_ms is not None}
+    found = records.read_records(connection, keys, held)
+    previous |= {key: each.found for key, each in found.items() if each.restores_found}
+    closed = {
+        key: build_closed_key_view(closed_views.build_closed_key_view(each.moment, each.closure))
+        for key, each in found.items()
+        if each.closure is not None
+    }
+    waiters: dict[str, list[QueuedView]] = {key: [] for key in keys}
+    waiting = connection.execute(
+        select(
+            queue.c.key,
+            queue.c.session,
+            queue.c.owner,
+            queue.c.names,
+            (queue.c.deadline_ms - now_ms()).label("left_ms"),
+        )
+        .join(sessions, sessions.c.id == queue.c.session)
+        .where(queue.c.key.in_(keys), queue.c.deadline_ms > now_ms(), session_is_alive())
+        .order_by(queue.c.number)
+    )
+    for each in waiting:
+        view = build_queued_view(each.session, each.owner, json.loads(each.names), each.left_ms)
+        waiters[each.key].append(view)
+    generation_by_key = read_generations(connection, keys)
+    return [
+        LockState(
+            key,
+            holders.get(key, []),
+            waiters[key][:WAITERS_SHOWN_MAX],
+            len(waiters[key]),
+            closed.get(key),
+            checkpoint=None,
+            previous=build_previous_hold_view(previous.get(key)),
+            generation=generation_by_key.get(key, UNSET),
+        )
+        for key in keys
+    ]
+
+
+def keys_in_use(connection: Connection, prefix: str, after: str | None, limit: int) -> list[str]:
+    """Return a sorted page of the keys that are held or waited for."""
+
+    def page_conditions(column: ColumnElement[str]) -> list[ColumnElement[bool]]:
+        wanted = [func.substr(column, 1, len(prefix)) == prefix] if prefix else []
+        return wanted if after is None else [*wanted, column > after]
+
+    holding = (
+        select(locks.c.key)
+        .join(sessions, sessions.c.id == locks.c.session)
+        .where(locks.c.ended.is_(None), session_is_alive(), *page_conditions(locks.c.key))
+    )
+    waiting = (
+        select(queue.c.key)
+        .join(sessions, sessions.c.id == queue.c.session)
+        .where(queue.c.deadline_ms > now_ms(), session_is_alive(), *page_conditions(queue.c.key))
+    )
+    found = union(holding, waiting).subquery()
+    return list(
+        connection.execute(select(found.c.key).order_by(found.c.key).limit(limit)).scalars()
+    )
+
+
+def read_session_ages(connection: Connection, owner_prefix: str) -> dict[str, int]:
+    """Return the milliseconds since the last renewal of a live session, for each owner that starts with a prefix."""
+    rows = connection.execute(
+        select(sessions.c.owner, func.min(now_ms() - sessions.c.deadline_ms + sessions.c.ttl_ms))
+        .where(func.substr(sessions.c.owner, 1, len(owner_prefix)) == owner_prefix)
+        .where(session_is_alive())
+        .group_by(sessions.c.owner)
+    )
+    return {owner: int(age_ms) for owner, age_ms in rows}
+
+
+def read_clock_ms(connection: Connection) -> int:
+    """Return the database's clock in Unix milliseconds."""
+    return int(connection.execute(select(now_ms())).scalar_one())

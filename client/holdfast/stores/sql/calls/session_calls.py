@@ -1,0 +1,131 @@
+"""The SQL transactions that open, renew and close sessions.
+
+Invariant: a session ends once. A renewal and an end of the same session lock its row, so the second one sees what the first has
+committed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import delete, select, update
+
+from holdfast.stores.base import Refusal, session_gone_refusal
+from holdfast.stores.sql.calls.attempts import end_attempts_without_outcome
+from holdfast.stores.sql.connections.notify import notify_first_waiters
+from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
+from holdfast.stores.sql.rows.statements import (
+    RELEASE_ALL_HOLDS,
+    SELECT_SESSIONS,
+    insert_into,
+    session_is_alive,
+)
+from holdfast.stores.sql.schema.migration import can_use_records_table
+from holdfast.stores.sql.schema.schema import locks, now_ms, queue, requests, sessions
+from holdfast.wire import Code
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from sqlalchemy import Connection, Row
+
+
+def open_session(connection: Connection, session: str, ttl_ms: int, owner: str | None) -> int:
+    """Open a session, idempotently, and return the milliseconds left of its lease."""
+    row = {"id": session, "ttl_ms": ttl_ms, "owner": owner, "settled": -1}
+    statement = insert_into(connection.dialect.name, sessions).values(
+        **row, deadline_ms=now_ms() + ttl_ms
+    )
+    connection.execute(statement.on_conflict_do_nothing())
+    found = require_live_session(read_session(connection, session))
+    if found.ttl_ms != ttl_ms:
+        raise Refusal(
+            Code.CONFLICT, f"the session is already open with ttl_ms={found.ttl_ms}", field="ttl_ms"
+        )
+    return int(found.deadline_ms - found.now)
+
+
+def renew_session(connection: Connection, session: str) -> int:
+    """Restart the lease of a session and return the milliseconds left.
+
+    This is one statement, so it waits for any transaction that is ending the session and then sees that end.
+    """
+    statement = (
+        update(sessions)
+        .where(sessions.c.id == session, session_is_alive())
+        .values(deadline_ms=now_ms() + sessions.c.ttl_ms)
+        .returning(sessions.c.ttl_ms)
+    )
+    ttl_ms = connection.execute(statement).scalar()
+    if ttl_ms is None:
+        _raise_session_gone(connection, session)
+    return int(ttl_ms or 0)
+
+
+def find_lost_holds(
+    connection: Connection, session: str, granted: Mapping[int, Sequence[str]]
+) -> set[int]:
+    """Return the granted tokens for which the database no longer has all keys held."""
+    if not granted:
+        return set()
+    # Released rows keep their session, so without the tokens this would read every key that the session has had.
+    lasting = select(locks.c.token, locks.c.key).where(
+        locks.c.session == session, locks.c.token.in_(granted), locks.c.ended.is_(None)
+    )
+    held = {(int(each.token), each.key) for each in connection.execute(lasting)}
+    return {
+        token for token, keys in granted.items() if any((token, key) not in held for key in keys)
+    }
+
+
+def expire_session(connection: Connection, session: str) -> None:
+    """Mark a session as expired, which ends its holds uncleanly."""
+    connection.execute(update(sessions).where(sessions.c.id == session).values(ended="expired"))
+
+
+def close_session(connection: Connection, session: str) -> list[int]:
+    """Close a session, remove its waiters, and return the tokens that were released."""
+    freed = connection.execute(
+        RELEASE_ALL_HOLDS[can_use_records_table(connection)], {"a_session": session}
+    ).all()
+    end_attempts_without_outcome(connection, freed)
+    left = connection.execute(
+        delete(queue).where(queue.c.session == session).returning(queue.c.key)
+    ).scalars()
+    changed = {each.key for each in freed} | set(left)
+    ended = connection.execute(
+        update(sessions)
+        .where(sessions.c.id == session, session_is_alive())
+        .values(ended="released", deadline_ms=now_ms())
+    )
+    if ended.rowcount == 0:
+        found = read_session(connection, session)
+        if found is None or found.ended != "released":
+            _raise_session_gone(connection, session)
+    connection.execute(delete(requests).where(requests.c.session == session))
+    notify_first_waiters(connection, changed)
+    return sorted({int(each.token) for each in freed})
+
+
+def read_session(connection: Connection, session: str) -> Row[Any] | None:
+    """Return the row of a session with the database's current time, or None."""
+    return first_row(send_session_query(connection, session))
+
+
+def send_session_query(connection: Connection, session: str) -> Rows:
+    """Send the query of `read_session`."""
+    return send(connection, SELECT_SESSIONS, {"some_sessions": [session]})
+
+
+def require_live_session(session: Row[Any] | None) -> Row[Any]:
+    """Return a session's row, or raise `Refusal` if the session is unknown or has ended."""
+    if session is None:
+        raise session_gone_refusal(None)
+    if session.ended is not None or session.deadline_ms <= session.now:
+        raise session_gone_refusal(session.ended or "expired")
+    return session
+
+
+def _raise_session_gone(connection: Connection, session: str) -> None:
+    found = read_session(connection, session)
+    raise session_gone_refusal(None if found is None else found.ended or "expired")

@@ -1,0 +1,173 @@
+"""Connections that are opened as an application's SQLAlchemy engine opens its own.
+
+Holdfast never uses that engine's pool: a renewal must not wait behind the application's queries, and Holdfast's settings must not
+reach them. Each connection is detached from an empty copy of the pool, which runs the engine's `connect_args`, `creator` and
+`do_connect` and `connect` hooks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+from sqlalchemy import Engine, event
+
+from holdfast.errors import Unsuitable
+from holdfast.runtime.posix import HAS_POSIX
+from holdfast.stores.sql.connections import poolers
+from holdfast.stores.sql.connections.engines import describe_driver_error
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from sqlalchemy import Dialect
+
+_SESSION_SETTINGS: Final = (
+    "SELECT name, setting FROM pg_catalog.pg_settings WHERE source = 'session'"
+    " UNION ALL SELECT 'role', current_setting('role')"
+)
+
+
+def connect_like(engine: Engine, given: Engine) -> None:
+    """Make `engine` open its connections as `given` does. On SQLite, only check that both open the same file."""
+    is_checked = False
+
+    @event.listens_for(engine, "do_connect")
+    def on_connecting(
+        dialect: Dialect, _entry: object, arguments: list[Any], named: dict[str, Any]
+    ) -> Any:
+        nonlocal is_checked
+        if dialect.name == "sqlite":
+            if not (is_checked or given.dialect.is_async):
+                _require_same_file(given, arguments[0])
+            is_checked = True
+            return None
+        if given.dialect.is_async:
+            connection = _open_blocking_twin(dialect, given)
+        else:
+            connection = _open_detached(given)
+            if not is_checked:
+                _require_new_connections(given, connection)
+                is_checked = True
+            connection.commit()  # a hook may have left its SET in an open transaction
+        _apply_defaults(connection, named)
+        return connection
+
+
+def _apply_defaults(connection: Any, named: dict[str, Any]) -> None:
+    """Apply those of Holdfast's own driver arguments that still can be applied to an open connection.
+
+    Without the TCP timeouts, a server that has vanished would block the renewals for many minutes.
+    """
+    if named.get("prepare_threshold", 0) is None:
+        connection.prepare_threshold = None
+    if not hasattr(socket, "TCP_USER_TIMEOUT") or "tcp_user_timeout" not in named:
+        return
+    with socket.socket(fileno=os.dup(connection.fileno())) as line:
+        tcp = socket.IPPROTO_TCP
+        if line.family == socket.AF_UNIX or line.getsockopt(tcp, socket.TCP_USER_TIMEOUT):
+            return
+        for name, option in (
+            ("tcp_user_timeout", socket.TCP_USER_TIMEOUT),
+            ("keepalives_idle", socket.TCP_KEEPIDLE),
+            ("keepalives_interval", socket.TCP_KEEPINTVL),
+            ("keepalives_count", socket.TCP_KEEPCNT),
+        ):
+            if value := int(named[name]):
+                line.setsockopt(tcp, option, value)
+
+
+def read_connection_parameters(given: Engine) -> dict[str, Any]:
+    """Return the libpq parameters of a new connection of a psycopg engine. A hook may give other ones next time."""
+    if given.dialect.is_async:
+        return _probe_async_engine(given)[0]
+    with closing(_open_detached(given)) as connection:
+        return _get_parameters(connection)
+
+
+@contextmanager
+def _report_hook_errors(given: Engine) -> Iterator[None]:
+    """Turn whatever the application's hooks raise, such as a failed request for a password, into a failure to connect."""
+    try:
+        yield
+    except given.dialect.loaded_dbapi.Error:
+        raise
+    except Exception as error:
+        reason = f"{type(error).__name__}: {describe_driver_error(error)}"
+        raise ConnectionError(f"the engine could not connect: {reason}") from error
+
+
+def _open_detached(given: Engine) -> Any:
+    with _report_hook_errors(given):
+        proxy = given.pool.recreate().connect()
+    proxy.detach()
+    return proxy.dbapi_connection
+
+
+def _require_new_connections(given: Engine, first: object) -> None:
+    second = _open_detached(given)
+    if second is first:
+        raise Unsuitable(
+            "the creator of this engine returns the same connection every time, and Holdfast needs its own; pass the "
+            "address as text"
+        )
+    second.close()
+
+
+def _require_same_file(given: Engine, file: str) -> None:
+    with closing(_open_detached(given)) as connection:
+        opened = connection.execute("PRAGMA database_list").fetchone()[2]
+    if not file.startswith("file:") and os.path.realpath(opened) != os.path.realpath(file):
+        raise Unsuitable(
+            f"this engine opens {opened or 'a database in memory'}, but its URL names {file}; pass the address as text"
+        )
+
+
+def _get_parameters(connection: Any) -> dict[str, Any]:
+    return {**connection.info.get_parameters(), "password": connection.info.password or None}
+
+
+def _open_blocking_twin(dialect: Dialect, given: Engine) -> Any:
+    """Open a blocking psycopg connection with the parameters, role and settings of an asynchronous one."""
+    parameters, settings = _probe_async_engine(given)
+    connection: Any = dialect.connect(**parameters)
+    try:
+        for setting in settings:
+            connection.execute("SELECT set_config(%s, %s, false)", setting)
+        connection.commit()
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def _probe_async_engine(given: Engine) -> tuple[dict[str, Any], list[tuple[str, ...]]]:
+    async def probe() -> tuple[dict[str, Any], list[tuple[str, ...]]]:
+        from sqlalchemy.ext.asyncio import AsyncEngine
+
+        copy = AsyncEngine(Engine(given.pool.recreate(), given.dialect, given.url))
+        try:
+            async with copy.connect() as connection:
+                driver: Any = (await connection.get_raw_connection()).driver_connection
+                if await connection.run_sync(poolers.is_pooled):
+                    # The session has the settings of other clients, which must not be passed on.
+                    return _get_parameters(driver), []
+                rows = await connection.exec_driver_sql(_SESSION_SETTINGS)
+                return _get_parameters(driver), [tuple(row) for row in rows]
+        finally:
+            await copy.dispose()
+
+    def run_probe() -> tuple[dict[str, Any], list[tuple[str, ...]]]:
+        # psycopg refuses the default event loop of Windows.
+        with asyncio.Runner(
+            loop_factory=None if HAS_POSIX else asyncio.SelectorEventLoop
+        ) as runner:
+            return runner.run(probe())
+
+    # The caller's thread may be running a loop.
+    with _report_hook_errors(given), ThreadPoolExecutor(1) as thread:
+        return thread.submit(run_probe).result()

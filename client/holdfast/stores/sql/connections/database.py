@@ -1,0 +1,435 @@
+"""The database of a SQL store: its connections, its preparation, and the running of one transaction.
+
+Invariants:
+* No connection: `NotSent`. A transaction that fails before its COMMIT is rolled back and took no effect. It is repeated (a
+  conflict with another), refused as `overloaded` (locked, a deadlock), or `NotSent`. If the COMMIT fails, the outcome is unknown:
+  `NoResponse`, except if the database reports a rollback.
+* The tables are checked whenever the store is at a new place: another file under the same path, a restarted server, or a server
+  after a failover. A new file has lost data, and the others may have (`losses.py`). They are also checked when one is missing,
+  and after a connection to PostgreSQL was lost.
+* All statements of a read-only transaction see one snapshot, so a response never mixes the states before and after a commit.
+* On PostgreSQL, work gets a connection whose `schema_translate_map` names the schema of the tables (`namespaces.py`).
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, TypeVarTuple
+
+from sqlalchemy import event
+from sqlalchemy.engine import make_url
+from sqlalchemy.exc import (
+    ArgumentError,
+    DBAPIError,
+    IntegrityError,
+    InvalidRequestError,
+    SQLAlchemyError,
+)
+from sqlalchemy.exc import TimeoutError as PoolTimeoutError
+
+from holdfast.connection.transport import NoResponse, NotSent
+from holdfast.errors import Unsuitable
+from holdfast.stores import base
+from holdfast.stores.base import Refusal
+from holdfast.stores.sql import obsolete_rows
+from holdfast.stores.sql.connections import borrowing, engines, pipeline, poolers
+from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION, describe_driver_error
+from holdfast.stores.sql.losses.losses import LossDetector
+from holdfast.stores.sql.losses.markers import LossSuspected, read_marker
+from holdfast.stores.sql.schema import migration, namespaces, schema
+from holdfast.stores.waiting import WaiterWakeups
+from holdfast.wire import Code
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from sqlalchemy import URL, Connection, Engine
+
+    from holdfast.runtime.clock import Clock
+    from holdfast.stores.store_address import StoreAddress
+
+log = logging.getLogger("holdfast")
+
+T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
+
+CONNECT_SECONDS: Final = 2
+LOCK_SECONDS: Final = 3
+"""How long a transaction waits for a database lock. Transactions are short, so a timeout indicates a fault."""
+STATEMENT_SECONDS: Final = 5
+IDLE_TIMEOUT_SECONDS: Final = 5
+"""The timeout for unacknowledged TCP data and for idle transactions."""
+SETTINGS: Final = {
+    "lock_timeout": f"{LOCK_SECONDS}s",
+    "statement_timeout": f"{STATEMENT_SECONDS}s",
+    "idle_in_transaction_session_timeout": f"{IDLE_TIMEOUT_SECONDS}s",
+    # A plan that was prepared while a table was small would scan all of it until the next ANALYZE.
+    "enable_seqscan": "off",
+    "jit": "off",  # or the penalty for an unavoidable scan would have its statement compiled
+}
+TRANSACTION_ATTEMPTS_MAX: Final = 3
+"""The maximum number of attempts per transaction. An insert conflict normally needs a single retry."""
+TRANSIENT_SQLSTATES: Final = frozenset({"40001", "40P01", "55P03", "57014"})
+"""The retryable PostgreSQL SQLSTATEs: serialization failure, deadlock, lock not available and statement canceled."""
+
+
+_PREPARED: Final = "holdfast_prepared"
+
+
+class _TablesNotChecked(Exception):
+    """The connection leads to a server or file whose tables have not been checked yet, or a table is missing."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Prepared:
+    """The result of one check of the tables: where they are, and which of the added ones the role may use."""
+
+    database_id: object
+    lost_connections: int
+    placement: namespaces.Placement | None
+    access: dict[str, bool | None]
+
+
+_Preparation: TypeAlias = "tuple[_Prepared, Callable[[], object]]"
+"""The result of a check, and what to call once it is committed."""
+
+
+class DiskFull(Refusal):
+    """A transaction was refused because the database's disk is full."""
+
+
+class Database:
+    """The connections of one client to PostgreSQL or SQLite."""
+
+    def __init__(self, address: StoreAddress, pool_size: Callable[[str], int]) -> None:
+        """Create the engine without connecting. `pool_size` gives the number of connections for a dialect."""
+        url = make_url(address.url)
+        engines.require_driver(url)
+        self._address = address
+        self._shown = address.shown
+        self._pool_size = pool_size(url.get_backend_name())
+        self._arguments = engines.default_libpq_parameters(
+            url, connect_seconds=CONNECT_SECONDS, silence_ms=IDLE_TIMEOUT_SECONDS * 1000
+        )
+        self._lost_connections = 0
+        self._kept: list[tuple[Connection, _Prepared | None]] = []
+        is_postgres = url.get_backend_name() == "postgresql"
+        self.engine: Engine = (
+            self._open_postgres(url, self._arguments) if is_postgres else self._open_sqlite(url)
+        )
+        if address.engine is not None:
+            borrowing.connect_like(self.engine, address.engine)
+        self._prepared: _Prepared | None = None
+        self._placement: namespaces.Placement | None = None
+        """The latest choice of a schema, even if its preparation failed."""
+        self._may_have_written = False
+        self._preparing = threading.Lock()
+        self._losses = LossDetector(address.shown, address.fence_floor)
+
+    def create_listener(self, wakes: WaiterWakeups, clock: Clock) -> Any:
+        """Create a notification listener with the engine's settings, or None without psycopg."""
+        engine, direct = self.engine, self._address.direct
+        if engine.driver != "psycopg":
+            return None
+        from holdfast.stores.sql.connections.listener import NotificationListener
+
+        arguments = {**engine.dialect.create_connect_args(engine.url)[1], **self._arguments}
+        if direct is not None:
+            arguments["host"] = direct.host
+            arguments["port"] = direct.port or str(arguments.get("port", "")).partition(",")[0]
+            arguments["dbname"] = direct.database or arguments.get("dbname")
+        return NotificationListener(arguments, wakes, clock, self._address.engine)
+
+    # -- connections
+
+    def _open_postgres(self, url: URL, arguments: dict[str, Any]) -> Engine:
+        options: dict[str, Any] = {}
+        if url.get_driver_name() == "psycopg":
+            options["use_native_hstore"] = False  # saves a catalog query per connection
+        try:
+            engine = engines.open_postgres(url, arguments, **self._pool_options(), **options)
+        except ArgumentError as error:
+            raise ValueError(f"{self._shown} is not a valid address: {error}") from error
+        poolers.apply_connection_settings(engine, SETTINGS)
+        pipeline.enable_pipelines(engine)
+        event.listen(engine, "invalidate", self._count_lost_connection)
+        self._identify_database: Callable[[Connection], object] = poolers.get_server_start_time
+        return engine
+
+    def _count_lost_connection(self, *_: object) -> None:
+        self._lost_connections += 1
+
+    def _open_sqlite(self, url: URL) -> Engine:
+        self._identify_database = engines.get_file_identity
+        return engines.open_sqlite(
+            url,
+            lock_ms=LOCK_SECONDS * 1000,
+            refuse=lambda why: Refusal(Code.CONFLICT, why, field="endpoints"),
+            on_replaced=lambda: log.warning(
+                "%s was removed or replaced; locks that were held in it may be lost", self._shown
+            ),
+            **self._pool_options(),
+        )
+
+    def _pool_options(self) -> dict[str, Any]:
+        return {"pool_size": self._pool_size, "pool_timeout": CONNECT_SECONDS}
+
+    # -- on a thread
+
+    def transact(
+        self,
+        work: Callable[[Connection, *Arguments], T],
+        *args: *Arguments,
+        read_only: bool = False,
+        keeps_connection: bool = False,
+    ) -> T:
+        """Run `work` in a transaction, retrying after an insert conflict or after preparing the schema.
+
+        With `keeps_connection`, a pipelined connection stays out of the pool for the next such call, which saves CPU.
+        """
+        for _ in range(TRANSACTION_ATTEMPTS_MAX):
+            prepared = self._prepared or self._prepare_once(None)
+            try:
+                return self._run_transaction_once(
+                    lambda c: work(c, *args), prepared, read_only=read_only, keeps=keeps_connection
+                )
+            except (_TablesNotChecked, LossSuspected):
+                self._prepare_once(prepared)
+            except IntegrityError as error:
+                log.debug("retrying the transaction after a conflict: %s", error.orig)
+        raise base.overloaded_refusal(
+            f"the transaction conflicted with others {TRANSACTION_ATTEMPTS_MAX} times; retry"
+        )
+
+    def has_postgres_store(self) -> bool:
+        """Return whether the database has the tables of a store, or remains of them. This creates nothing."""
+        return self._run_transaction_once(
+            lambda c: namespaces.has_any_object(c, schema.TABLE_SET, self._address.schema), None
+        )
+
+    def _prepare_once(self, outdated: _Prepared | None) -> _Prepared:
+        """Prepare the database, unless another thread has done so since `outdated`."""
+        with self._preparing:
+            if self._prepared is None or self._prepared is outdated:
+                try:
+                    found = None
+                    if self.engine.dialect.name == "postgresql":
+                        found = self._run_transaction_once(self._prepare_without_queueing, None)
+                    prepared, report = found or self._run_transaction_once(
+                        self._prepare_database, None
+                    )
+                except Unsuitable as error:
+                    raise self._build_lasting_error(str(error)) from None
+                report()
+                self._prepared = prepared
+            return self._prepared
+
+    def _prepare_without_queueing(self, connection: Connection) -> _Preparation | None:
+        """Prepare PostgreSQL, or return None if that needs a turn at the creation lock.
+
+        Clients that start together would otherwise wait for each other's round trips, although at most one has work to do.
+        """
+        if found := self._confirm_database(connection):
+            return found
+        if namespaces.lock_or_await_creator(connection):
+            return self._prepare_database(connection)
+        return self._confirm_database(connection)
+
+    def _confirm_database(self, connection: Connection) -> _Preparation | None:
+        """Return what `_prepare_database` would if it would change nothing, or else None. This takes no lock."""
+        database_id, lost = self._identify_database(connection), self._lost_connections
+        placement = self._placement = namespaces.find_placement(
+            connection, schema.TABLE_SET, self._address.schema, self._get_earlier_placement()
+        )
+        if not placement.exists:
+            return None
+        namespaces.enter_schema(connection, placement)
+        is_ready = migration.are_tables_ready(connection)
+        if not is_ready or (report := self._losses.confirm(connection, database_id)) is None:
+            return None
+        placement.log_warning()
+        self._warn_if_not_flushing(connection)
+        return _Prepared(database_id, lost, placement, migration.read_access(connection)), report
+
+    def _get_earlier_placement(self) -> namespaces.Placement | None:
+        return None if self._prepared is None else self._prepared.placement
+
+    def _prepare_database(self, connection: Connection) -> _Preparation:
+        """Prepare the tables and the token counter, while other clients are locked out."""
+        database_id, lost = self._identify_database(connection), self._lost_connections
+        placement = None
+        if connection.dialect.name == "postgresql":
+            placement = self._placement = namespaces.choose_schema(
+                connection, schema.TABLE_SET, self._address.schema, self._get_earlier_placement()
+            )
+            namespaces.enter_schema(connection, placement)
+            self._warn_if_not_flushing(connection)
+        is_new, created = migration.prepare_tables(connection)
+        is_upgrade = not is_new and read_marker(connection) is None
+        is_displaced = placement is not None and placement.is_displaced
+        report = self._losses.check(
+            connection, database_id, is_new=is_new, created=created, is_displaced=is_displaced
+        )
+        if is_upgrade:
+            obsolete_rows.date_first_doubts(connection)
+        if placement is not None:
+            placement = replace(placement, exists=True)
+        return _Prepared(database_id, lost, placement, migration.read_access(connection)), report
+
+    def _warn_if_not_flushing(self, connection: Connection) -> None:
+        known = None if self._prepared is None else self._prepared.database_id
+        is_required = self._address.requires_disk and self._identify_database(connection) != known
+        if is_required and connection.exec_driver_sql("SHOW fsync").scalar_one() == "off":
+            log.warning(
+                "%s runs with fsync=off, which no client can override, so durability=disk does not hold if its machine "
+                "crashes; turn fsync on",
+                self._shown,
+            )
+
+    def _run_transaction_once(
+        self,
+        work: Callable[[Connection], T],
+        prepared: _Prepared | None,
+        *,
+        read_only: bool = False,
+        keeps: bool = False,
+    ) -> T:
+        """Run `work` on the tables that `prepared` describes. None is for the work that prepares them."""
+        connection = self._take_kept_connection(prepared if keeps else None)
+        connection = connection or self._connect(prepared, read_only=read_only)
+        is_kept = False
+        try:
+            outcome, commit_error = self._run_work(work, connection, prepared)
+            if prepared is not None and not read_only:
+                self._may_have_written = True
+            is_kept = keeps and commit_error is None and pipeline.has_committed(connection)
+            if not is_kept:
+                self._commit(connection, commit_error)
+        finally:
+            if is_kept:
+                self._kept.append((connection, prepared))
+            else:
+                connection.close()  # which rolls back
+        self._losses.note_outcome(outcome)
+        return outcome
+
+    def _take_kept_connection(self, prepared: _Prepared | None) -> Connection | None:
+        """Return a connection that was kept under `prepared`. Those that do not fit go back to the pool."""
+        while self._kept:
+            try:
+                connection, kept_under = self._kept.pop()
+            except IndexError:  # another thread was faster
+                break
+            if kept_under is None or kept_under.lost_connections != self._lost_connections:
+                connection.detach()  # it is probably broken too, and its pool may have been replaced
+            elif kept_under is prepared:
+                return connection
+            try:
+                connection.close()
+            except DBAPIError as error:
+                log.debug("an idle connection was broken: %s", error.orig)
+        return None
+
+    def close(self) -> None:
+        """Close all connections. No transaction may be running."""
+        self._take_kept_connection(None)
+        self.engine.dispose()
+
+    def _connect(self, prepared: _Prepared | None, *, read_only: bool) -> Connection:
+        options: dict[str, Any] = {READ_ONLY_OPTION: read_only}
+        if read_only and self.engine.dialect.name == "postgresql":
+            options["isolation_level"] = "REPEATABLE READ"
+        if prepared is not None and prepared.placement is not None:
+            options["schema_translate_map"] = {None: prepared.placement.schema}
+        try:
+            return self.engine.connect().execution_options(**options)
+        except (DBAPIError, PoolTimeoutError, InvalidRequestError, OSError) as error:
+            if engines.is_invalid_option(error):
+                raise Refusal(
+                    Code.BAD_REQUEST,
+                    f"the address {self._shown} is invalid: {describe_driver_error(error)}; its options are schema, direct, "
+                    "fence_floor and libpq's connection parameters",
+                ) from error
+            reason = engines.diagnose_open_failure(self.engine.url)
+            raise NotSent(
+                f"{self._shown} cannot be reached: {reason or describe_driver_error(error)}",
+                is_lasting=reason is not None or engines.is_configuration_error(error),
+            ) from error
+
+    def _run_work(
+        self, work: Callable[[Connection], T], connection: Connection, prepared: _Prepared | None
+    ) -> tuple[T, DBAPIError | None]:
+        """Return the outcome of `work`, and the error of a commit that was sent with its last statements."""
+        try:
+            if connection.in_transaction():  # a kept one, whose commit SQLAlchemy has not seen
+                poolers.begin_transaction(connection)
+            else:
+                connection.begin()
+            if prepared is not None:
+                self._require_checked_tables(connection, prepared)
+            return work(connection), pipeline.send_commit(connection)
+        except IntegrityError:
+            raise
+        except DBAPIError as error:
+            if prepared is not None and engines.is_table_missing(error):
+                raise _TablesNotChecked from error
+            if engines.is_table_altered(error):
+                raise self._build_lasting_error(
+                    f"a table of {self._shown} lacks a column or its primary key ({describe_driver_error(error)}); "
+                    "restore its definition, which `holdfast sql-schema` prints"
+                ) from error
+            placement = self._placement if prepared is None else prepared.placement
+            if placement is not None and engines.get_sqlstate(error) in namespaces.DDL_DENIED:
+                denial = placement.explain_denial(describe_driver_error(error))
+                raise self._build_lasting_error(denial) from error
+            raise self._classify_error(error) from error
+
+    def _commit(self, connection: Connection, commit_error: DBAPIError | None) -> None:
+        try:
+            if commit_error is not None:
+                raise commit_error
+            connection.commit()
+        except SQLAlchemyError as error:
+            if isinstance(error, DBAPIError) and engines.is_commit_rolled_back(error):
+                raise self._classify_error(error) from error
+            raise NoResponse(
+                f"{self._shown}, in the middle of COMMIT: {describe_driver_error(error)}"
+            ) from error
+
+    def _require_checked_tables(self, connection: Connection, prepared: _Prepared) -> None:
+        now = self._identify_database(connection), self._lost_connections
+        if now != (prepared.database_id, prepared.lost_connections):
+            raise _TablesNotChecked
+        # A table that was there at the check is taken for granted, so that its loss is an error and leads to the next check.
+        if connection.info.get(_PREPARED) is not prepared:
+            connection.info.update({**prepared.access, _PREPARED: prepared})
+        self._losses.watch(connection)
+
+    def _build_lasting_error(self, message: str) -> Exception:
+        """Build the error for a fault that only an operator can remedy, which is raised without retries.
+
+        `Unsuitable` says that the call had no effect. After a write, only the caller knows whether this is a retry of it.
+        """
+        if not self._may_have_written:
+            return Unsuitable(message)
+        return Refusal(Code.OVERLOADED, message, retry_after_ms=base.RETRY_AFTER_MS, lasting=True)
+
+    def _classify_error(self, error: DBAPIError) -> Exception:
+        """Convert the error of a rolled-back transaction to a `Refusal` or `NotSent`."""
+        if engines.is_disk_full(error):
+            full = f"the disk of {self._shown} is full: {describe_driver_error(error)}"
+            return DiskFull(Code.OVERLOADED, full, retry_after_ms=base.RETRY_AFTER_MS, lasting=True)
+        if _is_transient(error):
+            return base.overloaded_refusal(describe_driver_error(error))
+        reason = engines.diagnose_open_failure(self.engine.url)
+        return NotSent(
+            f"{self._shown}: {reason or describe_driver_error(error)}",
+            is_lasting=reason is not None,
+        )
+
+
+def _is_transient(error: DBAPIError) -> bool:
+    state = engines.get_sqlstate(error)
+    return state in TRANSIENT_SQLSTATES or "database is locked" in str(error.orig)

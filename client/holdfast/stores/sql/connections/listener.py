@@ -1,0 +1,104 @@
+"""A PostgreSQL LISTEN connection that wakes a client's waiters when locks are released.
+
+Notifications are only an optimization: while the connection is down, waiters poll. The listener uses the engine's settings.
+Behind a pooler it needs `?direct=` with the server's address, because LISTEN would otherwise stay on a shared connection.
+psycopg cannot listen on the proactor event loop, which is the default of Windows, so waiters on that loop always poll.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+import psycopg
+
+from holdfast.stores.sql.connections.borrowing import read_connection_parameters
+from holdfast.stores.sql.connections.notify import CHANNEL
+
+if TYPE_CHECKING:
+    from sqlalchemy import Engine
+
+    from holdfast.runtime.clock import Clock
+    from holdfast.stores.waiting import WaiterWakeups
+
+log = logging.getLogger("holdfast")
+
+RECONNECT_SECONDS: Final = 1.0
+"""The delay between attempts to open the LISTEN connection. Waiters poll in the meantime."""
+
+
+class NotificationListener:
+    """A lazily started, reconnecting receiver of PostgreSQL wake-up notifications."""
+
+    def __init__(
+        self,
+        arguments: dict[str, Any],
+        wakes: WaiterWakeups,
+        clock: Clock,
+        given: Engine | None = None,
+    ) -> None:
+        """Prepare a listener that connects with the given `psycopg.connect` arguments, or as the engine `given` does."""
+        self._arguments = arguments
+        self._given = given
+        self._wakes = wakes
+        self._clock = clock
+        self._task: asyncio.Task[None] | None = None
+        self._connect_attempted = asyncio.Event()
+        self._is_listening = False
+
+    async def ensure_listening(self) -> bool:
+        """Start listening if necessary, and return whether notifications are being received."""
+        if isinstance(asyncio.get_running_loop(), getattr(asyncio, "ProactorEventLoop", ())):
+            return False
+        if self._task is None:
+            self._task = asyncio.create_task(self._listen_with_reconnect(), name="holdfast: listen")
+        await self._connect_attempted.wait()
+        return self._is_listening
+
+    async def aclose(self) -> None:
+        """Stop listening and close the connection."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait({self._task})
+
+    async def _listen_with_reconnect(self) -> None:
+        while True:
+            try:
+                if not await self._listen():
+                    log.info(
+                        "LISTEN is unavailable behind a pooler, so waiters poll; add ?direct=host:port with the "
+                        "server's own address"
+                    )
+                    self._connect_attempted.set()
+                    return
+            except (psycopg.Error, OSError) as error:
+                log.warning("PostgreSQL LISTEN failed, so waiters poll instead: %s", error)
+            self._is_listening = False
+            self._connect_attempted.set()
+            self._wakes.wake_all()
+            await self._clock.sleep_until(self._clock.now() + RECONNECT_SECONDS)
+
+    async def _listen(self) -> bool:
+        """Deliver notifications until the connection breaks, or return False at once if it leads to a pooler."""
+        arguments = self._arguments
+        if self._given is not None:
+            arguments = arguments | await asyncio.to_thread(read_connection_parameters, self._given)
+        connection = await psycopg.AsyncConnection.connect(**arguments, autocommit=True)
+        async with connection:
+            if not await _bypasses_pooler(connection):
+                return False
+            await connection.execute(f"LISTEN {CHANNEL}")
+            self._is_listening = True
+            self._connect_attempted.set()
+            self._wakes.wake_all()  # earlier notifications were missed
+            async for message in connection.notifies():
+                if message.payload.isdecimal():
+                    self._wakes.wake(int(message.payload))
+        return True
+
+
+async def _bypasses_pooler(connection: psycopg.AsyncConnection[Any]) -> bool:
+    """Return whether a connection bypasses any pooler, which would report a made-up backend process id."""
+    cursor = await connection.execute("SELECT pg_backend_pid()")
+    return await cursor.fetchone() == (connection.info.backend_pid,)

@@ -1,0 +1,98 @@
+"""Prebuilt statements that share a round trip to the database.
+
+`send` may only queue its statement. The queue is run, in order, before a result is read, before any other statement of the
+connection, and with the commit. So a transaction behaves as if each statement had run when it was sent, except that its error
+is raised later. Only psycopg has a queue (`libpq_pipeline.py`); with other drivers `send` executes at once.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+
+from sqlalchemy import event
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from sqlalchemy import Connection, Engine, Executable, Row
+    from sqlalchemy.exc import DBAPIError
+    from sqlalchemy.pool import ConnectionPoolEntry
+
+Rows: TypeAlias = "Iterable[Row[Any]]"
+
+_PIPELINE: Final = "holdfast_pipeline"
+
+
+class Pipeline(Protocol):
+    """The queue of one connection."""
+
+    def send(self, connection: Connection, statement: Any, values: Mapping[str, Any]) -> Rows:
+        """Queue a statement, and return its rows, which run the queue when they are read."""
+
+    def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:
+        """Run the queue. Raise an error that has rolled the transaction back, or return that of its commit."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the server has no open transaction on this connection."""
+
+    def clear(self) -> None:
+        """Drop the statements of an abandoned transaction."""
+
+
+def send(connection: Connection, statement: Executable, values: Mapping[str, Any]) -> Rows:
+    """Send a statement and return its rows. The statement must be a constant, because its compiled form is kept."""
+    pipeline: Pipeline | None = connection.info.get(_PIPELINE)
+    if pipeline is not None:
+        return pipeline.send(connection, statement, values)
+    result = connection.execute(statement, values)
+    return result.all() if result.returns_rows else ()
+
+
+def first_row(rows: Rows) -> Row[Any] | None:
+    """Return the first of the rows, or None."""
+    return next(iter(rows), None)
+
+
+def first_value(rows: Rows) -> int | None:
+    """Return the integer in the first of the rows, or None."""
+    return next((int(each[0]) for each in rows), None)
+
+
+def send_commit(connection: Connection) -> DBAPIError | None:
+    """Run any queued statements together with the commit, and return the error of the commit, if it fails.
+
+    Raises:
+        DBAPIError: A statement has failed, and the commit was certainly not run.
+    """
+    pipeline: Pipeline | None = connection.info.get(_PIPELINE)
+    return None if pipeline is None else pipeline.run(connection, commits=True)
+
+
+def has_committed(connection: Connection) -> bool:
+    """Return whether a successful `send_commit` has left nothing to commit."""
+    pipeline: Pipeline | None = connection.info.get(_PIPELINE)
+    return pipeline is not None and pipeline.is_idle
+
+
+def enable_pipelines(engine: Engine) -> None:
+    """Give each connection of an engine a queue, if its driver has one. Call it after `poolers.apply_connection_settings`."""
+    if engine.driver != "psycopg":
+        return
+    from holdfast.stores.sql.connections import libpq_pipeline
+
+    if not libpq_pipeline.is_supported():
+        return
+
+    @event.listens_for(engine, "connect")
+    def on_connect(connection: Any, entry: ConnectionPoolEntry) -> None:
+        entry.info[_PIPELINE] = libpq_pipeline.LibpqPipeline(connection)
+
+    @event.listens_for(engine, "checkout")
+    def on_checkout(_connection: object, entry: ConnectionPoolEntry, _proxy: object) -> None:
+        entry.info[_PIPELINE].clear()
+
+    @event.listens_for(engine, "before_cursor_execute")
+    @event.listens_for(engine, "commit")
+    def run_queue(connection: Connection, *_: object) -> None:
+        connection.info[_PIPELINE].run(connection)

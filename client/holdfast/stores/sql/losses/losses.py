@@ -1,0 +1,333 @@
+"""How a SQL store notices that it may have lost data, after which it starts a verification period and raises its tokens.
+
+A client checks before its first transaction on a server or file, after losing a connection, and whenever a transaction raises
+`LossSuspected`. It compares the store's marker (`markers.py`) with the database (`inspection.py`, `origin.py`) and with witnesses
+outside it (`witnesses.py`).
+
+Invariants:
+* Checks that write exclude each other, and one transaction writes the period and the new marker. So a loss starts one period,
+  however many clients notice it.
+* A client whose check has not committed grants nothing.
+* Tokens skip ahead on every new run of a PostgreSQL server, because a snapshot of its disk looks like a crash.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import threading
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import sqlalchemy as sa
+from msgspec.structs import replace
+
+from holdfast.errors import Unsuitable
+from holdfast.stores.fence_recovery import next_fence
+from holdfast.stores.sql.calls.reads import read_clock_ms
+from holdfast.stores.sql.losses import inspection, markers, origin
+from holdfast.stores.sql.losses.markers import LossSuspected, Marker, Server, StoredMarker
+from holdfast.stores.sql.losses.witnesses import Witness, WitnessFile
+from holdfast.stores.sql.rows import periods, token_counter
+from holdfast.stores.sql.schema import schema
+from holdfast.stores.sql.schema.schema import store
+from holdfast.table.once import verification
+from holdfast.table.outcomes import Granted, Imported
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from sqlalchemy import Connection
+
+    from holdfast.wire import VerificationCause
+
+log = logging.getLogger("holdfast")
+
+FENCES_LOST_MAX: Final = 100_000
+"""The number of tokens skipped after a restart or loss, which protects a counter that cannot follow the clock."""
+
+_SQLITE_STATE: Final = (
+    f"SELECT (SELECT token FROM {store.name}), ({inspection.HAS_TAG_SQL}),"  # noqa: S608 - constants
+    f" (SELECT outcome FROM {schema.requests.name}"
+    f" WHERE session = '{markers.RESERVED_SESSION}' AND request_id = {markers.MARKER_ROW})"
+)
+
+
+class Loss(NamedTuple):
+    """Why records may be missing."""
+
+    cause: VerificationCause
+    reason: str
+
+
+_TABLES_LOST: Final = Loss("missing_tables", "the tables were dropped or emptied")
+_DISPLACED: Final = Loss("missing_tables", "the tables were dropped from another schema")
+_RECORDS_LOST: Final = Loss("missing_tables", "holdfast_records was dropped or emptied")
+
+
+class _Findings(NamedTuple):
+    """What a check has read. `here` is the marker that describes the database as it is now."""
+
+    stored: StoredMarker | None
+    here: Marker
+    last_token: int
+    is_new: bool
+    created: frozenset[str]
+
+
+class LossDetector:
+    """The checks of one client for data that its database has lost."""
+
+    def __init__(self, shown: str, fence_floor: int) -> None:
+        self._shown = shown
+        self._fence_floor = fence_floor
+        self._mutex = threading.Lock()
+        self._checked: Marker | None = None
+        self._seen: Witness | None = None
+        self._file: WitnessFile | None = None
+
+    # -- in every transaction
+
+    def watch(self, connection: Connection) -> None:
+        """Begin a transaction under the last check. SQLite has no round trips, so a change raises `LossSuspected` here."""
+        checked, file = self._checked, self._file
+        if checked is None:
+            raise LossSuspected
+        if connection.dialect.name == "postgresql":
+            connection.info[markers.CHECKED_STAMP] = checked.stamp
+            return
+        witnesses = self._read_witnesses()  # before the snapshot, which must not be older
+        if file is not None:
+            version = file.read_database_version()
+            if connection.info.get(file.path) != version:
+                # After a copy over the file, the cache would still show the former pages.
+                connection.exec_driver_sql("PRAGMA shrink_memory")
+                connection.info[file.path] = version
+        token, records, marker = connection.exec_driver_sql(_SQLITE_STATE).one()
+        if (
+            token is None
+            or (records, marker) != (checked.records, markers.encode_marker(checked))
+            or any(each.token > token for each in witnesses)
+            or (file is not None and checked.has_witness_file and not file.path.exists())
+        ):
+            raise LossSuspected
+
+    def note_outcome(self, outcome: object) -> None:
+        """Tell the witnesses of the token in the outcome of a committed transaction, before the caller acts on it."""
+        if self._checked is not None and isinstance(outcome, Granted | Imported):
+            token = outcome.token if isinstance(outcome, Granted) else outcome.floor
+            self._note(Witness(self._checked.id, token))
+
+    def _note(self, witness: Witness) -> None:
+        with self._mutex:
+            if self._seen is None or self._seen.id != witness.id or self._seen < witness:
+                self._seen = witness
+            if self._file is not None:
+                self._file.write(witness)
+
+    def _read_witnesses(self) -> list[Witness]:
+        found = (self._seen, None if self._file is None else self._file.read())
+        return [each for each in found if each is not None]
+
+    # -- while the database is prepared
+
+    def confirm(self, connection: Connection, database_id: object) -> Callable[[], None] | None:
+        """Return what `check` would on PostgreSQL if it would change nothing, or else None. This only reads, and needs no lock.
+
+        If another client's check replaces the marker meanwhile, the next grant sees that in the stamp.
+        """
+        witnesses = self._read_witnesses()
+        found = _inspect(connection, database_id, is_new=False, created=frozenset())
+        if (
+            found.stored != StoredMarker(found.here, is_copy=False)
+            or found.last_token < self._fence_floor
+            or _find_step_back(found, witnesses)
+        ):
+            return None
+        return partial(self._accept, found.here, found.here.loss_token, None, None)
+
+    def check(
+        self,
+        connection: Connection,
+        database_id: object,
+        *,
+        is_new: bool,
+        created: frozenset[str] = frozenset(),
+        is_displaced: bool = False,
+    ) -> Callable[[], None]:
+        """Start a period if records may be missing, and raise the tokens as needed. Call the result after the commit.
+
+        Args:
+            connection: The transaction that prepares the database, which keeps out those of other clients.
+            database_id: On PostgreSQL, the server's start time.
+            is_new: Whether the row of `holdfast_store` was missing.
+            created: The names of the tables that were missing.
+            is_displaced: Whether the address may have led to tables in another schema, which were dropped.
+        """
+        inspection.allow_scans(connection)
+        if connection.dialect.name == "sqlite":
+            path = connection.exec_driver_sql("PRAGMA database_list").all()[0].file
+            self._file = WitnessFile(path) if path else None
+        witnesses = self._read_witnesses()  # first, because other threads may go on granting
+        found = _inspect(connection, database_id, is_new=is_new, created=created)
+        loss = (
+            _find_loss(connection, found)
+            or _find_step_back(found, witnesses)
+            or self._find_missing_witness_file(found)
+            or (_DISPLACED if is_new and is_displaced else None)
+        )
+        marker, warning = _raise_tokens(connection, found, witnesses, is_lost=loss is not None)
+        if not token_counter.raise_token_floor(connection, self._fence_floor):
+            raise Unsuitable(token_counter.describe_denied_floor(connection, self._fence_floor))
+        if loss is not None:
+            start = partial(verification.start_after_loss, cause=loss.cause, reason=loss.reason)
+            token, now = periods.change_periods(connection, start), read_clock_ms(connection)
+            marker = replace(marker, loss_token=token, loss_ms=now, skipped=(0, 0))
+        proven = marker.loss_token
+        if connection.dialect.name == "sqlite":
+            inspection.tag_records_table(connection)
+            has_file = self._file is not None and self._file.create(marker.id)
+            marker = replace(marker, records=1, has_witness_file=has_file)
+            proven = token_counter.read_last_token(connection)  # a sequence may be ahead of its log
+        if found.stored != StoredMarker(marker, is_copy=False):
+            marker = markers.write_marker(connection, marker)
+        return partial(self._accept, marker, proven, loss, warning)
+
+    def _find_missing_witness_file(self, found: _Findings) -> Loss | None:
+        if self._file is None or not found.here.has_witness_file or self._file.path.exists():
+            return None
+        reason = f"the database may be a copy, because {self._file.path.name} is missing beside it"
+        return Loss("restore", reason)
+
+    def _accept(self, marker: Marker, token: int, loss: Loss | None, warning: str | None) -> None:
+        self._note(Witness(marker.id, token))
+        self._checked = marker
+        if loss is not None:
+            log.warning(
+                "%s may have lost records: %s. A verification period has started, in which functions with verify=True "
+                "look before their first attempt; see `holdfast verification`",
+                self._shown,
+                loss.reason,
+            )
+        if warning is not None:
+            log.warning("%s may repeat fences: %s", self._shown, warning)
+
+
+def _inspect(
+    connection: Connection, database_id: object, *, is_new: bool, created: frozenset[str]
+) -> _Findings:
+    stored = markers.read_marker(connection)
+    here = Marker(secrets.token_hex(8)) if stored is None else stored.marker
+    records, file, path = inspection.identify_records_table(connection)
+    here = replace(here, records=records, records_file=file, records_path=path)
+    if isinstance(database_id, int):
+        here = replace(here, database=inspection.identify_database(connection))
+        if here.server is None or here.server.started_us != database_id:
+            here = replace(here, server=inspection.describe_server(connection, database_id))
+    else:
+        here = replace(here, server=None, database=None)
+    return _Findings(stored, here, token_counter.read_last_token(connection), is_new, created)
+
+
+def _find_loss(connection: Connection, found: _Findings) -> Loss | None:
+    """Return the loss that the database itself shows, if any."""
+    if found.stored is None:
+        return _find_loss_without_marker(connection, found)
+    (before, is_copy), here = found.stored, found.here
+    if is_copy:
+        return Loss("restore", "the tables were restored from a dump, or are a logical replica")
+    if before.server and here.server and before.server != here.server:
+        loss = _find_loss_of_server(connection, before.server, here.server)
+        if loss is not None:
+            return loss
+    if before.database not in (None, here.database):
+        return Loss("restore", "the database is a copy of another one")
+    if found.is_new:
+        return _TABLES_LOST
+    if before.records is None:
+        return None
+    is_lost = before.records != here.records or (
+        before.records_file != here.records_file
+        and inspection.was_records_table_truncated(connection)
+    )
+    if is_lost:
+        return _RECORDS_LOST
+    return _TABLES_LOST if found.created & schema.metadata.tables.keys() else None
+
+
+def _find_loss_of_server(connection: Connection, before: Server, now: Server) -> Loss | None:
+    if before.system and now.system and before.system != now.system:
+        return Loss("restore", "the tables come from another PostgreSQL installation")
+    if before.timeline and now.timeline and before.timeline != now.timeline:
+        return Loss("failover", "PostgreSQL was promoted, or recovered to a point in time")
+    if inspection.has_started_from_base_backup(connection):
+        return Loss("restore", "PostgreSQL was started from a base backup")
+    return None
+
+
+def _find_loss_without_marker(connection: Connection, found: _Findings) -> Loss | None:
+    """Tell a store that has lost its marker from a new one, and from one of an earlier release."""
+    created = found.created
+    has_keys = inspection.has_key_rows(connection)
+    if found.here.server is not None:
+        row = connection.execute(sa.select(store.c.token, store.c.number)).one()
+        # The sequence outlasts DROP TABLE and TRUNCATE.
+        if row.number or (found.last_token and not row.token and not has_keys):
+            return _TABLES_LOST
+        if origin.were_tables_replaced(connection):
+            return Loss("missing_tables", "the tables were dropped, or restored without their rows")
+    if has_keys and (found.is_new or created & schema.metadata.tables.keys()):
+        return _TABLES_LOST
+    if schema.records.name in created and (
+        schema.generations.name not in created or inspection.has_completed_key(connection)
+    ):
+        return _RECORDS_LOST
+    return None
+
+
+def _find_step_back(found: _Findings, witnesses: Sequence[Witness]) -> Loss | None:
+    """Return the loss that a witness proves, unless a period has started since its token."""
+    here = found.here
+    for name, token in witnesses:
+        if token < here.loss_token or token == 0:
+            continue
+        if name != here.id:
+            if found.is_new:
+                return Loss("missing_tables", "the database or its tables were removed")
+            return Loss("restore", "the database was replaced")
+        if token > found.last_token or here.skipped[0] < token <= here.skipped[1]:
+            return Loss("restore", f"the database lacks token {token}, which it had issued")
+    return None
+
+
+def _raise_tokens(
+    connection: Connection, found: _Findings, witnesses: Sequence[Witness], *, is_lost: bool
+) -> tuple[Marker, str | None]:
+    """Skip the tokens that may have been issued and lost. Return the new marker, and a warning if the role may not skip all."""
+    here, last = found.here, found.last_token
+    is_new_run = here.server is not None and (
+        found.stored is None or found.stored.marker.server != here.server
+    )
+    if not (is_lost or is_new_run or found.is_new):
+        return here, None
+    may_lack_tokens = is_lost
+    if here.server is not None:
+        # As in earlier releases, `token` names the server. `number` shows that the store has a marker.
+        known = connection.execute(sa.select(store.c.token)).scalar_one()
+        may_lack_tokens |= known not in (0, here.server.started_us)
+        connection.execute(sa.update(store).values(token=here.server.started_us, number=1))
+    if is_lost:
+        last = max(last, inspection.read_highest_stored_token(connection))
+        last = max([last, *[each.token for each in witnesses]])
+    is_skipping = may_lack_tokens and here.server is not None and last > 0
+    least = last + FENCES_LOST_MAX * is_skipping
+    by_clock = next_fence(last, read_clock_ms(connection)) - 1
+    # A counter that skipped past the clock would not be overtaken by it after the next loss.
+    floor = by_clock if by_clock > last else least
+    warning = None
+    if not token_counter.raise_token_floor(connection, floor):
+        if is_lost:
+            warning = token_counter.describe_denied_floor(connection, floor)
+        floor = min(least, found.last_token + token_counter.DRAWN_MAX)
+        token_counter.raise_token_floor(connection, floor)
+    return replace(here, skipped=(found.last_token, floor)) if is_new_run else here, warning

@@ -1,0 +1,64 @@
+"""The origin: a PostgreSQL domain beside the tables, whose default is the oid of the first `holdfast_store` in its schema.
+
+It outlasts dropped tables and sequences, and is part of a dump without data. So it tells empty tables that have replaced others
+from those of a new store. Nothing depends on it, it never changes, and every role can read it.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+import sqlalchemy as sa
+from sqlalchemy.exc import DBAPIError
+
+from holdfast.stores.sql.connections.engines import get_sqlstate
+from holdfast.stores.sql.rows.token_counter import qualify_name
+from holdfast.stores.sql.schema.namespaces import DDL_DENIED, quote
+from holdfast.stores.sql.schema.schema import ORIGIN, store
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection
+
+log = logging.getLogger("holdfast")
+
+_IS_REPLACED: Final = sa.text(
+    "SELECT substring(typdefault FROM '[0-9]+') <> CAST(tables.oid AS text)"
+    " FROM pg_catalog.pg_class AS tables JOIN pg_catalog.pg_type ON typnamespace = relnamespace"
+    " WHERE tables.oid = to_regclass(:store) AND typname = :origin"
+).bindparams(origin=ORIGIN)
+
+
+def build_creation(schema: str) -> str:
+    """Return the statement that creates a missing origin. It belongs to the tables' owner, whose restores must replace it."""
+    table = f"{quote(schema)}.{store.name}".replace("'", "''")
+    return f"""\
+        DO $holdfast$ DECLARE first record; BEGIN
+            SELECT oid, relnamespace, relowner INTO first FROM pg_catalog.pg_class WHERE oid = to_regclass('{table}');
+            IF NOT EXISTS (SELECT FROM pg_catalog.pg_type WHERE typnamespace = first.relnamespace AND typname = '{ORIGIN}')
+                AND pg_has_role(first.relowner, 'USAGE') AND has_schema_privilege(first.relnamespace, 'CREATE')
+                AND (has_schema_privilege(first.relowner, first.relnamespace, 'CREATE') OR current_setting('is_superuser') = 'on')
+            THEN
+                EXECUTE concat('CREATE DOMAIN ', first.relnamespace::regnamespace, '.{ORIGIN} AS bigint DEFAULT ', first.oid);
+                EXECUTE concat('ALTER DOMAIN ', first.relnamespace::regnamespace, '.{ORIGIN} OWNER TO ', first.relowner::regrole);
+            END IF;
+        END $holdfast$"""  # noqa: S608 - the name is escaped
+
+
+def create(connection: Connection, schema: str) -> None:
+    """Create the origin, if it is missing and the role is allowed to."""
+    try:
+        with connection.begin_nested():
+            statement = build_creation(schema)
+            connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+    except DBAPIError as error:
+        if get_sqlstate(error) not in DDL_DENIED:
+            raise
+        log.info(
+            "cannot create %s, so a loss of all tables may go unnoticed: %s", ORIGIN, error.orig
+        )
+
+
+def were_tables_replaced(connection: Connection) -> bool:
+    """Return whether the origin names another `holdfast_store` than the present one."""
+    return bool(connection.scalar(_IS_REPLACED, {"store": qualify_name(connection, store.name)}))

@@ -1,0 +1,81 @@
+"""The rows of `holdfast_generations`: keys that an operator has reopened under a new provider idempotency key.
+
+`table/once/generations.py` has the rules. Invariant: a generation is written or deleted only while its key's row in `holdfast_locks`
+is locked, so it cannot vanish under an attempt that has received it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from sqlalchemy import bindparam, delete, select, update
+
+from holdfast.stores.sql.connections.pipeline import Rows, first_value, send
+from holdfast.stores.sql.rows.statements import insert_into
+from holdfast.stores.sql.schema.migration import has_generations_table, require_generations_table
+from holdfast.stores.sql.schema.schema import generations, now_ms
+from holdfast.table.once.generations import RETAIN_MS
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from sqlalchemy import Connection
+
+_GENERATION_OF_KEY: Final = select(generations.c.generation).where(
+    generations.c.key == bindparam("a_key")
+)
+
+_EXTEND: Final = (
+    update(generations)
+    .where(generations.c.key.in_(bindparam("some_keys", expanding=True)))
+    .values(expires_ms=now_ms() + RETAIN_MS)
+)
+
+
+def read_generation(connection: Connection, key: str) -> int | None:
+    """Return the generation of a key, or None if it has its first idempotency key."""
+    return first_value(send_generation_query(connection, key))
+
+
+def send_generation_query(connection: Connection, key: str) -> Rows:
+    """Send the query of `read_generation`."""
+    has_table = has_generations_table(connection)
+    return send(connection, _GENERATION_OF_KEY, {"a_key": key}) if has_table else ()
+
+
+def read_generations(connection: Connection, keys: Collection[str]) -> dict[str, int]:
+    """Return the generations of those keys that have one."""
+    if not has_generations_table(connection):
+        return {}
+    query = select(generations.c.key, generations.c.generation).where(generations.c.key.in_(keys))
+    return {each.key: each.generation for each in connection.execute(query)}
+
+
+def start_generation(connection: Connection, key: str, generation: int) -> None:
+    """Give a key a new generation."""
+    require_generations_table(connection)
+    values = {"generation": generation, "expires_ms": now_ms() + RETAIN_MS}
+    statement = insert_into(connection.dialect.name, generations).values(key=key, **values)
+    connection.execute(
+        statement.on_conflict_do_update(index_elements=[generations.c.key], set_=values)
+    )
+
+
+def extend_generations(connection: Connection, keys: Collection[str]) -> None:
+    """Keep the generations of the keys, if they have any, for another `RETAIN_MS`."""
+    if keys and has_generations_table(connection):
+        connection.execute(_EXTEND, {"some_keys": list(keys)})
+
+
+def list_expired_generations(connection: Connection, now: int, count: int) -> list[str]:
+    """Return up to `count` keys whose generation expired by `now`."""
+    if not has_generations_table(connection):
+        return []
+    query = select(generations.c.key).where(generations.c.expires_ms <= now).limit(count)
+    return list(connection.execute(query).scalars())
+
+
+def delete_expired_generations(connection: Connection, keys: Collection[str], now: int) -> None:
+    """Delete the generations of the keys, except those that have been extended beyond `now`."""
+    expired = generations.c.key.in_(keys), generations.c.expires_ms <= now
+    connection.execute(delete(generations).where(*expired))

@@ -1,0 +1,121 @@
+"""Access to the `holdfast_locks` table: row locking and the last hold of each key.
+
+Invariant: `ended` only gets values that earlier releases know, because they pass it on to their callers. Details (completed,
+failed, resolved) replace the `session` of an ended hold. No release reads that column after the end, and every grant overwrites
+it, so the details need no DDL and cannot be mistaken for those of a later hold.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Literal
+
+from sqlalchemy import update
+
+from holdfast.stores.base import build_holder_view
+from holdfast.stores.sql.connections.pipeline import Rows, send
+from holdfast.stores.sql.rows.statements import (
+    FLAG_SEPARATOR,
+    NEVER_HELD,
+    SELECT_SESSIONS,
+    SET_LAST_HOLD,
+    build_lock_upsert,
+)
+from holdfast.stores.sql.schema.schema import now_ms, sessions
+from holdfast.table.outcomes import Previous
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from sqlalchemy import Connection, Row
+
+    from holdfast.protocol.views import HolderView
+    from holdfast.table.outcomes import Ended
+
+
+def create_and_lock_rows(connection: Connection, keys: Sequence[str]) -> dict[str, Row[Any]]:
+    """Create the missing rows of the keys, and lock all of them until the transaction ends."""
+    return {each.key: each for each in send_row_locks(connection, keys)}
+
+
+def send_row_locks(connection: Connection, keys: Sequence[str]) -> Rows:
+    """Send the statement of `create_and_lock_rows`."""
+    values = {f"key_{at}": key for at, key in enumerate(sorted(keys))}
+    return send(connection, build_lock_upsert(connection.dialect.name, len(keys)), values)
+
+
+def read_holds_and_expire_sessions(
+    connection: Connection, rows: Mapping[str, Row[Any]]
+) -> tuple[list[HolderView], dict[str, Previous | None]]:
+    """Return the holders of the locked rows, and the last hold of each free key. End sessions that are past their deadline."""
+    holding = {"some_sessions": list({each.session for each in rows.values() if not each.ended})}
+    found = {}
+    if holding["some_sessions"]:
+        found = {each.id: each for each in send(connection, SELECT_SESSIONS, holding)}
+        past = [
+            each for each in found.values() if each.ended is None and each.deadline_ms <= each.now
+        ]
+        for each in past:
+            _expire_if_overdue(connection, each.id)
+        if past:  # one may have been renewed just now
+            found = {each.id: each for each in send(connection, SELECT_SESSIONS, holding)}
+    holders: dict[int, HolderView] = {}
+    free: dict[str, Previous | None] = {}
+    for key, row in rows.items():
+        session = found.get(row.session)
+        ended: Ended | None = row.ended or ("expired" if session is None else session.ended)
+        if ended is not None or session is None:
+            free[key] = decode_last_hold(row.token, ended, row.session)
+        else:
+            left_ms = session.deadline_ms - session.now
+            holders[row.token] = build_holder_view(row.token, row.session, row.owner, left_ms)
+    return list(holders.values()), free
+
+
+def _expire_if_overdue(connection: Connection, session: str) -> None:
+    """End the session if it is still past its deadline when this statement has locked its row."""
+    connection.execute(
+        update(sessions)
+        .where(
+            sessions.c.id == session, sessions.c.ended.is_(None), sessions.c.deadline_ms <= now_ms()
+        )
+        .values(ended="expired")
+    )
+
+
+def decode_last_hold(
+    token: int | None, ended: Ended | Literal["never"] | None, session: str | None
+) -> Previous | None:
+    """Decode the last hold from the columns of a free key. A hold that was never ended has expired."""
+    if not token or ended == NEVER_HELD:
+        return None
+    details = (session or "").split(FLAG_SEPARATOR)[1:]
+    return Previous(
+        int(token),
+        "completed" if "completed" in details else ended or "expired",
+        resolved="resolved" in details,
+        failed="failed" in details,
+    )
+
+
+def free_keys(connection: Connection, holds: Mapping[str, Previous | None]) -> None:
+    """Free the locked rows of the keys, and store the last hold of each, if it has had one."""
+    for key, hold in holds.items():
+        send(connection, SET_LAST_HOLD, _encode_last_hold(key, hold))
+
+
+def has_failed_or_expired(hold: Previous) -> bool:
+    """Return whether the hold failed or expired, so that its work may be half done."""
+    return hold.failed or hold.ended == "expired"
+
+
+def _encode_last_hold(key: str, hold: Previous | None) -> dict[str, object]:
+    if hold is None:
+        return {"a_key": key, "a_token": 0, "an_end": NEVER_HELD, "details": None}
+    is_completed = hold.ended == "completed"
+    details = {"completed": is_completed, "failed": hold.failed, "resolved": hold.resolved}
+    return {
+        "a_key": key,
+        "a_token": hold.token,
+        "an_end": "released" if is_completed else hold.ended,
+        "details": "".join(FLAG_SEPARATOR + name for name, applies in details.items() if applies),
+    }

@@ -1,0 +1,171 @@
+"""Storage of acquire outcomes in SQL, so that a retried request gets the original response.
+
+Each request id is executed once. Outcomes are deleted after the client has acknowledged them with `settled`.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from sqlalchemy import and_, bindparam, delete, insert, select, update
+
+from holdfast.stores import base
+from holdfast.stores.base import Refusal, StoreAcquireRequest
+from holdfast.stores.sql.calls.attempts import describe_repeated_grant
+from holdfast.stores.sql.calls.session_calls import require_live_session
+from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
+from holdfast.stores.sql.rows.statements import SELECT_REQUEST_FOR_SHARE, bind_all_columns
+from holdfast.stores.sql.schema.schema import locks, requests, sessions
+from holdfast.table.outcomes import Previous
+from holdfast.wire import Code
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection, Row
+
+    from holdfast.table.outcomes import Ended, Granted
+
+SETTLE_BATCH_SIZE: Final = 16
+"""The number of acknowledged outcomes that are deleted together in one statement."""
+SETTLED_KEPT: Final = 100
+"""The number of acknowledged outcomes retained to answer retried releases."""
+
+_encode_json: Final = msgspec.json.Encoder().encode
+_INSERT: Final = insert(requests).values(bind_all_columns(requests))
+_BLANK: Final = dict.fromkeys(requests.c.keys())
+_MATCHES_HOLD: Final = and_(
+    requests.c.session == bindparam("a_session"), requests.c.token == bindparam("a_token")
+)
+_READ_GRANT: Final = select(requests.c.state, requests.c.names, requests.c.outcome).where(
+    _MATCHES_HOLD
+)
+_MARK_COMPLETED: Final = update(requests).where(_MATCHES_HOLD).values(state="done")
+_SETTLE: Final = (
+    update(sessions)
+    .where(sessions.c.id == bindparam("a_session"), sessions.c.settled < bindparam("a_request"))
+    .values(settled=bindparam("a_request"))
+)
+_DELETE_SETTLED: Final = delete(requests).where(
+    requests.c.session == bindparam("a_session"),
+    requests.c.request_id <= bindparam("last_deleted"),
+    requests.c.request_id != bindparam("a_request"),
+)
+
+
+def read_live_request(connection: Connection, session: str, request_id: int) -> Row[Any]:
+    """Return a session's row joined with its stored request, if any. Raise `Refusal` if the session is not alive."""
+    return require_live_session(first_row(send_request_query(connection, session, request_id)))
+
+
+def send_request_query(connection: Connection, session: str, request_id: int) -> Rows:
+    """Send the query of `read_live_request`."""
+    return send(
+        connection, SELECT_REQUEST_FOR_SHARE, {"a_session": session, "a_request": request_id}
+    )
+
+
+def replay_outcome(
+    connection: Connection, request: StoreAcquireRequest, known: Row[Any]
+) -> Granted | None:
+    """Replay a stored outcome: return its grant, raise its refusal, or return None if the request is still waiting."""
+    if known.fingerprint is not None and known.fingerprint != request.fingerprint:
+        raise base.request_id_conflict_refusal(base.REQUEST_ID_REUSED_MESSAGE)
+    if known.state == "refused":
+        raise _decode_refusal(known.outcome)
+    if known.state == "waiting":
+        return None
+    if known.state == "done":
+        raise base.not_held_refusal("completed")
+    if known.state != "granted":  # acknowledged and deleted concurrently
+        raise base.request_id_conflict_refusal(base.REQUEST_ID_SETTLED_MESSAGE)
+    lasting = select(locks.c.key).where(
+        locks.c.session == request.session, locks.c.token == known.token, locks.c.ended.is_(None)
+    )
+    if connection.execute(lasting).first() is None:
+        raise base.not_held_refusal("released")
+    outcome = json.loads(known.outcome)
+    previous = tuple(_decode_previous_hold(*each) for each in outcome["previous"])
+    token, left_ms = int(known.token), int(known.deadline_ms - known.now)
+    granted = base.build_grant(request, token, left_ms, previous, outcome["horizon"])
+    return granted if request.attempt is None else describe_repeated_grant(connection, granted)
+
+
+def encode_grant(granted: Granted) -> str:
+    """Encode the parts of a grant that a repeat cannot read from the tables."""
+    previous = [
+        (None, None) if each is None else (each.token, each.ended, each.resolved, each.failed)
+        for each in granted.previous
+    ]
+    return _encode_json({"previous": previous, "horizon": granted.previous_horizon}).decode()
+
+
+def _decode_previous_hold(
+    token: int | None, ended: Ended | None, resolved: bool = False, failed: bool = False
+) -> Previous | None:
+    return Previous(token, ended, resolved=resolved, failed=failed) if token and ended else None
+
+
+def read_replaced_holds(connection: Connection, session: str, token: int) -> dict[str, Previous]:
+    """Return the last holds that a grant replaced, by key, if its request is still stored."""
+    request = connection.execute(_READ_GRANT, {"a_session": session, "a_token": token}).first()
+    if request is None:
+        return {}
+    stored = zip(json.loads(request.names), json.loads(request.outcome)["previous"], strict=True)
+    return {key: hold for key, each in stored if (hold := _decode_previous_hold(*each)) is not None}
+
+
+def mark_completed(connection: Connection, session: str, token: int) -> None:
+    """Note that a hold was completed, for repeats that arrive after its done record is gone."""
+    send(connection, _MARK_COMPLETED, {"a_session": session, "a_token": token})
+
+
+def read_hold_end_reason(connection: Connection, session: str, token: int) -> str | None:
+    """Return how a live session ended a hold that it no longer has, or None if no such grant is stored."""
+    request = connection.execute(_READ_GRANT, {"a_session": session, "a_token": token}).first()
+    if request is None:
+        return None
+    return "completed" if request.state == "done" else "released"
+
+
+def delete_settled_requests(connection: Connection, request: StoreAcquireRequest) -> None:
+    """Record the request id up to which the client has acknowledged, and delete all but the newest of those outcomes."""
+    session, settled = request.session, request.settled
+    send(connection, _SETTLE, {"a_session": session, "a_request": settled})
+    kept = {"a_request": request.request_id, "last_deleted": settled - SETTLED_KEPT}
+    send(connection, _DELETE_SETTLED, {"a_session": session, **kept})
+
+
+def insert_request(
+    connection: Connection, request: StoreAcquireRequest, state: str, **values: Any
+) -> None:
+    """Insert a new request. A concurrent retry causes `IntegrityError`, which restarts the transaction."""
+    if request.request_id - request.settled > base.REQUESTS_REMEMBERED_MAX:
+        raise base.unacknowledged_limit_refusal()
+    row = {
+        "session": request.session,
+        "request_id": request.request_id,
+        "fingerprint": request.fingerprint,
+        "names": _encode_json(request.keys).decode(),
+        "state": state,
+    }
+    send(connection, _INSERT, _BLANK | row | values)
+
+
+def update_request(connection: Connection, request: StoreAcquireRequest, **values: Any) -> None:
+    """Update the stored outcome of a request that was waiting."""
+    connection.execute(
+        update(requests)
+        .where(requests.c.session == request.session, requests.c.request_id == request.request_id)
+        .values(**values)
+    )
+
+
+def encode_refusal(refusal: Refusal) -> str:
+    """Encode a refusal as JSON for storage."""
+    return json.dumps(refusal.body())
+
+
+def _decode_refusal(text: str) -> Refusal:
+    kept = json.loads(text)
+    return Refusal(Code(kept.pop("code")), kept.pop("detail"), **kept)

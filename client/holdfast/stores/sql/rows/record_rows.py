@@ -1,0 +1,257 @@
+"""The conversion between a row of `holdfast_records` and the lock table's `Hold` and `Closure`, to which its rules apply.
+
+The row of an attempt or a doubt has its details in `result`, as JSON. Earlier releases ignore that column until the key is done,
+and overwrite it whenever they write the row. So the details need no DDL, never describe the attempt of an earlier release, and
+are erased by whoever settles the key.
+
+| state of the key | `token` | `recovering` | `session` | details |
+| --- | --- | --- | --- | --- |
+| an attempt was granted | its own | that of the inherited doubt | its own | `running`, and the inherited `doubt` |
+| its end was recorded | that of the doubt | null | null | `doubt` |
+
+A payment's note is also appended to the digest. Earlier releases drop the details that they do not know when they record the end
+of an attempt, but they keep the digest.
+
+Invariants:
+* A granted attempt whose hold has ended reads exactly as if its end had been recorded. So a crash needs no write.
+* No doubt reads as older than the store's last loss, because its body may have run again in the records that were lost.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, Literal, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.once import doubts
+from holdfast.table.operations import Attempt, Terms
+from holdfast.table.outcomes import Ended, Previous
+from holdfast.table.records import Closure, DoubtDetails, Hold
+
+if TYPE_CHECKING:
+    from sqlalchemy import Row
+
+PENDING_PREFIX: Final = "\x01"
+"""Precedes the digest of a pending key. No request can have such a digest, so earlier releases are refused the key."""
+
+NOTE_SEPARATOR: Final = "\x02"
+"""Stands between a digest and a note, as JSON. Release 0.2.0, which may look up a pending key, is then refused the key too."""
+
+
+class DatabaseMoment(msgspec.Struct, frozen=True):
+    """A time of the database's clock, as the lock table's rules take it (`table.moment.Moment`)."""
+
+    cluster_time_ms: int
+    recoveries: tuple[str, ...] = ()
+    level: int = DOUBT_DETAILS_LEVEL
+
+    @property
+    def wall_ms(self) -> int:
+        """The same time, because the database has one clock."""
+        return self.cluster_time_ms
+
+
+class KeyRecord(msgspec.Struct):
+    """The state of a key that has a row.
+
+    Attributes:
+        key: The key.
+        now_ms: The time at which the row was read.
+        closure: The done record or the doubt, unless an attempt is running.
+        hold: The running attempt, with the doubt that it has inherited.
+        found: The last hold of the key before its attempt.
+        is_outdated: Whether the row lacks the end of its attempt.
+        restores_found: Whether that end makes `found` the last hold again.
+        completed_by: The session that wrote the done record, also if `hold` has reopened it.
+    """
+
+    key: str
+    now_ms: int
+    closure: Closure | None = None
+    hold: Hold | None = None
+    found: Previous | None = None
+    is_outdated: bool = False
+    restores_found: bool = False
+    completed_by: str | None = None
+
+    @property
+    def moment(self) -> DatabaseMoment:
+        """The moment at which the row was read."""
+        return DatabaseMoment(self.now_ms, () if self.hold is None else (self.key,))
+
+    @property
+    def listed_closure(self) -> Closure | None:
+        """What a list of closed keys shows. A doubt stays listed while an attempt recovers it."""
+        return self.closure if self.hold is None else self.hold.doubt
+
+
+class _DoneRecord(msgspec.Struct):
+    token: int
+    expires_ms: int | None
+    result: str | None
+    digest: str | None
+    session: str | None
+
+
+class _RunningAttempt(msgspec.Struct, omit_defaults=True):
+    digest: str
+    granted_ms: int
+    owner: str | None = None
+    context: str | None = None
+    arguments: str | None = None
+    any_digest: bool = False
+    stage: Literal["lookup", "body"] | None = None
+    check_at_ms: int | None = None
+    found: Previous | None = None
+    verification: int | None = None
+    payment: bool = False
+    note: str | None = None
+    reopened: _DoneRecord | None = None
+
+
+class _Details(msgspec.Struct, omit_defaults=True):
+    """The JSON in `result`. Without `ended`, the key's row in `holdfast_locks` tells how the doubt began."""
+
+    doubt: DoubtDetails | None = None
+    ended: Ended | None = None
+    running: _RunningAttempt | None = None
+
+
+_encode: Final = msgspec.json.Encoder().encode
+_decode: Final = msgspec.json.Decoder(_Details).decode
+
+
+def decode_record(row: Row[Any], *, is_held: bool) -> KeyRecord:
+    """Decode a row. `is_held` tells whether the hold with its token lasts."""
+    record = _decode_as_stored(row, is_held=is_held)
+    if row.loss_ms is not None and (doubt := record.listed_closure) and doubt.details:
+        since_ms = max(doubt.details.body_ended_ms, min(row.loss_ms, row.now))
+        doubt.details = doubts.restart_age(doubt.details, since_ms)
+    return record
+
+
+def _decode_as_stored(row: Row[Any], *, is_held: bool) -> KeyRecord:
+    key, now_ms = row.key, row.now
+    digest, note = _decode_digest(row.digest)
+    if row.expires_ms is not None:
+        result = row.result.decode()
+        done = Closure(key, "done", row.token, "completed", row.expires_ms, result, digest)
+        return KeyRecord(key, now_ms, done, completed_by=row.session)
+    stored = _Details() if row.result is None else _decode(row.result)
+    hold_ended: Ended = "released" if row.hold_ended == "released" else "expired"
+    is_granted = is_held or stored.running is not None
+    doubt, token = None, row.recovering if is_granted else row.token
+    if token is not None:
+        doubt = Closure(key, "in_doubt", token, stored.ended or hold_ended, None, None, digest)
+        doubt.details = stored.doubt or DoubtDetails(now_ms)
+        if note and not (stored.running and stored.running.note):
+            doubt.details = replace(doubt.details, note=note)
+    if not is_granted:
+        return KeyRecord(key, now_ms, doubt, is_outdated=row.result is None)
+    running = stored.running or _RunningAttempt(digest or "", now_ms)
+    hold = _decode_hold(row, running, doubt)
+    if is_held:
+        completed_by = None if running.reopened is None else running.reopened.session
+        return KeyRecord(key, now_ms, None, hold, running.found, completed_by=completed_by)
+    end = DatabaseMoment(min(now_ms, row.lease_end_ms or running.granted_ms))
+    return KeyRecord(
+        key,
+        now_ms,
+        doubts.find_doubt_after_attempt(end, hold, hold_ended, None),
+        found=running.found,
+        is_outdated=True,
+        restores_found=row.is_last_hold and doubts.leaves_key_as_found(end, hold, None),
+    )
+
+
+def _decode_hold(row: Row[Any], running: _RunningAttempt, doubt: Closure | None) -> Hold:
+    key, digest = row.key, running.digest.partition(NOTE_SEPARATOR)[0]
+    flags = (False, running.any_digest, False, running.payment)
+    terms = Terms(attempt=Attempt(key, digest, True, running.arguments, *flags))
+    head = (row.token, row.session, (key,), running.owner, terms, running.context)
+    hold = Hold(*head, running.granted_ms, None, doubt, running.stage, running.check_at_ms)
+    hold.verification, hold.note = running.verification, running.note
+    hold.granted_wall_ms = running.granted_ms if running.payment else None
+    if (done := running.reopened) is not None:
+        fields = (done.expires_ms, done.result, done.digest)
+        hold.reopened = Closure(key, "done", done.token, "completed", *fields)
+    return hold
+
+
+def encode_attempt(
+    hold: Hold, found: Previous | None, completed_by: str | None
+) -> dict[str, object]:
+    """Return the columns of a running attempt. A lookup of an unused key claims no digest."""
+    attempt, doubt = cast("Attempt", hold.terms.attempt), hold.doubt
+    done, note = hold.reopened, hold.note or (None if doubt is None else doubt.note)
+    running = _RunningAttempt(
+        _append_note(attempt.digest, hold.note),
+        hold.granted_ms,
+        hold.owner,
+        hold.context,
+        attempt.arguments,
+        attempt.any_digest,
+        hold.stage,
+        hold.check_at_ms,
+        found,
+        hold.verification,
+        attempt.payment,
+        hold.note,
+    )
+    if done is not None:
+        fields = (done.token, done.deadline_ms, done.result, done.digest)
+        running.reopened = _DoneRecord(*fields, completed_by)
+    is_pending = hold.check_at_ms is not None or (doubt is not None and doubt.is_pending)
+    digest = doubts.read_attempt_digest(hold) if is_pending or doubts.claims_digest(hold) else None
+    details = (
+        _Details(running=running)
+        if doubt is None
+        else _Details(doubt.details, doubt.ended, running)
+    )
+    return {
+        "token": hold.token,
+        "digest": _encode_digest(digest, note, is_pending=is_pending),
+        "recovering": None if doubt is None else doubt.token,
+        "session": hold.session,
+        "result": _encode(details),
+    }
+
+
+def encode_closure(closure: Closure, completed_by: str | None = None) -> dict[str, object]:
+    """Return the columns of a key that is in doubt, pending or done."""
+    if closure.result is not None:
+        return {
+            "token": closure.token,
+            "digest": closure.digest,
+            "session": completed_by,
+            "result": closure.result.encode(),
+            "expires_ms": closure.deadline_ms,
+        }
+    return {
+        "token": closure.token,
+        "digest": _encode_digest(closure.digest, closure.note, is_pending=closure.is_pending),
+        "result": _encode(_Details(closure.details, closure.ended)),
+    }
+
+
+def encode_age(since_ms: int) -> bytes:
+    """Return the details of a doubt that an earlier release has left, whose age counts from `since_ms`."""
+    return _encode(_Details(DoubtDetails(since_ms)))
+
+
+def _encode_digest(digest: str | None, note: str | None, *, is_pending: bool) -> str | None:
+    return _append_note(f"{PENDING_PREFIX}{digest}", note) if is_pending else digest
+
+
+def _append_note(digest: str, note: str | None) -> str:
+    return f"{digest}{NOTE_SEPARATOR}{_encode(note).decode()}" if note else digest
+
+
+def _decode_digest(column: str | None) -> tuple[str | None, str | None]:
+    """Return the digest and the note in the column `digest`."""
+    if column is None:
+        return None, None
+    digest, _, note = column.removeprefix(PENDING_PREFIX).partition(NOTE_SEPARATOR)
+    return digest, msgspec.json.decode(note, type=str) if note else None

@@ -1,0 +1,189 @@
+"""The rows of `holdfast_records`: attempts, doubts and done records, and the acquires that they refuse.
+
+Invariants:
+* An attempt is written in the transaction of its grant, and is a doubt as soon as its hold has ended (`record_rows.py`). So no
+  crash can lose a doubt, and no sweep deletes one.
+* A done record stops counting when it expires, whether or not it has been swept.
+* A record is replaced only while its key's row in `holdfast_locks` is locked.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from sqlalchemy import and_, bindparam, case, delete, func, null, or_, select
+
+from holdfast.stores.base import convert_table_refusal, payload_mismatch_refusal
+from holdfast.stores.sql.connections.pipeline import Rows, send
+from holdfast.stores.sql.losses.markers import LAST_LOSS_MS
+from holdfast.stores.sql.rows import record_rows
+from holdfast.stores.sql.rows.record_rows import KeyRecord, decode_record
+from holdfast.stores.sql.rows.statements import bind_all_columns, insert_into, session_is_alive
+from holdfast.stores.sql.schema.migration import (
+    can_use_records_table,
+    require_records_table,
+)
+from holdfast.stores.sql.schema.schema import locks, now_ms, records, sessions
+from holdfast.table.once.attempts import check_closed_key_refusal
+from holdfast.table.once.closed_views import build_closed_key_view
+from holdfast.table.once.doubts import claims_digest, read_attempt_digest
+from holdfast.table.operations import Terms
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Mapping, Sequence
+
+    from sqlalchemy import Connection, Insert, Row, Select
+
+    from holdfast.stores.base import Refusal, StoreAcquireRequest
+    from holdfast.table.outcomes import ClosedBy, ClosedView
+
+SCANNED_ROWS_MIN: Final = 100
+"""The fewest rows that one statement of a listing reads, since its filter may drop some."""
+
+_IS_ATTEMPT: Final = records.c.expires_ms.is_(None)
+_IS_HELD: Final = sessions.c.id.isnot(None)
+_IS_PENDING: Final = func.substr(records.c.digest, 1, 1) == record_rows.PENDING_PREFIX
+_writer: Final = sessions.alias("writer")
+_OWN: Final = select(
+    records, now_ms().label("now"), case((_IS_ATTEMPT, LAST_LOSS_MS)).label("loss_ms")
+)
+_ALL: Final = (
+    _OWN.add_columns(
+        _IS_HELD.label("is_held"),
+        locks.c.key.isnot(None).label("is_last_hold"),
+        locks.c.ended.label("hold_ended"),
+        _writer.c.deadline_ms.label("lease_end_ms"),
+    )
+    .select_from(records)
+    .outerjoin(locks, and_(locks.c.key == records.c.key, locks.c.token == records.c.token))
+    .outerjoin(
+        sessions,
+        and_(sessions.c.id == locks.c.session, locks.c.ended.is_(None), session_is_alive()),
+    )
+    .outerjoin(_writer, and_(_IS_ATTEMPT, _writer.c.id == records.c.session))
+)
+_CURRENT: Final = _ALL.where(or_(_IS_ATTEMPT, records.c.expires_ms > now_ms()))
+# This order makes PostgreSQL use the index on both columns, which skips all done records.
+_UNSETTLED: Final = _ALL.where(_IS_ATTEMPT).order_by(records.c.expires_ms, records.c.key)
+_SELECT_BY_TOKEN: Final = _OWN.add_columns(null().label("hold_ended")).where(
+    records.c.token == bindparam("a_token")
+)
+_SELECT_BY_KEYS: Final = _CURRENT.where(records.c.key.in_(bindparam("some_keys", expanding=True)))
+_DELETE: Final = delete(records).where(records.c.key == bindparam("a_key"))
+
+
+def _build_upsert_statement(dialect: str) -> Insert:
+    statement = insert_into(dialect, records).values(bind_all_columns(records))
+    values = {each.name: each for each in statement.excluded if each.name != "key"}
+    return statement.on_conflict_do_update(index_elements=[records.c.key], set_=values)
+
+
+_UPSERT: Final = {each: _build_upsert_statement(each) for each in ("sqlite", "postgresql")}
+_BLANK: Final = dict.fromkeys(records.c.keys())
+
+
+def read_records(
+    connection: Connection, keys: Sequence[str], held: Collection[int] | None = None
+) -> dict[str, KeyRecord]:
+    """Return the attempts, doubts and unexpired done records of the keys. `held` is as for `decode_records`."""
+    return decode_records(send_records_query(connection, keys), held)
+
+
+def send_records_query(connection: Connection, keys: Sequence[str]) -> Rows:
+    """Send the query for the records of the keys."""
+    is_usable = can_use_records_table(connection)
+    return send(connection, _SELECT_BY_KEYS, {"some_keys": keys}) if is_usable else ()
+
+
+def send_attempt_query(connection: Connection, token: int) -> Rows:
+    """Send the query for the record of a hold that lasts, which needs no other table."""
+    is_usable = can_use_records_table(connection)
+    return send(connection, _SELECT_BY_TOKEN, {"a_token": token}) if is_usable else ()
+
+
+def decode_records(rows: Rows, held: Collection[int] | None) -> dict[str, KeyRecord]:
+    """Decode records by key.
+
+    A transaction that has read the holders gives the tokens that it found `held`, because a lease may have run out since.
+    """
+    return {
+        row.key: decode_record(row, is_held=row.is_held if held is None else row.token in held)
+        for row in rows
+    }
+
+
+def read_done_record_of_hold(connection: Connection, session: str, token: int) -> Row[Any] | None:
+    """Return one of the done records that a hold wrote."""
+    wrote = _CURRENT.where(records.c.token == token, records.c.session == session, ~_IS_ATTEMPT)
+    return connection.execute(wrote.limit(1)).first()
+
+
+def list_closed_keys(
+    connection: Connection, prefix: str, by: ClosedBy | None, after: str | None, limit: int
+) -> list[ClosedView]:
+    """Return up to `limit` closed keys, sorted by key. The filter `done` includes declined keys."""
+    require_records_table(connection)
+    if by == "delay":
+        return []
+    if by in (None, "done"):
+        query = (_CURRENT if by is None else _CURRENT.where(~_IS_ATTEMPT)).order_by(records.c.key)
+    else:
+        query = _UNSETTLED.where(_IS_PENDING) if by == "pending" else _UNSETTLED
+    page: list[ClosedView] = []
+    for row in _scan_prefix(connection, query, prefix, after, max(limit, SCANNED_ROWS_MIN)):
+        record = decode_record(row, is_held=row.is_held)
+        if (closure := record.listed_closure) is not None:
+            view = build_closed_key_view(record.moment, closure)
+            if by in (None, "done", view.by):
+                page.append(view)
+        if len(page) == limit:
+            break
+    return page
+
+
+def _scan_prefix(
+    connection: Connection, query: Select[Any], prefix: str, after: str | None, count: int
+) -> Iterator[Row[Any]]:
+    """Yield the rows below a prefix, reading `count` at a time. They are adjacent, so the scan ends at the first other key."""
+    start = records.c.key >= prefix if after is None or after < prefix else records.c.key > after
+    while True:
+        rows = connection.execute(query.where(start).limit(count)).all()
+        yield from (row for row in rows if row.key.startswith(prefix))
+        if len(rows) < count or not rows[-1].key.startswith(prefix):
+            return
+        start = records.c.key > rows[-1].key
+
+
+def acquire_refusal_from_record(
+    request: StoreAcquireRequest, found: Mapping[str, KeyRecord], *, is_waiting: bool
+) -> Refusal | None:
+    """Return the refusal that the records of its keys cause for an acquire. Only a closed key refuses one that already waits."""
+    attempt = request.attempt
+    for key in request.keys:
+        if (record := found.get(key)) is None:
+            continue
+        if record.closure is not None:
+            terms = Terms(attempt=attempt)
+            if refused := check_closed_key_refusal(record.moment, record.closure, terms):
+                return convert_table_refusal(refused)
+        elif (
+            attempt is not None
+            and key == attempt.key
+            and not is_waiting
+            and record.hold is not None
+            and claims_digest(record.hold)
+            and not attempt.matches(read_attempt_digest(record.hold))
+        ):
+            return payload_mismatch_refusal()
+    return None
+
+
+def replace_records(connection: Connection, keys: Sequence[str], **columns: object) -> None:
+    """Replace the records of the keys. Columns that are not given become null."""
+    for key in keys:
+        send(connection, _UPSERT[connection.dialect.name], {**_BLANK, **columns, "key": key})
+
+
+def delete_record(connection: Connection, key: str) -> None:
+    """Delete the record of a key."""
+    send(connection, _DELETE, {"a_key": key})

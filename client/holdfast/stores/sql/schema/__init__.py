@@ -1,0 +1,1 @@
+"""The definition, creation and migration of the SQL tables, and the choice of their PostgreSQL schema."""

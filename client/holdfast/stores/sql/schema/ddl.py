@@ -1,0 +1,58 @@
+"""The SQL script with which an owner creates a set of tables for roles that may not, derived from the table definitions."""
+
+from __future__ import annotations
+
+from textwrap import dedent
+from typing import TYPE_CHECKING
+
+from sqlalchemy.dialects import postgresql
+from sqlalchemy.schema import CreateIndex, CreateSequence, CreateTable
+
+from holdfast.stores.sql.schema.namespaces import CREATION_LOCK, quote
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    import sqlalchemy as sa
+    from sqlalchemy.schema import ExecutableDDLElement
+
+    from holdfast.stores.sql.schema.namespaces import TableSet
+
+
+def build_script(
+    table_set: TableSet,
+    schema: str,
+    roles: Sequence[str],
+    *,
+    tables: Iterable[sa.Table],
+    sequences: Iterable[sa.Sequence] = (),
+    further: Iterable[str] = (),
+) -> str:
+    """Return one PostgreSQL transaction that creates what is missing, runs `further` in the schema, and grants access.
+
+    It inserts no row, so the first client still finds a new store.
+    """
+    dialect = postgresql.dialect()  # type: ignore[no-untyped-call]
+    elements: list[ExecutableDDLElement] = [
+        CreateSequence(each, if_not_exists=True) for each in sequences
+    ]
+    for table in tables:
+        elements.append(CreateTable(table, if_not_exists=True))
+        indexes = sorted(table.indexes, key=lambda index: str(index.name))
+        elements += [CreateIndex(index, if_not_exists=True) for index in indexes]
+    name = "'" + quote(schema).replace("'", "''") + "'"
+    statements = [
+        "BEGIN",
+        # CREATE SCHEMA IF NOT EXISTS needs a privilege on the database even if the schema exists.
+        f"""\
+        DO $holdfast$ BEGIN
+            PERFORM pg_advisory_xact_lock({CREATION_LOCK});
+            IF to_regnamespace({name}) IS NULL THEN CREATE SCHEMA {quote(schema)}; END IF;
+        END $holdfast$""",
+        f"SET LOCAL search_path = {quote(schema)}, pg_temp",
+        *(str(each.compile(dialect=dialect)) for each in elements),
+        *further,
+        *(grant for role in roles for grant in table_set.build_grants(schema, role)),
+        "COMMIT",
+    ]
+    return "".join(dedent(each).strip().replace(" \n\t", "\n\t") + ";\n" for each in statements)

@@ -1,0 +1,269 @@
+"""The choice of the PostgreSQL schema that holds a set of tables, for the lock store and the ledger.
+
+Two sets of tables do not exclude each other, so the search path, which differs between roles, must not decide alone:
+
+1. A schema that the address names is used.
+2. Otherwise existing tables are used: the first on the search path, or else the only ones in the database.
+3. Dropped tables are made again where their sequences or types have remained.
+4. Only a database without any of these gets new tables, in the first schema of the search path.
+
+Tables are created under a lock that all clients share, and a warning names any other set. Every statement is then
+qualified, through the `schema_translate_map` of its connection.
+"""
+
+from __future__ import annotations
+
+import logging
+import shlex
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final
+
+import sqlalchemy as sa
+from sqlalchemy.schema import CreateSchema
+
+from holdfast.errors import Unsuitable
+from holdfast.stores.sql.connections import poolers
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from sqlalchemy import Connection
+
+log = logging.getLogger("holdfast")
+
+CREATION_LOCK: Final = 0x686F6C64
+"""The id (ASCII "hold") of the advisory transaction lock that serializes table creation, the same in every release."""
+DENIED_STATE: Final = "42501"
+"""The SQLSTATE of a missing privilege."""
+DDL_DENIED: Final = (DENIED_STATE, "P0001")
+"""The SQLSTATEs of denied DDL: insufficient privilege, or an exception from an event trigger."""
+
+# Every role may read the catalog, also of schemas that it may not use. Temporary tables belong to somebody's session.
+_TABLES: Final = sa.text(
+    "SELECT nspname, relname, ARRAY(SELECT CAST(attname AS text) FROM pg_catalog.pg_attribute"
+    "  WHERE attrelid = tables.oid) AS columns, has_schema_privilege(relnamespace, 'USAGE')"
+    "  AND has_table_privilege(tables.oid, 'SELECT, INSERT, UPDATE, DELETE') AS is_usable"
+    " FROM pg_catalog.pg_class AS tables JOIN pg_catalog.pg_namespace AS schemas ON schemas.oid = relnamespace"
+    " WHERE relname = ANY(:names) AND relkind IN ('r', 'p') AND relpersistence <> 't'"
+)
+_REMAINS: Final = sa.text(
+    "SELECT nspname FROM pg_catalog.pg_namespace WHERE NOT starts_with(nspname, 'pg_') AND oid IN ("
+    " SELECT relnamespace FROM pg_catalog.pg_class WHERE relname = ANY(:names) AND relkind = 'S'"
+    " UNION SELECT typnamespace FROM pg_catalog.pg_type WHERE typname = ANY(:names) AND typtype = 'd')"
+)
+_SEARCH_PATH: Final = sa.text(
+    "SELECT name FROM unnest(current_schemas(false)) WITH ORDINALITY AS path (name, place)"
+    " WHERE NOT starts_with(name, 'pg_') ORDER BY place"
+)
+_SCHEMA_EXISTS: Final = sa.text("SELECT FROM pg_catalog.pg_namespace WHERE nspname = :name")
+
+
+@dataclass(frozen=True, slots=True)
+class TableSet:
+    """The tables that belong together in one schema.
+
+    Attributes:
+        title: What messages call them.
+        markers: The tables, each with the columns that it must have, of which any one shows that a schema holds the set.
+        privileges: What a worker needs on each object, keyed by `("TABLE" or "SEQUENCE", name)`.
+        command: The command that prints their DDL.
+        remains: The sequences and domains that outlast the tables, and show where they were.
+    """
+
+    title: str
+    markers: Mapping[str, Collection[str]]
+    privileges: Mapping[tuple[str, str], str]
+    command: str
+    remains: Collection[str] = ()
+
+    def build_grants(self, schema: str, role: str) -> list[str]:
+        """Return the statements that give `role` all that a worker needs."""
+        grouped: dict[str, list[str]] = {}
+        for (kind, name), privileges in self.privileges.items():
+            grouped.setdefault(f"{privileges} ON {kind}", []).append(f"{quote(schema)}.{name}")
+        return [f"GRANT USAGE ON SCHEMA {quote(schema)} TO {quote(role)}"] + [
+            f"GRANT {what} {', '.join(names)} TO {quote(role)}" for what, names in grouped.items()
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """The schema chosen for a set of tables, whether they were there, and the other schemas that hold such a set.
+
+    `is_displaced` tells that the address names no schema, and that such tables were dropped from another one.
+    """
+
+    tables: TableSet
+    schema: str
+    role: str
+    exists: bool
+    others: frozenset[str]
+    warning: str | None = None
+    is_displaced: bool = False
+
+    def log_warning(self) -> None:
+        """Log what an operator should know of the choice, if anything."""
+        if self.warning is not None:
+            log.warning("%s", self.warning)
+
+    def explain_denial(self, reason: str) -> str:
+        """Return the message, with its remedy, for a statement that the role was not allowed to run."""
+        tables, role, schema = self.tables, quote(self.role), quote(self.schema)
+        command = f"`{tables.command} {shlex.join(['--schema', self.schema, '--role', self.role])}`"
+        if not self.exists:
+            return (
+                f"the PostgreSQL role {role} cannot create the {tables.title} in the schema {schema} ({reason}). Have the "
+                f"schema's owner run the SQL that {command} prints, or GRANT USAGE, CREATE ON SCHEMA {schema} TO {role}"
+            )
+        return (
+            f"the PostgreSQL role {role} lacks a privilege for the {tables.title} in the schema {schema} ({reason}). Have "
+            f"their owner run the SQL that {command} prints, which creates missing tables and ends with: "
+            + "; ".join(tables.build_grants(self.schema, self.role))
+        )
+
+
+def quote(name: str) -> str:
+    """Return a name as a quoted SQL identifier, not escaped for any driver's placeholders."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def get_schema(connection: Connection) -> str | None:
+    """Return the schema that qualifies the statements of a connection, or None on SQLite."""
+    schema: str | None = (connection.get_execution_options().get("schema_translate_map") or {}).get(
+        None
+    )
+    return schema
+
+
+def choose_schema(
+    connection: Connection, tables: TableSet, named: str | None, earlier: Placement | None = None
+) -> Placement:
+    """Choose the schema of `tables`, and lock out other clients that may create them until the transaction ends."""
+    connection.execute(sa.select(sa.func.pg_advisory_xact_lock(CREATION_LOCK)))
+    placement = find_placement(connection, tables, named, earlier)
+    placement.log_warning()
+    return placement
+
+
+def lock_or_await_creator(connection: Connection) -> bool:
+    """Take the lock of `choose_schema` if it is free, and return True. Otherwise wait for its holder, together with other waiters.
+
+    After False, the transaction must end before the lock is asked for, or two waiters would deadlock.
+    """
+    if connection.scalar(sa.select(sa.func.pg_try_advisory_xact_lock(CREATION_LOCK))):
+        return True
+    connection.execute(sa.select(sa.func.pg_advisory_xact_lock_shared(CREATION_LOCK)))
+    return False
+
+
+def find_placement(
+    connection: Connection, tables: TableSet, named: str | None, earlier: Placement | None
+) -> Placement:
+    """Return the schema that `choose_schema` would choose now. This takes no lock, and logs nothing.
+
+    `earlier` is the last choice of a running client. It stands unless the tables have moved to a schema that had none.
+
+    Raises:
+        Unsuitable: The choice is ambiguous, or the role may not use the tables.
+    """
+    warning = None
+    role = connection.execute(sa.select(sa.func.current_user())).scalar_one()
+    found = find_schemas(connection, tables.markers)
+    emptied: set[str] = set()
+    if named is not None:
+        schema = named
+    elif earlier is None:
+        emptied = _find_remains(connection, tables) - found.keys()
+        schema, warning = _choose_unnamed(connection, tables, found.keys(), emptied)
+    elif earlier.schema in found or not (moved := found.keys() - earlier.others):
+        schema = earlier.schema
+    else:
+        schema, warning = _choose_unnamed(connection, tables, moved, set())
+    placement = Placement(tables, schema, role, schema in found, frozenset(found) - {schema})
+    if found.get(schema) is False:
+        raise Unsuitable(placement.explain_denial("it has no access to them"))
+    if placement.others and (not placement.exists or (named is None and earlier is None)):
+        warning = (
+            f"{'using' if placement.exists else 'creating'} the {tables.title} in the schema {quote(schema)}, although "
+            f"there are others in {_list_names(placement.others)}. Clients of different sets do not see each "
+            "other's work, so a payment can be made twice; name the right schema in every address with ?schema="
+        )
+    return replace(placement, warning=warning, is_displaced=bool(emptied - {schema}))
+
+
+def enter_schema(connection: Connection, placement: Placement) -> None:
+    """Qualify all further statements of a connection with the chosen schema, which is created if it is missing."""
+    connection.execution_options(schema_translate_map={None: placement.schema})
+    if placement.exists:
+        return
+    if connection.execute(_SCHEMA_EXISTS, {"name": placement.schema}).first() is None:
+        connection.execute(CreateSchema(placement.schema))
+
+
+def find_schemas(connection: Connection, markers: Mapping[str, Collection[str]]) -> dict[str, bool]:
+    """Return each schema that has one of the tables with its columns, and whether the role has any access there."""
+    found: dict[str, bool] = {}
+    for schema, table, columns, is_usable in connection.execute(_TABLES, {"names": list(markers)}):
+        if set(markers[table]) <= set(columns):
+            found[schema] = found.get(schema, False) or is_usable
+    return found
+
+
+def has_any_object(connection: Connection, tables: TableSet, named: str | None) -> bool:
+    """Return whether the tables or their remains are in the named schema, or in any if none is named."""
+    schemas = find_schemas(connection, tables.markers).keys() | _find_remains(connection, tables)
+    return bool(schemas) if named is None else named in schemas
+
+
+def _find_remains(connection: Connection, tables: TableSet) -> set[str]:
+    if not tables.remains:
+        return set()
+    return set(connection.scalars(_REMAINS, {"names": list(tables.remains)}))
+
+
+def read_search_path(connection: Connection) -> list[str]:
+    """Return the schemas of the search path, without what another client of a pooler has left in the session."""
+    if poolers.is_pooled(connection):
+        connection.exec_driver_sql("SET LOCAL search_path TO DEFAULT")
+    return list(connection.execute(_SEARCH_PATH).scalars())
+
+
+def _choose_unnamed(
+    connection: Connection, tables: TableSet, found: Collection[str], emptied: Collection[str]
+) -> tuple[str, str | None]:
+    """Return the schema for an address that names none, and a warning if it is not on the search path.
+
+    `found` are the schemas with tables, and `emptied` those with only their remains.
+    """
+    path = read_search_path(connection)
+    for schema in path:
+        if schema in (found or emptied):
+            return schema, None
+    if found and emptied:
+        raise Unsuitable(
+            f"the {tables.title} in {_list_names(emptied)} were dropped, and those in {_list_names(found)} are not on the "
+            "search path of this role; name the right schema in the address with ?schema=, or drop what remains of the "
+            f"former ({', '.join(tables.remains)})"
+        )
+    found = found or emptied
+    if len(found) > 1:
+        raise Unsuitable(
+            f"there are {tables.title} in the schemas {_list_names(found)}, and none is on the search path of this role; "
+            "name the right one in the address with ?schema="
+        )
+    if found:
+        (schema,) = found
+        return schema, (
+            f"the database's {tables.title} are in the schema {quote(schema)}, which is not on the search path of this "
+            "role; add ?schema= to the address to confirm that they are to be shared, or to name a schema for separate ones"
+        )
+    if not path:
+        raise Unsuitable(
+            f"the search path of this PostgreSQL role has no schema that it may use, so the {tables.title} cannot be "
+            f"created; name one in the address with ?schema=, or have the owner run the SQL that `{tables.command}` prints"
+        )
+    return path[0], None
+
+
+def _list_names(schemas: Collection[str]) -> str:
+    return ", ".join(map(quote, sorted(schemas)))

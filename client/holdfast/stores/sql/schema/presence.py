@@ -1,0 +1,49 @@
+"""Whether a database has a store, for commands that must not create one. A store whose tables were dropped still counts."""
+
+from __future__ import annotations
+
+import logging
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from holdfast.connection.transport import NoResponse, NotSent
+from holdfast.errors import Unsuitable
+from holdfast.stores.base import Refusal
+from holdfast.stores.sql.connections.database import LOCK_SECONDS, Database
+from holdfast.stores.sql.losses import witnesses
+from holdfast.stores.sql.schema import schema
+
+if TYPE_CHECKING:
+    from holdfast.stores.store_address import StoreAddress
+
+log = logging.getLogger("holdfast")
+
+
+def probe_postgres(address: StoreAddress) -> bool | None:
+    """Return whether there is a store at a PostgreSQL address, or None if the database does not tell."""
+    database = Database(address, lambda _: 1)
+    try:
+        return database.has_postgres_store()
+    except (NotSent, NoResponse, Refusal, Unsuitable) as error:
+        log.debug("could not look for a store in %s: %s", address.shown, error)
+        return None
+    finally:
+        database.close()
+
+
+def probe_sqlite(file: Path) -> bool | None:
+    """Return whether a SQLite file has a store, or None if it cannot be read. Unlike a client, this keeps its journal mode."""
+    file = file.resolve()
+    if Path(f"{file}{witnesses.SUFFIX}").exists():
+        return True
+    try:
+        # A read-only connection would leave the -wal and -shm files behind.
+        opened = sqlite3.connect(f"{file.as_uri()}?mode=rw", timeout=LOCK_SECONDS, uri=True)
+        with closing(opened) as connection:
+            names = connection.execute("SELECT name FROM sqlite_master").fetchall()
+    except sqlite3.Error as error:
+        log.debug("could not look for a store in %s: %s", file, error)
+        return None
+    return any(name in schema.TABLE_SET.markers for (name,) in names)

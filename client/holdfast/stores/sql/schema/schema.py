@@ -1,0 +1,205 @@
+"""The table definitions of the SQL store, and their creation.
+
+Tables are created on first use, in one transaction that concurrent clients wait for. `holdfast_store` has the schema version.
+Times are milliseconds of the database's clock, so clients need not agree on the time. `sweeping.py` keeps the tables bounded.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import sqlalchemy as sa
+from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.sql.functions import FunctionElement
+
+from holdfast import wire
+from holdfast.stores.base import Refusal
+from holdfast.stores.sql.schema.namespaces import CREATION_LOCK, TableSet
+from holdfast.wire import Code
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection
+
+VERSION: Final = 1
+
+metadata = sa.MetaData()
+
+# The C collation matches Python's order, so keys are always locked in the same order.
+_KEY = sa.String(wire.KEY_BYTES_MAX).with_variant(
+    sa.String(wire.KEY_BYTES_MAX, collation="C"), "postgresql"
+)
+
+store = sa.Table(
+    "holdfast_store",
+    metadata,
+    sa.Column("id", sa.Integer, primary_key=True, autoincrement=False),
+    sa.Column("version", sa.Integer, nullable=False),
+    sa.Column("token", sa.BigInteger, nullable=False),
+    sa.Column("number", sa.BigInteger, nullable=False),
+    sa.Column("swept_ms", sa.BigInteger, nullable=False),
+)
+"""The single-row table of schema version and counters.
+
+On SQLite, `token` and `number` stand in for sequences. On PostgreSQL, `token` identifies the last server seen, or is 0.
+"""
+
+sessions = sa.Table(
+    "holdfast_sessions",
+    metadata,
+    sa.Column("id", sa.String(wire.SESSION_ID_CHARS_MAX), primary_key=True),
+    sa.Column("ttl_ms", sa.BigInteger, nullable=False),
+    sa.Column("owner", sa.Text),
+    sa.Column("deadline_ms", sa.BigInteger, nullable=False),
+    sa.Column("settled", sa.BigInteger, nullable=False),
+    sa.Column("ended", sa.String(8)),
+)
+"""The table of sessions. `ended` is null, `released`, or `expired` once another transaction has acted on the expiry."""
+
+locks = sa.Table(
+    "holdfast_locks",
+    metadata,
+    sa.Column("key", _KEY, primary_key=True),
+    sa.Column("token", sa.BigInteger, nullable=False),
+    sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX)),
+    sa.Column("owner", sa.Text),
+    sa.Column("ended", sa.String(8)),
+)
+"""The table with the current or last hold of each key.
+
+`ended` is null while the hold lasts as long as its session, and `never` for a row created only to be locked. After the end,
+`session` may hold details instead of an id (`key_rows.py`).
+"""
+sa.Index("holdfast_locks_session", locks.c.session, locks.c.token)
+
+requests = sa.Table(
+    "holdfast_requests",
+    metadata,
+    sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX), primary_key=True),
+    sa.Column("request_id", sa.BigInteger, primary_key=True, autoincrement=False),
+    sa.Column("fingerprint", sa.String(32)),
+    sa.Column("names", sa.Text, nullable=False),
+    sa.Column("state", sa.String(8), nullable=False),
+    sa.Column("token", sa.BigInteger),
+    sa.Column("number", sa.BigInteger),
+    sa.Column("outcome", sa.Text),
+)
+"""The table of acquire outcomes, for answering retries.
+
+`state` is `waiting`, `granted` (even if released since), `done` or `refused`. A null `fingerprint` means that the request was
+cancelled before it arrived.
+"""
+
+queue = sa.Table(
+    "holdfast_queue",
+    metadata,
+    sa.Column("key", _KEY, primary_key=True),
+    sa.Column("number", sa.BigInteger, primary_key=True, autoincrement=False),
+    sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX), nullable=False),
+    sa.Column("owner", sa.Text),
+    sa.Column("names", sa.Text, nullable=False),
+    sa.Column("deadline_ms", sa.BigInteger, nullable=False),
+)
+"""The table of waiters, with one row per awaited key, numbered in arrival order."""
+sa.Index("holdfast_queue_session", queue.c.session)
+sa.Index("holdfast_queue_number", queue.c.number)
+
+records = sa.Table(
+    "holdfast_records",
+    sa.MetaData(),  # not part of `metadata`: `migration.py` creates it, if the role may
+    sa.Column("key", _KEY, primary_key=True),
+    sa.Column("token", sa.BigInteger, nullable=False),
+    sa.Column("digest", sa.Text),
+    sa.Column("recovering", sa.BigInteger),
+    sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX)),
+    sa.Column("result", sa.LargeBinary),
+    sa.Column("expires_ms", sa.BigInteger),
+)
+"""The table of `once` attempts and doubts (`expires_ms` is null; see `record_rows.py`) and stored results.
+
+`session`: the one that completed the key. `result` is UTF-8 in a binary column, because PostgreSQL's text cannot hold NUL.
+"""
+sa.Index("holdfast_records_expiry", records.c.expires_ms, records.c.key)
+sa.Index("holdfast_records_token", records.c.token)
+
+generations = sa.Table(
+    "holdfast_generations",
+    sa.MetaData(),  # likewise
+    sa.Column("key", _KEY, primary_key=True),
+    sa.Column("generation", sa.BigInteger, nullable=False),
+    sa.Column("expires_ms", sa.BigInteger, nullable=False),
+)
+"""The table of keys that an operator has given a new provider idempotency key."""
+sa.Index("holdfast_generations_expiry", generations.c.expires_ms)
+
+
+class _next_value(sa.sql.functions.next_value):
+    """`nextval` for a schema of any name. SQLAlchemy puts the name between apostrophes, without escaping those in it."""
+
+    inherit_cache = True
+
+
+@compiles(_next_value, "postgresql")
+def _next_value_postgresql(element: _next_value, compiler: Any, **options: Any) -> str:
+    return f"nextval($holdfast${compiler.preparer.format_sequence(element.sequence)}$holdfast$)"
+
+
+class _Sequence(sa.Sequence):
+    def next_value(self) -> _next_value:
+        return _next_value(self)
+
+
+tokens = _Sequence("holdfast_tokens", metadata=metadata, start=1)
+numbers = _Sequence("holdfast_numbers", metadata=metadata, start=1)
+
+ADDED_TABLES: Final = (records, generations)
+"""The tables that later releases added. `migration.py` creates them, if the role may."""
+TABLES: Final = (*metadata.sorted_tables, *ADDED_TABLES)
+SEQUENCES: Final = (tokens, numbers)
+ORIGIN: Final = "holdfast_origin"
+"""The name of the domain that `origin.py` describes."""
+
+TABLE_SET: Final = TableSet(
+    title="lock tables",
+    markers={table.name: () for table in TABLES},
+    privileges={("TABLE", table.name): "SELECT, INSERT, UPDATE, DELETE" for table in TABLES}
+    # UPDATE allows `setval`, which raises the tokens after a restore.
+    | {("SEQUENCE", sequence.name): "USAGE, SELECT, UPDATE" for sequence in SEQUENCES},
+    command="holdfast sql-schema",
+    remains=(*(sequence.name for sequence in SEQUENCES), ORIGIN),
+)
+
+
+class now_ms(FunctionElement[int]):
+    """A SQL expression for the database's current time in Unix milliseconds, which advances within a transaction."""
+
+    type = sa.BigInteger()
+    inherit_cache = True
+
+
+@compiles(now_ms, "postgresql")
+def _now_postgresql(element: object, compiler: object, **options: Any) -> str:
+    return "CAST(EXTRACT(EPOCH FROM clock_timestamp()) * 1000 AS BIGINT)"
+
+
+@compiles(now_ms, "sqlite")
+def _now_sqlite(element: object, compiler: object, **options: Any) -> str:
+    return "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
+
+
+def prepare_database(connection: Connection) -> bool:
+    """Create missing tables, and return whether the store is new. Tables of another schema version raise `Refusal`."""
+    if connection.dialect.name == "postgresql":
+        connection.execute(sa.text("SELECT pg_advisory_xact_lock(:lock)"), {"lock": CREATION_LOCK})
+    metadata.create_all(connection)
+    found = connection.execute(sa.select(store.c.version)).first()
+    if found is None:
+        row = {"id": 1, "version": VERSION, "token": 0, "number": 0, "swept_ms": 0}
+        connection.execute(sa.insert(store).values(row))
+    elif found.version != VERSION:
+        raise Refusal(
+            Code.CONFLICT,
+            f"the store's tables have schema version {found.version}, but this library supports version {VERSION}; use "
+            "a matching Holdfast release",
+            field="version",
+        )
+    return found is None

@@ -1,0 +1,648 @@
+"""Serialization of the lock table's state as a msgpack snapshot, versioned by format level.
+
+Invariants:
+* Canonical: replicas in equal states write equal bytes, whether they replayed the log or loaded a snapshot. Heaps, indexes and
+  queues are left out, because they can be rebuilt and may contain old items. Everything else is written in the order of its dict,
+  which the log alone determines.
+* Fields added by a later level stand last and are omitted when unused, so a state of an earlier level keeps its bytes.
+* Reading goes in steps. Reading a state of 100,000 locks takes half a second, and the node must answer its leader meanwhile.
+* The caller has checked the checksum and the origin. Data that is not a snapshot of a known version raises `SnapshotUnreadable`,
+  and nothing is half restored.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Generator, Iterator
+from functools import lru_cache
+from typing import Any, Final, Literal, cast
+
+import msgpack
+import msgspec
+from msgspec.structs import astuple
+
+from holdfast.table import outcomes, records
+from holdfast.table.event_log import SealedEventBlock
+from holdfast.table.formats.codec import decode_lock_options, encode_lock_options
+from holdfast.table.formats.levels import (
+    DOUBT_DETAILS_LEVEL,
+    LEVEL_MAX,
+    REDIS_KEYS_LEVEL,
+    STORED_RECORDS_LEVEL,
+    SUPPORTED_LEVELS,
+)
+from holdfast.table.formats.packing import open_unpacker, pack
+from holdfast.table.formats.stored_records import StoredRecords
+from holdfast.table.history import HoldAndSessionEndHistory
+from holdfast.table.limits import quotas
+from holdfast.table.limits.limit_rules import build_set_limits, read_new_limits
+from holdfast.table.limits.limits import Limits
+from holdfast.table.operations import DEFAULT_TERMS, Origin, RedisKind, SetLimits, Terms
+from holdfast.table.redis import redis_rules
+from holdfast.table.redis.redis_keys import share_number, share_text
+from holdfast.table.state import State
+from holdfast.table.table import (
+    index_hold,
+    index_waiter,
+    register_closed_key,
+    shared_hold_fences_per_key,
+)
+
+LEVEL_1_VERSION: Final = 2
+"""The snapshot version for format level 1. It has no level field, so that level 1 nodes can read it."""
+
+VERSION: Final = 3
+"""The snapshot version for format levels above 1."""
+
+STEP_ITEMS: Final = 1_000
+"""Records decoded per step of loading a snapshot, which takes about three milliseconds."""
+
+_CLOSURE_FIELDS: Final = 7  # those before the details
+_DETAILS_FIELDS: Final = 11  # those before `is_imported`
+_REFUSAL_VIEW_FIELDS: Final = 6
+
+
+StoredPart = Literal["all", "changes", "checksum"]
+"""What a snapshot contains of `State.records`. Only "changes", which depends on the replica's store, is not canonical."""
+
+
+class SnapshotUnreadable(ValueError):
+    """The snapshot is corrupt or of an unsupported version; use another snapshot or replay the log."""
+
+
+def encode_state(state: State, stored: StoredPart = "all") -> bytes:
+    """Serialize the state as a snapshot, with the given part of its stored records."""
+    history, totals, event_log = state.history, state.totals, state.event_log
+    knows_levels, has_store = state.level > 1, state.level >= STORED_RECORDS_LEVEL
+    succession = (state.cluster_id, state.predecessors)
+    return pack(
+        [
+            VERSION if knows_levels else LEVEL_1_VERSION,
+            [
+                state.cluster_time_ms,
+                state.last_term,
+                state.last_token,
+                state.next_waiter,
+                history.horizon,
+                event_log.before,
+                event_log.open_first,
+                *(succession if any(succession) else ()),  # older versions expect the level last
+                *((state.level,) if knows_levels else ()),
+            ],
+            [
+                totals.grants,
+                totals.releases,
+                totals.expired_holds,
+                totals.expired_sessions,
+                totals.wait_timeouts,
+                totals.forced_holds,
+                totals.deadlocks,
+            ],
+            *((_encode_limits(state),) if has_store else ()),
+            [[node, boot, sequence] for node, (boot, sequence) in state.origins.last.items()],
+            [_encode_session(session) for session in state.sessions.values()],
+            [_encode_hold_with_fences(state, hold) for hold in state.holds.values()],
+            [_encode_waiter(waiter) for waiter in state.waiters.values()],
+            [
+                _encode_request_cache(session)
+                for session in state.sessions.values()
+                if session.requests
+            ],
+            [(key, *_encode_last_hold_record(each)) for key, each in history.previous.items()],
+            _encode_hold_end_records(history),
+            [[name, history.ended_sessions[name]] for name in history.ended_order],
+            [_encode_closed_key(closure) for closure in state.closures.values()],
+            [_encode_keyed_checkpoint(state, key) for key in state.checkpoints],
+            event_log.blocks,
+            event_log.open,
+            *(_encode_redis_sections(state) if state.level >= REDIS_KEYS_LEVEL else ()),
+            *(_encode_record_sections(state.records, stored) if has_store else ()),
+            *((_encode_generations(state),) if state.level >= DOUBT_DETAILS_LEVEL else ()),
+            *((_encode_periods(state),) if state.periods else ()),
+        ]
+    )
+
+
+def decode_state(data: bytes, limits: Limits) -> Generator[None, None, State]:
+    """Decode a snapshot in steps. The generator returns the state, and any step may raise `SnapshotUnreadable`."""
+    try:
+        return (yield from _decode_sections_in_steps(_SectionReader(data), limits))
+    except SnapshotUnreadable:
+        raise
+    except (
+        msgpack.UnpackException,
+        ValueError,
+        TypeError,
+        KeyError,
+        IndexError,
+        AttributeError,
+        OverflowError,
+        RecursionError,
+    ) as error:
+        raise SnapshotUnreadable(
+            f"not a snapshot of version {LEVEL_1_VERSION} or {VERSION}: {error}"
+        ) from error
+
+
+class _SectionReader:
+    """A sequential reader of the sections of a snapshot."""
+
+    def __init__(self, data: bytes) -> None:
+        self._stream = open_unpacker(data)
+        self._length = len(data)
+        self._read = 0
+        self.count = self._stream.read_array_header()
+        self.version = self._stream.unpack()
+        if type(self.version) is int and self.version > VERSION:
+            raise SnapshotUnreadable(
+                f"the snapshot has version {self.version}, but this version of holdfast reads versions up to {VERSION}; "
+                "start the newer version that wrote it"
+            )
+        if self.version not in (LEVEL_1_VERSION, VERSION):
+            raise ValueError(f"version {self.version!r}")
+
+    def read_section(self) -> Any:
+        return self._stream.unpack()
+
+    def read_batches(self) -> Iterator[tuple[bool, list[Any]]]:
+        """Yield the items of the next section in batches, each after whether it begins a step."""
+        unpack, left = self._stream.unpack, self._stream.read_array_header()
+        while left:
+            in_step = self._read % STEP_ITEMS
+            count = min(left, STEP_ITEMS - in_step)
+            self._read, left = self._read + count, left - count
+            yield in_step == 0, [unpack() for _ in range(count)]
+
+    def check_fully_read(self) -> None:
+        if self._stream.tell() != self._length:
+            raise ValueError("trailing bytes after the snapshot")
+
+
+def _decode_sections_in_steps(
+    sections: _SectionReader, limits: Limits
+) -> Generator[None, None, State]:
+    numbers, totals = sections.read_section(), sections.read_section()
+    level = _check_format_level(numbers.pop()) if sections.version == VERSION else 1
+    has_store = level >= STORED_RECORDS_LEVEL
+    if has_store:
+        replicated = msgspec.convert(sections.read_section(), SetLimits)
+        state = State(read_new_limits(replicated, Limits()))
+        state.limits_revision = replicated.revision
+    else:
+        state = State(limits)
+    state.level, state.records.is_enabled = level, has_store
+    history, counted, event_log = state.history, state.totals, state.event_log
+    state.cluster_time_ms, state.last_term, state.last_token = numbers[:3]
+    state.next_waiter, history.horizon, event_log.before, event_log.open_first = numbers[3:7]
+    state.cluster_id, predecessors = numbers[7:] or (None, ())
+    state.predecessors = [(name, prefix) for name, prefix in predecessors]
+    counted.grants, counted.releases, counted.expired_holds = totals[:3]
+    counted.expired_sessions, counted.wait_timeouts = totals[3:5]
+    counted.forced_holds, counted.deadlocks = totals[5:]
+    readers = _READERS + (_REDIS_READERS if state.level >= REDIS_KEYS_LEVEL else ())
+    readers += _RECORD_READERS if has_store else ()
+    if level >= DOUBT_DETAILS_LEVEL:
+        readers += (_restore_generation,)
+        readers += (_restore_period,) if sections.count > 3 + has_store + len(readers) else ()
+    if sections.count != 3 + has_store + len(readers):
+        raise ValueError(f"unexpected number of snapshot sections: {sections.count}")
+    for read in readers:
+        for begins_step, items in sections.read_batches():
+            if begins_step:
+                state.shard_if_large()
+                yield
+            for item in items:
+                read(state, *item)
+    sections.check_fully_read()
+    return state
+
+
+def _restore_node_sequence(state: State, node: str, boot: int, sequence: int) -> None:
+    state.origins.last[node] = (boot, sequence)
+
+
+def _restore_session(
+    state: State,
+    name: str,
+    ttl_ms: int,
+    owner: str | None,
+    implicit: bool,
+    deadline_ms: int | None,
+    forced: list[int] | None,
+) -> None:
+    session = state.sessions[name] = records.Session(name, ttl_ms, owner, implicit, deadline_ms)
+    session.forced = forced
+    state.deadlines.schedule_session_expiry(session)
+    if state.limits.quotas:
+        quotas.adjust_session_usage(state, session, 1)
+
+
+def _restore_hold(state: State, fences: list[int], *fields: Any) -> None:
+    """Restore a hold from a snapshot, with the stored fences of its shared keys.
+
+    The fences cannot be recomputed, because the hold that opened a shared phase may have ended.
+    """
+    hold = _decode_hold(*fields)
+    index_hold(state, state.sessions[hold.session], hold)
+    for key, fence in zip(hold.keys, fences, strict=False):
+        phase = state.occupants[key]
+        if isinstance(phase, records.SharedHoldGroup):
+            phase.fence = fence
+
+
+def _check_format_level(value: object) -> int:
+    """Validate the format level of a snapshot before its remaining sections are interpreted."""
+    if type(value) is not int or not 1 < value <= LEVEL_MAX:
+        raise ValueError(f"level {value!r}")
+    if (why_not := SUPPORTED_LEVELS.explain_unsupported(value)) is not None:
+        raise SnapshotUnreadable(f"the snapshot {why_not}")
+    return value
+
+
+def _restore_waiter(
+    state: State,
+    number: int,
+    session: str,
+    keys: list[str],
+    owner: str | None,
+    terms: Any,
+    context: str | None,
+    request_id: records.RequestId | None,
+    attachment: list[Any],
+    since_ms: int,
+    deadline_ms: int,
+) -> None:
+    fields = (
+        tuple(keys),
+        owner,
+        decode_lock_options(terms),
+        context,
+        request_id,
+        Origin(*attachment),
+    )
+    waiter = records.Waiter(number, session, *fields, since_ms, deadline_ms)
+    index_waiter(state, state.sessions[session], waiter)
+
+
+def _restore_request_cache(state: State, session: str, settled: int, by_id: list[Any]) -> None:
+    state.sessions[session].requests = _decode_request_cache(state, settled, by_id)
+
+
+def _restore_last_hold_record(state: State, key: str, token: int, ended: Any, *more: Any) -> None:
+    previous = outcomes.Previous(token, cast("outcomes.Ended", sys.intern(ended)), *more)
+    state.history.restore_last_hold_record(key, previous)
+
+
+@lru_cache(maxsize=1_024)
+def _share_hold_end(session: str, ended: outcomes.Ended) -> tuple[str, outcomes.Ended]:
+    """Return one pair for all holds of a session that ended alike, which saves 200 bytes for each."""
+    return session, cast("outcomes.Ended", sys.intern(ended))
+
+
+def _restore_hold_end_record(
+    state: State, token: int, session: str, ended: outcomes.Ended, *more: Any
+) -> None:
+    state.history.endings[token] = _share_hold_end(session, ended)
+    state.history.ending_order.append(token)
+    if ended == "completed" and more:
+        state.history.completed[token] = tuple(more)
+    elif more:
+        keys, floor = more
+        state.history.forced[token] = (tuple(keys), floor)
+
+
+def _restore_ended_session(state: State, session: str, ended: outcomes.Ended) -> None:
+    state.history.ended_sessions[session] = cast("outcomes.Ended", sys.intern(ended))
+    state.history.ended_order.append(session)
+
+
+def _restore_closed_key(state: State, *fields: Any) -> None:
+    register_closed_key(state, _decode_closed_key(*fields))
+
+
+def _restore_checkpoint(
+    state: State, key: str, token: int, value: str, number: int, evictable: bool = False
+) -> None:
+    note = state.checkpoints[key] = outcomes.StoredCheckpoint(token, value, number)
+    if evictable:
+        state.evictable[key] = None
+    state.tally.checkpoint_bytes += len(note.value.encode())
+
+
+def _restore_event_block(state: State, *fields: Any) -> None:
+    block = SealedEventBlock(*fields)
+    state.event_log.blocks.append(block)
+    state.event_log.size += len(block.packed)
+
+
+def _restore_unsealed_event(
+    state: State, kind: str, cluster_ms: int, wall_ms: int, token: int, keys: list[str], *more: Any
+) -> None:
+    state.event_log.open.append((kind, cluster_ms, wall_ms, token, tuple(keys), *more))
+    state.event_log.open_keys += len(keys)
+
+
+_READERS: Final[tuple[Callable[..., None], ...]] = (
+    _restore_node_sequence,
+    _restore_session,
+    _restore_hold,
+    _restore_waiter,
+    _restore_request_cache,
+    _restore_last_hold_record,
+    _restore_hold_end_record,
+    _restore_ended_session,
+    _restore_closed_key,
+    _restore_checkpoint,
+    _restore_event_block,
+    _restore_unsealed_event,
+)
+"""The decoder of each list section of a snapshot, in the order in which `encode_state` writes them."""
+
+
+def _encode_redis_sections(state: State) -> list[Any]:
+    keyspace = state.redis
+    return [
+        [[keyspace.epoch, keyspace.switch_token, keyspace.script_flushes]],
+        list(keyspace.scripts.items()),
+        [astuple(record)[:-1] for record in keyspace],  # without `scheduled_ms`
+    ]
+
+
+def _restore_redis_settings(
+    state: State, epoch: int, switch_token: int, script_flushes: int
+) -> None:
+    keyspace = state.redis
+    keyspace.epoch, keyspace.switch_token = epoch, switch_token
+    keyspace.script_flushes = script_flushes
+
+
+def _restore_redis_script(state: State, digest: str, source: bytes) -> None:
+    state.redis.scripts[digest] = source
+
+
+def _restore_redis_key(state: State, *fields: Any) -> None:
+    record = records.RedisKey(*fields)
+    record.owner, record.kind = share_text(record.owner), cast("RedisKind", share_text(record.kind))
+    record.ttl_ms = record.ttl_ms and share_number(record.ttl_ms)
+    redis_rules.index_key(state, record)
+    state.deadlines.schedule_redis_key_expiry(record)
+
+
+_REDIS_READERS: Final = (_restore_redis_settings, _restore_redis_script, _restore_redis_key)
+"""The decoders of the sections that format level 6 appends."""
+
+
+def _encode_limits(state: State) -> object:
+    return msgspec.to_builtins(build_set_limits(state.limits, state.limits_revision))
+
+
+def _encode_record_sections(stored: StoredRecords, part: StoredPart) -> list[Any]:
+    store = stored.store if part == "changes" else None
+    totals = [stored.writes, stored.counts, stored.result_bytes, stored.checksum]
+    if store is not None:
+        return [[[*totals, store.writes]], stored.sorted_changes()]
+    return [[[*totals, None]], [] if part == "checksum" else list(stored)]
+
+
+def _restore_record_totals(
+    state: State, writes: int, counts: list[int], size: int, checksum: int, store_writes: int | None
+) -> None:
+    stored = state.records
+    stored.writes, stored.counts = writes, counts
+    stored.result_bytes, stored.checksum = size, checksum
+    if store_writes is not None:
+        stored.require_store(store_writes)
+
+
+def _restore_record(state: State, key: str, data: bytes | None) -> None:
+    state.records.restore_change(key, data)
+
+
+_RECORD_READERS: Final = (_restore_record_totals, _restore_record)
+"""The decoders of the sections that format level 7 appends."""
+
+
+def _encode_generations(state: State) -> list[Any]:
+    return [[key, *fields] for key, fields in state.generations.items()]
+
+
+def _restore_generation(state: State, key: str, generation: int, deadline_ms: int) -> None:
+    state.generations[key] = (generation, deadline_ms)
+
+
+def _encode_periods(state: State) -> list[Any]:
+    return [[prefix, *astuple(period)] for prefix, period in state.periods.items()]
+
+
+def _restore_period(state: State, prefix: str, *fields: Any) -> None:
+    state.periods = {**state.periods, prefix: records.VerificationPeriod(*fields)}
+
+
+def _encode_hold_end_records(history: HoldAndSessionEndHistory) -> list[tuple[Any, ...]]:
+    endings, forced, completed = history.endings, history.forced.get, history.completed.get
+    return [
+        (token, *endings[token], *(forced(token) or completed(token, ())))
+        for token in history.ending_order
+    ]
+
+
+def _encode_session(session: records.Session) -> list[Any]:
+    return [
+        session.id,
+        session.ttl_ms,
+        session.owner,
+        session.implicit,
+        session.deadline_ms,
+        session.forced or None,
+    ]
+
+
+def _encode_hold(hold: records.Hold) -> list[Any]:
+    later: list[Any] = [hold.doubt and _encode_closed_key(hold.doubt), hold.stage, hold.check_at_ms]
+    later += (hold.verification, hold.note, hold.granted_wall_ms)
+    later.append(hold.reopened and _encode_closed_key(hold.reopened))
+    while later and later[-1] is None:
+        later.pop()
+    return [
+        hold.token,
+        hold.session,
+        hold.keys,
+        hold.owner,
+        _encode_nondefault_lock_options(hold.terms),
+        hold.context,
+        hold.granted_ms,
+        *later,
+    ]
+
+
+def _encode_hold_with_fences(state: State, hold: records.Hold) -> list[Any]:
+    fences = () if hold.terms.mode == "exclusive" else shared_hold_fences_per_key(state, hold)
+    return [fences, *_encode_hold(hold)]
+
+
+def _decode_hold(
+    token: int,
+    session: str,
+    keys: list[str],
+    owner: str | None,
+    terms: Any,
+    context: str | None,
+    granted_ms: int,
+    doubt: list[Any] | None = None,
+    stage: Literal["lookup", "body"] | None = None,
+    check_at_ms: int | None = None,
+    verification: int | None = None,
+    note: str | None = None,
+    granted_wall_ms: int | None = None,
+    reopened: list[Any] | None = None,
+) -> records.Hold:
+    hold = records.Hold(
+        token, session, tuple(keys), owner, decode_lock_options(terms), context, granted_ms
+    )
+    hold.doubt = None if doubt is None else _decode_closed_key(*doubt)
+    hold.stage, hold.check_at_ms, hold.verification = stage, check_at_ms, verification
+    hold.note, hold.granted_wall_ms = note, granted_wall_ms
+    hold.reopened = None if reopened is None else _decode_closed_key(*reopened)
+    return hold
+
+
+def _encode_closed_key(closure: records.Closure) -> list[Any]:
+    fields: list[Any] = [closure.key, closure.by, closure.token, closure.ended]
+    fields += (closure.deadline_ms, closure.result)
+    if (details := closure.details) is not None:
+        is_of_payment = details.began_ms is not None or details.note is not None
+        count = None if is_of_payment else _DETAILS_FIELDS + details.is_imported
+        return [*fields, closure.digest, astuple(details)[:count]]
+    return fields if closure.digest is None else [*fields, closure.digest]
+
+
+def _decode_closed_key(*fields: Any) -> records.Closure:
+    closure = records.Closure(*fields[:_CLOSURE_FIELDS])
+    for details in fields[_CLOSURE_FIELDS:]:
+        closure.details = records.DoubtDetails(*details)
+    return closure
+
+
+def _encode_nondefault_lock_options(terms: Terms) -> list[Any] | None:
+    return None if terms == DEFAULT_TERMS else encode_lock_options(terms)
+
+
+def _encode_waiter(waiter: records.Waiter) -> list[Any]:
+    return [
+        waiter.number,
+        waiter.session,
+        waiter.keys,
+        waiter.owner,
+        _encode_nondefault_lock_options(waiter.terms),
+        waiter.context,
+        waiter.request_id,
+        waiter.attachment,
+        waiter.since_ms,
+        waiter.deadline_ms,
+    ]
+
+
+def _encode_last_hold_record(previous: outcomes.Previous) -> list[Any]:
+    fields = [previous.token, previous.ended, previous.floor, previous.resolved]
+    if previous.failed or previous.unclean is not None:
+        fields += (previous.failed, previous.unclean)
+    return fields
+
+
+def _encode_keyed_checkpoint(state: State, key: str) -> list[Any]:
+    fields = [key, *_encode_checkpoint_fields(state.checkpoints[key])]
+    return [*fields, True] if key in state.evictable else fields
+
+
+def _encode_request_cache(session: records.Session) -> list[Any]:
+    cache = session.requests or records.AcquireOutcomeCache()
+    return [
+        session.id,
+        cache.settled,
+        [
+            [request_id, *_encode_stored_outcome(request)]
+            for request_id, request in cache.by_id.items()
+        ],
+    ]
+
+
+def _encode_stored_outcome(request: records.StoredAcquireOutcome) -> list[Any]:
+    """Encode a stored request for a snapshot, including its hold, which exists nowhere else once it has ended."""
+    hold, refused = request.hold, request.refused
+    return [
+        None if request.fingerprint is None else _encode_fingerprint(request.fingerprint),
+        None if request.waiter is None else request.waiter.number,
+        None if hold is None else [*_encode_hold(hold), hold.ended],
+        None if refused is None else _encode_refused(refused),
+        [
+            None if before is None else _encode_last_hold_record(before)
+            for before in request.previous
+        ],
+        request.previous_horizon,
+        [None if note is None else _encode_checkpoint_fields(note) for note in request.checkpoints],
+    ]
+
+
+def _encode_checkpoint_fields(note: outcomes.StoredCheckpoint) -> list[Any]:
+    return [note.token, note.value, note.number]
+
+
+def _encode_fingerprint(fingerprint: records.Fingerprint) -> list[Any]:
+    keys, ttl_ms, owner, context, terms = fingerprint
+    return [keys, ttl_ms, owner, context, _encode_nondefault_lock_options(terms)]
+
+
+def _encode_refused(refused: outcomes.Refused) -> list[Any]:
+    holders = [astuple(holder) for holder in refused.holders]
+    return [
+        str(refused.code),
+        refused.detail,
+        refused.field,
+        refused.limit,
+        refused.ended,
+        holders,
+        refused.queue_length,
+        None if refused.closed is None else astuple(refused.closed)[:_REFUSAL_VIEW_FIELDS],
+        [astuple(step) for step in refused.cycle],
+        *((refused.more_holders,) if refused.more_holders else ()),
+    ]
+
+
+def _decode_request_cache(
+    state: State, settled: int, by_id: list[Any]
+) -> records.AcquireOutcomeCache:
+    cache = records.AcquireOutcomeCache(settled=settled)
+    for request_id, fingerprint, number, hold, refused, previous, horizon, notes in by_id:
+        request = records.StoredAcquireOutcome(None, previous_horizon=horizon)
+        if fingerprint is not None:
+            keys, ttl_ms, owner, context, terms = fingerprint
+            request.fingerprint = (tuple(keys), ttl_ms, owner, context, decode_lock_options(terms))
+        if number is not None:
+            request.waiter = state.waiters[number]
+        if hold is not None:
+            *fields, ended = hold
+            request.hold = state.holds[fields[0]] if ended is None else _decode_hold(*fields)
+            request.hold.ended = ended
+        if refused is not None:
+            code, detail, field, limit, ended, holders, queue_length, closed, cycle, *more = refused
+            request.refused = outcomes.Refused(
+                code,
+                detail,
+                field,
+                limit,
+                ended,
+                tuple(outcomes.Holder(*holder) for holder in holders),
+                queue_length,
+                None if closed is None else outcomes.ClosedView(*closed),
+                tuple(outcomes.DeadlockEdge(*step) for step in cycle),
+                *more,
+            )
+        request.previous = tuple(
+            None if before is None else outcomes.Previous(*before) for before in previous
+        )
+        request.checkpoints = tuple(
+            None if note is None else outcomes.StoredCheckpoint(*note) for note in notes
+        )
+        cache.by_id[request_id] = request
+    cache.integer_ids = sorted(name for name in cache.by_id if isinstance(name, int))
+    return cache

@@ -1,0 +1,263 @@
+"""The done records and unclean ends of the lock table, from format level 7 on: a `RecordStore` plus the changes since.
+
+Without a store, as in `memory://`, the changes are all the records.
+
+Invariant: no answer depends on which changes the store already includes. Replicas replace their stores at different times.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from heapq import heapify, heappop, heappush, merge
+from typing import Final, NoReturn
+
+from holdfast.table.containers.swept_heap import STALE_ITEMS_SLACK
+from holdfast.table.formats import record_store
+from holdfast.table.formats.record_store import DONE, UNCLEAN_END, RecordStore, RecordSummary
+from holdfast.table.outcomes import Previous
+from holdfast.table.records import Closure
+
+READ_AHEAD_RECORDS: Final = 256
+"""The number of index entries or records that are read from the store at once."""
+
+ABSENT_KEYS_MAX: Final = 4_096
+"""The number of keys remembered as absent from the store, so that one lock cycle asks it once."""
+
+CHANGE_OVERHEAD_BYTES: Final = 350
+"""The memory of a change besides its key and its record."""
+
+
+class StoreNotAttached(RuntimeError):
+    """The lock table was loaded from a snapshot whose records are in a store, and that store is not attached."""
+
+
+class _UnattachedStore:
+    """The placeholder for a snapshot's store, which fails every read."""
+
+    def __init__(self, writes: int) -> None:
+        self.writes = writes
+
+    def _fail(self, *_arguments: object, **_options: object) -> NoReturn:
+        raise StoreNotAttached("the snapshot's done records are in a store that was not opened")
+
+    get = scan = scan_index = _fail
+
+
+class _DropOrder:
+    """The records of one kind in the order in which they are dropped. Both sources may hold outdated items."""
+
+    __slots__ = ("changed", "dropped_until", "read_from", "stored")
+
+    def __init__(self) -> None:
+        self.changed: list[tuple[int, str, int]] = []  # a heap of position, key and write number
+        self.stored: deque[RecordSummary] = deque()
+        self.dropped_until = (0, "")
+        self.read_from: tuple[int, str] | None = None  # None: the store has no more
+
+
+class StoredRecords:
+    """The done records and unclean ends, by key.
+
+    Attributes:
+        is_enabled: Whether the table has reached the format level that keeps its records here.
+        expects_store: Whether a store may be attached later, so that deletions must be remembered.
+        counts: The number of records of each kind.
+        result_bytes: The total size of the results.
+        checksum: The sum of the records' checksums, with which replicas are compared without reading their stores.
+        writes: The number of changes since the cluster was created.
+        change_bytes: An upper estimate of the memory that the changes since the store occupy.
+    """
+
+    def __init__(self) -> None:
+        self.is_enabled = False
+        self.expects_store = False
+        self.counts = [0, 0]
+        self.result_bytes = 0
+        self.checksum = 0
+        self.writes = 0
+        self.change_bytes = 0
+        self.store: RecordStore | None = None
+        self._changes: dict[str, tuple[int, bytes | None]] = {}
+        self._orders = (_DropOrder(), _DropOrder())
+        self._absent: set[str] = set()
+
+    # --- by key -------------------------------------------------------------------------------------------------------
+
+    def find_done(self, key: str) -> Closure | None:
+        """Return the done record of a key, even if it is past its deadline, or None."""
+        data = self._read(key) if self.counts[DONE] else None
+        record = None if data is None else record_store.decode_record(key, data)
+        return record if type(record) is Closure else None
+
+    def find_unclean_end(self, key: str) -> Previous | None:
+        """Return the unclean end of a key, or None."""
+        data = self._read(key) if self.counts[UNCLEAN_END] else None
+        record = None if data is None else record_store.decode_record(key, data)
+        return record if type(record) is Previous else None
+
+    def put_done(self, closure: Closure) -> None:
+        """Store a done record, replacing any record of its key."""
+        data = record_store.encode_done_record(closure)
+        self._put(DONE, record_store.summarize_done_record(closure, data), data)
+
+    def put_unclean_end(self, key: str, end: Previous) -> None:
+        """Store an unclean end, replacing any record of its key."""
+        data = record_store.encode_unclean_end(end, self.writes + 1)
+        self._put(UNCLEAN_END, record_store.summarize_record(key, data), data)
+
+    def delete(self, key: str) -> None:
+        """Delete the record of a key, if it has one."""
+        if (data := self._read(key)) is not None:
+            self._remove(
+                record_store.read_record_kind(data), record_store.summarize_record(key, data)
+            )
+
+    def _read(self, key: str) -> bytes | None:
+        if (change := self._changes.get(key)) is not None:
+            return change[1]
+        if self.store is None or key in self._absent:
+            return None
+        data = self.store.get(key)
+        if data is None:
+            if len(self._absent) >= ABSENT_KEYS_MAX:
+                self._absent.clear()
+            self._absent.add(key)
+        return data
+
+    def _put(self, kind: int, summary: RecordSummary, data: bytes) -> None:
+        key = summary.key
+        self.delete(key)
+        self.writes += 1
+        self._count(kind, summary, 1)
+        self._changes[key] = (self.writes, data)
+        self.change_bytes += CHANGE_OVERHEAD_BYTES + len(key) + len(data)
+        order = self._orders[kind]
+        heappush(order.changed, (summary.position, key, self.writes))
+        if len(order.changed) > 2 * len(self._changes) + STALE_ITEMS_SLACK:
+            self._discard_outdated_items(order)
+
+    def _remove(self, kind: int, summary: RecordSummary) -> None:
+        self.writes += 1
+        self._count(kind, summary, -1)
+        if self.expects_store:
+            self._changes[summary.key] = (self.writes, None)
+            self.change_bytes += CHANGE_OVERHEAD_BYTES + len(summary.key)
+        else:
+            del self._changes[summary.key]
+
+    def _count(self, kind: int, summary: RecordSummary, by: int) -> None:
+        self.counts[kind] += by
+        self.result_bytes += by * summary.result_bytes
+        self.checksum += by * summary.checksum
+
+    # --- in the order of dropping -------------------------------------------------------------------------------------
+
+    def first_position(self, kind: int) -> int | None:
+        """Return the lowest position among the records of one kind, or None if there are none."""
+        first = self._find_first(kind) if self.counts[kind] else None
+        return None if first is None else first[0]
+
+    def drop_first(self, kind: int) -> RecordSummary:
+        """Delete and return the record of one kind with the lowest position. There must be one."""
+        first = self._find_first(kind)
+        assert first is not None
+        if isinstance(first, RecordSummary):
+            summary = first
+        else:
+            summary = record_store.summarize_record(first[1], self._changes[first[1]][1] or b"")
+        self._orders[kind].dropped_until = (summary.position, summary.key)
+        self._remove(kind, summary)
+        return summary
+
+    def _find_first(self, kind: int) -> RecordSummary | tuple[int, str, int] | None:
+        order, changes = self._orders[kind], self._changes
+        changed, stored = order.changed, order.stored
+        while changed and not self._is_current(changed[0]):
+            heappop(changed)
+        while stored or self._read_ahead(kind):
+            if stored[0].key not in changes:
+                return changed[0] if changed and changed[0][:2] < stored[0][:2] else stored[0]
+            stored.popleft()
+        return changed[0] if changed else None
+
+    def _read_ahead(self, kind: int) -> bool:
+        order = self._orders[kind]
+        if self.store is None or order.read_from is None:
+            return False
+        found = self.store.scan_index(kind, order.read_from, READ_AHEAD_RECORDS)
+        order.stored.extend(found)
+        order.read_from = (found[-1].position, found[-1].key + "\0") if found else None
+        return bool(found)
+
+    def _is_current(self, item: tuple[int, str, int]) -> bool:
+        change = self._changes.get(item[1])
+        return change is not None and change[0] == item[2] and change[1] is not None
+
+    def _discard_outdated_items(self, order: _DropOrder) -> None:
+        order.changed = list(filter(self._is_current, order.changed))
+        heapify(order.changed)
+
+    # --- as a whole ---------------------------------------------------------------------------------------------------
+
+    @property
+    def change_count(self) -> int:
+        """The number of keys whose change is only in memory."""
+        return len(self._changes)
+
+    def changed_keys(self) -> list[str]:
+        """Return the keys whose change is only in memory, in no defined order."""
+        return list(self._changes)
+
+    def sorted_changes(self) -> list[tuple[str, bytes | None]]:
+        """Return the changes that the store lacks, sorted by key. None stands for a deletion."""
+        changes = self._changes
+        return [(key, changes[key][1]) for key in sorted(changes)]
+
+    def __iter__(self) -> Iterator[tuple[str, bytes]]:
+        """Iterate over all encoded records, sorted by key. This reads the whole store."""
+        changed = [(key, data) for key, data in self.sorted_changes() if data is not None]
+        return iter(merge(changed, self._iterate_unchanged()))
+
+    def _iterate_unchanged(self) -> Iterator[tuple[str, bytes]]:
+        start = ""
+        while self.store is not None and (found := self.store.scan(start, READ_AHEAD_RECORDS)):
+            yield from (each for each in found if each[0] not in self._changes)
+            start = found[-1][0] + "\0"
+
+    def attach_store(self, store: RecordStore) -> None:
+        """Read from a store from now on, and free the changes that it includes.
+
+        Raises:
+            ValueError: The store is older than the previous one, or ahead of this table.
+        """
+        lowest = 0 if self.store is None else self.store.writes
+        if not lowest <= store.writes <= self.writes:
+            raise ValueError(
+                f"the store includes {store.writes} changes, but the lock table needs {lowest} to {self.writes}"
+            )
+        self.store, self.expects_store = store, True
+        included = store.writes
+        self._changes = {key: each for key, each in self._changes.items() if each[0] > included}
+        self.change_bytes = sum(
+            CHANGE_OVERHEAD_BYTES + len(key) + len(data or b"")
+            for key, (_, data) in self._changes.items()
+        )
+        self._absent.clear()
+        for order in self._orders:
+            order.changed = [item for item in order.changed if item[2] > included]
+            heapify(order.changed)
+            order.stored.clear()
+            order.read_from = order.dropped_until
+
+    def require_store(self, writes: int) -> None:
+        """Fail every read until a store with `writes` changes is attached, as when loading a snapshot."""
+        self.attach_store(_UnattachedStore(writes))
+
+    def restore_change(self, key: str, data: bytes | None) -> None:
+        """Reinsert a change from a snapshot, which restores the totals separately."""
+        self._changes[key] = (self.writes, data)
+        self.change_bytes += CHANGE_OVERHEAD_BYTES + len(key) + len(data or b"")
+        if data is not None:
+            item = (record_store.summarize_record(key, data).position, key, self.writes)
+            heappush(self._orders[record_store.read_record_kind(data)].changed, item)

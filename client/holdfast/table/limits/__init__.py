@@ -1,0 +1,1 @@
+"""The capacity limits and tenant quotas of the lock table: their definitions, accounting and changes."""

@@ -1,0 +1,130 @@
+"""Admission rules for attempts, the holds behind `once`.
+
+Invariant: from its grant on, an attempt occupies one of the `done_max` records, until it is completed, resolved or reported to
+have had no effect. While held, it also reserves the bytes of the largest result. So its `complete` never hits a limit.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from holdfast import wire
+from holdfast.table.once.closed_views import build_doubt_view, build_refusal_view
+from holdfast.table.once.doubts import claims_digest, measure_first_age, read_attempt_digest
+from holdfast.table.once.generations import find_generation
+from holdfast.table.once.moment import Moment
+from holdfast.table.operations import Attempt, Terms
+from holdfast.table.outcomes import Granted, Refused
+from holdfast.table.records import Closure, Hold
+from holdfast.table.rules.refusals import closed_key_refusal, limit_reached, payload_mismatch
+from holdfast.table.state import State
+
+KEPT_BYTES_PER_KEY: Final = 256
+KEPT_BYTES_MIN: Final = 1 << 20
+"""Kept arguments are in memory. Together they may take this much for each key of `in_doubt_max`, and at least the minimum."""
+
+
+def may_take_over_in_doubt_key(closure: Closure, terms: Terms) -> bool:
+    """Return whether a request may take over the key that an earlier attempt left in doubt, or may reopen a done key.
+
+    Only a payment takes a key with a recorded outcome. Another attempt would finish the key, and the outcome would never be booked.
+    """
+    attempt = terms.attempt
+    if attempt is None or closure.key != attempt.key or not attempt.matches(closure.digest):
+        return False
+    if closure.by == "done":
+        return attempt.reopen
+    return (
+        attempt.recover
+        and closure.by == "in_doubt"
+        and closure.digest is not None
+        and (attempt.payment or (not closure.note and (attempt.lookup or not closure.is_pending)))
+    )
+
+
+def check_closed_key_refusal(state: Moment, closure: Closure, terms: Terms) -> Refused | None:
+    """Return the refusal of a request for a closed key, or None if the request may wait for the key."""
+    if closure.by == "delay" or may_take_over_in_doubt_key(closure, terms):
+        return None
+    attempt = terms.attempt
+    if attempt and attempt.key == closure.key and not attempt.matches(closure.digest):
+        return payload_mismatch()
+    return closed_key_refusal(build_refusal_view(state, closure))
+
+
+def check_holder_digest_matches(state: State, attempt: Attempt) -> Refused | None:
+    """Refuse an attempt whose key is held by an attempt with a different digest."""
+    hold = state.occupants.get(attempt.key)
+    if type(hold) is not Hold or hold.keys[0] != attempt.key:
+        return None
+    if not claims_digest(hold) or attempt.matches(read_attempt_digest(hold)):
+        return None
+    return payload_mismatch()
+
+
+def find_closure_to_take(state: State, attempt: Attempt) -> Closure | None:
+    """Return the doubt or the done record that a grantable attempt takes over, or None if its key is free."""
+    return state.find_closure(attempt.key) if attempt.reopen else state.closures.get(attempt.key)
+
+
+def check_room_for_attempt_result(state: State, attempt: Attempt) -> Refused | None:
+    """Refuse a grantable attempt whose arguments, note or result might not fit. A closed key already has its record."""
+    closure = find_closure_to_take(state, attempt)
+    result = None if closure is None else closure.result
+    is_new_doubt = closure is None or result is not None
+    is_keeping = is_new_doubt and (attempt.arguments is not None or attempt.payment)
+    refusal = check_room_for_kept_arguments(state) if is_keeping else None
+    size = wire.RESULT_BYTES_MAX - len((result or "").encode())
+    return refusal or check_result_capacity(state, int(closure is None), size)
+
+
+def check_room_for_kept_arguments(state: State) -> Refused | None:
+    """Refuse to keep further arguments once their limit is reached."""
+    bytes_max = max(KEPT_BYTES_MIN, KEPT_BYTES_PER_KEY * state.limits.in_doubt_max)
+    if state.tally.kept_bytes >= bytes_max:
+        return limit_reached("in_doubt_max", bytes_max, "bytes of kept arguments")
+    return None
+
+
+def add_attempt_fields(state: State, hold: Hold, granted: Granted) -> Granted:
+    """Add to the grant of an attempt the generation of its key and the doubt that it has inherited."""
+    return describe_inheritance(state, hold, find_generation(state, hold.keys[0]), granted)
+
+
+def describe_inheritance(
+    state: Moment, hold: Hold, generation: int | None, granted: Granted
+) -> Granted:
+    """Add to the grant of an attempt its doubt or its verification period, and a generation, where there are any."""
+    if (doubt := hold.doubt) is None:
+        if generation is None and hold.verification is None:
+            return granted
+        return replace(granted, generation=generation, verification=hold.verification)
+    granted = replace(granted, recovering=doubt.token, generation=generation)
+    if doubt.details is None:
+        return granted
+    if hold.terms.attempt is not None and hold.terms.attempt.payment:
+        granted = replace(
+            granted,
+            verification=hold.verification,
+            doubt_first_age_ms=measure_first_age(state, doubt.details),
+            doubt_note=doubt.details.note,
+        )
+    view = build_doubt_view(state, doubt.key, doubt.details)
+    return replace(
+        granted,
+        doubt_age_ms=view.age_ms,
+        doubt_later_attempts=view.later_attempts,
+        doubt_check_after_ms=view.check_after_ms,
+    )
+
+
+def check_result_capacity(state: State, records: int, size: int) -> Refused | None:
+    """Refuse to add `records` done records and `size` bytes of results beyond the limits."""
+    limits = state.limits
+    if records and state.done_records_in_use + records > limits.done_max:
+        return limit_reached("done_max", limits.done_max, "keys remembered as done")
+    if size > 0 and state.done_bytes_in_use + size > limits.done_bytes_max:
+        return limit_reached("done_bytes_max", limits.done_bytes_max, "bytes of remembered results")
+    return None

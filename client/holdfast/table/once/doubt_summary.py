@@ -1,0 +1,70 @@
+"""The number of keys in doubt and of pending keys, and the age of the oldest doubt, for monitoring.
+
+The scan works on the records that existed when it began. They are replaced and never changed, so the summary describes that moment
+however many entries are applied between its steps. As in a listing, the references are copied at once: 20 ms for a million.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from holdfast.table.containers.values import ImmutableRecord
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.state import State
+
+KEYS_PER_STEP: Final = 5_000
+"""Closed keys examined per step, which takes about a millisecond."""
+
+
+class DoubtSummary(ImmutableRecord, frozen=True):
+    """The keys that wait for an outcome, counted as a listing classifies them. Responses contain it as it is.
+
+    Attributes:
+        in_doubt: The keys in doubt, including overdue ones and those that an attempt is recovering.
+        overdue: The pending keys whose lookup is due.
+        pending: The pending keys that are not yet due.
+        oldest_age_ms: The age of the oldest doubt since its first attempt ended, or since it was due. 0 without a doubt, and None
+            below format level 8.
+    """
+
+    in_doubt: int
+    overdue: int
+    pending: int
+    oldest_age_ms: int | None
+
+
+class DoubtScan:
+    """An incremental count of the doubts of a lock table. Call `step` until it returns the summary."""
+
+    def __init__(self, state: State) -> None:
+        self._rest = [*state.closures.values(), *state.recoveries.values()]
+        self._now_ms, self._wall_ms = state.cluster_time_ms, state.wall_ms
+        self._summary = DoubtSummary(0, 0, 0, 0 if state.level >= DOUBT_DETAILS_LEVEL else None)
+
+    def step(self) -> DoubtSummary | None:
+        """Examine the next keys, and return the summary if they were the last."""
+        before, now_ms, wall_ms = self._summary, self._now_ms, self._wall_ms
+        in_doubt, overdue, pending = before.in_doubt, before.overdue, before.pending
+        ages_ms = [before.oldest_age_ms or 0]
+        for closure in self._rest[-KEYS_PER_STEP:]:
+            if closure.by != "in_doubt":
+                continue
+            details = closure.details
+            if details is None:
+                in_doubt += 1
+            elif details.check_at_ms is None:
+                in_doubt += 1
+                ages_ms.append(now_ms - details.body_ended_ms)
+                # A repeated body restarts the age in cluster time. Only the wall time is that of the first attempt.
+                if details.later_attempts and details.ended_wall_ms:
+                    ages_ms.append(wall_ms - details.ended_wall_ms)
+            elif details.check_at_ms > now_ms:
+                pending += 1
+            else:
+                in_doubt += 1
+                overdue += 1
+                ages_ms.append(now_ms - details.check_at_ms)
+        del self._rest[-KEYS_PER_STEP:]
+        oldest_ms = None if before.oldest_age_ms is None else max(ages_ms)
+        self._summary = DoubtSummary(in_doubt, overdue, pending, oldest_ms)
+        return None if self._rest else self._summary

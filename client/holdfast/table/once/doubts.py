@@ -1,0 +1,249 @@
+"""What the end of a hold leaves in doubt, and the details that format level 8 keeps of it.
+
+Invariants from that level on:
+* Only a result, an operator or a `not_done` mark ends a doubt. `no_effect` speaks for its own attempt alone:
+
+      time 0   the first request times out, and waits in the provider's queue
+      time 1   the second attempt is refused by the provider's rate limit
+      time 2   the provider executes the first request
+
+* A doubt keeps the owner, time and error of the attempt that began it. Its token changes only if the body may have run again.
+* Kept arguments and notes exist only in a waiter, a running hold or a doubt.
+* From format level 9 on, a doubt that a payment has begun has a note, which is empty until a mark replaces it. Any other attempt
+  removes an empty note, because it may have booked without a record. A key with a note that is not empty is pending.
+* A reopened key is done again, as it was, if its attempt reports no effect and has left no mark.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from holdfast import wire
+from holdfast.table.containers.steps import Steps
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.once.moment import Moment
+from holdfast.table.operations import Attempt, MarkAttempt, MarkWithNote, ReleaseOutcome, Terms
+from holdfast.table.outcomes import Ended
+from holdfast.table.records import Closure, DoubtDetails, Hold
+from holdfast.table.state import State
+
+REOPENED_CHECK_AFTER_MS: Final = 60_000
+"""A reopened key is pending for this long, so that it counts as in doubt only if its lookup never ends."""
+
+EMPTY_RESULT_NOTE: Final = "null"
+"""The note of a reopened key whose result is empty. An empty note would say that the key has no outcome."""
+
+_HARMLESS_OUTCOMES: Final = ("no_effect", "unused")
+
+
+def read_attempt_digest(hold: Hold) -> str | None:
+    """Return the digest under which an attempt closes its key, which is that of an inherited doubt. None for other holds."""
+    if hold.doubt is not None:
+        return hold.doubt.digest
+    return None if hold.terms.attempt is None else hold.terms.attempt.digest
+
+
+def claims_digest(hold: Hold) -> bool:
+    """Return whether a running attempt refuses requests with other digests. A lookup of an unused key does not."""
+    return hold.stage != "lookup" or hold.doubt is not None
+
+
+def apply_mark(state: Moment, hold: Hold, operation: MarkAttempt) -> Closure | None:
+    """Note a mark that fits the hold, and return the doubt that it ends, if any. A `lookup` after the `body` changes nothing."""
+    if operation.mark == "not_done":
+        doubt, hold.doubt = hold.doubt, None
+        return doubt
+    if operation.mark == "pending":
+        hold.check_at_ms = state.cluster_time_ms + operation.check_after_ms
+        if type(operation) is MarkWithNote:
+            hold.note = operation.note
+    elif hold.stage != "body":
+        hold.stage = operation.mark
+    return None
+
+
+def inherit_closed_key(
+    state: Moment, hold: Hold, attempt: Attempt, closure: Closure | None
+) -> None:
+    """Give a newly granted attempt the doubt of its key. A done key becomes a pending one, so the body never runs again."""
+    if attempt.payment:
+        hold.granted_wall_ms = state.wall_ms
+    if closure is None or closure.by != "done":
+        hold.doubt = closure
+        return
+    hold.reopened = closure
+    doubt = hold.doubt = Closure(closure.key, "in_doubt", closure.token, "released", None)
+    doubt.digest = closure.digest or attempt.digest
+    now_ms, note = state.cluster_time_ms, closure.result or EMPTY_RESULT_NOTE
+    head = (now_ms, hold.owner, hold.context, state.wall_ms, None, attempt.arguments)
+    doubt.details = DoubtDetails(*head, now_ms + REOPENED_CHECK_AFTER_MS, note=note)
+
+
+def record_operator_result(
+    state: Moment, closure: Closure | None, result: str, token: int
+) -> Closure | None:
+    """Return the doubt that keeps an operator's result until it is booked, or None if the key is simply done.
+
+    Only a payment without a recorded outcome stays open. So an operator can always close one, at the latest with its new token.
+    """
+    note = wire.build_resolved_note(result)
+    if closure is None or closure.details is None or closure.note != "":
+        return None
+    if len(note.encode()) > wire.NOTE_BYTES_MAX:
+        return None
+    due_ms = state.cluster_time_ms
+    details = replace(closure.details, check_at_ms=due_ms, is_imported=False, note=note)
+    return replace(closure, token=token, details=details)
+
+
+def repeats_operator_result(closure: Closure, result: str, token: int) -> bool:
+    """Return whether an operator has already resolved the hold `token` with `result`."""
+    if closure.result is not None:
+        return closure.result == result and closure.token >= token
+    return closure.token > token and closure.note == wire.build_resolved_note(result)
+
+
+def measure_first_age(state: Moment, details: DoubtDetails) -> int | None:
+    """Return the time since the first attempt of a doubt, or None if the doubt is from before format level 8.
+
+    Cluster time stands still during an outage and goes back with a restore, so the wall time counts where it says more.
+    """
+    if details.ended_wall_ms is None:
+        return None
+    wall_age_ms = (state.wall_ms or 0) - details.ended_wall_ms + details.held_ms
+    return max(0, state.cluster_time_ms - read_first_time(details), wall_age_ms)
+
+
+def read_first_time(details: DoubtDetails) -> int:
+    """Return the earliest cluster time at which the body of a doubt is known to have run."""
+    return details.body_ended_ms if details.began_ms is None else details.began_ms
+
+
+def begins_doubt(hold: Hold, outcome: ReleaseOutcome | None) -> bool:
+    """Return whether an attempt that ends without a result leaves its key in doubt under its own token."""
+    if hold.doubt is None and hold.check_at_ms is not None:
+        return True
+    return hold.stage != "lookup" and outcome not in _HARMLESS_OUTCOMES
+
+
+def leaves_key_as_found(state: Moment, hold: Hold, outcome: ReleaseOutcome | None) -> bool:
+    """Return whether an attempt without a result keeps the last hold and the checkpoint of its key."""
+    has_looked_up = hold.stage == "lookup" or hold.doubt is not None
+    return has_looked_up and state.level >= DOUBT_DETAILS_LEVEL and not begins_doubt(hold, outcome)
+
+
+def find_doubt_after_attempt(
+    state: Moment, hold: Hold, ended: Ended, outcome: ReleaseOutcome | None
+) -> Closure | None:
+    """Return the doubt or restored done record that an attempt without a result leaves, or None if the key is free."""
+    if (done := hold.reopened) and hold.check_at_ms is None and outcome in _HARMLESS_OUTCOMES:
+        return done if (done.deadline_ms or 0) > state.cluster_time_ms else None
+    inherited, is_new = hold.doubt, begins_doubt(hold, outcome)
+    if is_new:
+        doubt = Closure(hold.keys[0], "in_doubt", hold.token, ended, None)
+        doubt.digest = read_attempt_digest(hold)
+    elif inherited is None or (outcome == "no_effect" and state.level < DOUBT_DETAILS_LEVEL):
+        return None
+    elif outcome == "unused" and hold.check_at_ms is None:
+        # A copy, because the ended hold keeps the original, and a snapshot does not preserve sharing.
+        return replace(inherited)
+    else:
+        doubt = replace(inherited)
+    if inherited is None or inherited.details is None:
+        doubt.details = describe_hold_end(state, hold)
+    else:
+        doubt.details = _add_later_attempt(state, hold, ended, inherited.details, is_new=is_new)
+    return doubt
+
+
+def describe_hold_end(state: Moment, hold: Hold) -> DoubtDetails | None:
+    """Return the details of a key that `hold` is closing now, or None below format level 8."""
+    if state.level < DOUBT_DETAILS_LEVEL:
+        return None
+    attempt = hold.terms.attempt
+    details = DoubtDetails(
+        state.cluster_time_ms,
+        hold.owner,
+        hold.context,
+        state.wall_ms,
+        hold.error,
+        None if attempt is None else attempt.arguments,
+        hold.check_at_ms,
+    )
+    if attempt is None or not attempt.payment:
+        return details
+    # Cluster time stands still during an outage, and an attempt that is running then ends only afterwards.
+    wall_held_ms = (state.wall_ms or 0) - (hold.granted_wall_ms or 0)
+    held_ms = max(state.cluster_time_ms - hold.granted_ms, wall_held_ms)
+    began_ms = state.cluster_time_ms - held_ms
+    return replace(details, began_ms=began_ms, note=hold.note or "", held_ms=held_ms)
+
+
+def _add_later_attempt(
+    state: Moment, hold: Hold, ended: Ended, details: DoubtDetails, *, is_new: bool
+) -> DoubtDetails:
+    attempt, now_ms = hold.terms.attempt, state.cluster_time_ms
+    offered = None if attempt is None or attempt.any_digest else attempt.arguments
+    if not is_new:  # a webhook may know less than the call that ran the body
+        offered = None if details.arguments else offered
+    is_payment = attempt is not None and attempt.payment
+    return replace(
+        details,
+        body_ended_ms=now_ms if is_new else details.body_ended_ms,
+        arguments=offered or details.arguments,
+        check_at_ms=details.check_at_ms if hold.check_at_ms is None else hold.check_at_ms,
+        later_attempts=details.later_attempts + 1,
+        later_ms=now_ms,
+        later_wall_ms=state.wall_ms,
+        later_error=hold.error if ended == "released" else ended,
+        is_imported=details.is_imported and not is_new and hold.note is None,
+        note=hold.note or details.note or (details.note if is_payment else None),
+    )
+
+
+def restart_age(details: DoubtDetails, since_ms: int) -> DoubtDetails:
+    """Return the details of a doubt whose body may have run until `since_ms` without a record of that."""
+    later_ms = None if details.later_ms is None else max(details.later_ms, since_ms)
+    return replace(details, body_ended_ms=since_ms, later_ms=later_ms)
+
+
+def describe_attempt_end(hold: Hold, outcome: ReleaseOutcome | None, *, failed: bool) -> str | None:
+    """Return the `reason` of the event that records the end of an attempt, from format level 8 on."""
+    if hold.ended == "completed":
+        return hold.error and f"{wire.REASON_DECLINED}: {hold.error}"
+    if hold.check_at_ms is not None:
+        return wire.REASON_PENDING
+    if failed:
+        return wire.REASON_FAILED
+    if hold.stage == "lookup":
+        return wire.REASON_LOOKUP
+    if outcome != "no_effect":
+        return None
+    return wire.REASON_NO_EFFECT if hold.error is None else f"{wire.REASON_NO_EFFECT}: {hold.error}"
+
+
+def without_kept_arguments(terms: Terms) -> Terms:
+    """Return the terms of a request without the arguments that its attempt keeps."""
+    attempt = terms.attempt
+    if attempt is None or attempt.arguments is None:
+        return terms
+    return replace(terms, attempt=replace(attempt, arguments=None))
+
+
+def erase_kept_arguments(state: State, hold: Hold) -> None:
+    """Erase the arguments and the note from an ended attempt, which its session stores until the request is acknowledged."""
+    if state.level >= DOUBT_DETAILS_LEVEL:
+        hold.terms = without_kept_arguments(hold.terms)
+        hold.doubt = hold.note = hold.reopened = None
+
+
+def add_details_to_closed_keys(state: State) -> Steps:
+    """Give the delayed and in-doubt keys their details when a cluster reaches format level 8. Their age counts from now."""
+    details = DoubtDetails(state.cluster_time_ms)
+    for closure in list(state.closures.values()):
+        closure.details = details
+        yield
+    for doubt in state.recoveries.values():
+        doubt.details = details

@@ -1,0 +1,94 @@
+"""How a cluster learns that it has taken the place of another one, whose records it lacks.
+
+    time 0  a worker opens a session, and is told the cluster's id
+    time 1  all nodes lose their disks, and an empty cluster is founded at the same addresses
+    time 2  the worker opens a new session, and names the id that it knows
+    time 3  the new cluster starts a period with the cause `replaced`, in which it refuses the attempts of every client
+
+The period is in the lock table, so it outlasts the worker. An operator's command or an import ends it, or changes its cause.
+
+Invariants:
+* The session and the period begin in one operation, so the worker's first acquire already meets the period.
+* A client affects only keys that it may acquire, and could therefore block anyway, unless the periods exceed their limit.
+* Each predecessor counts once, so a late worker does not undo an operator's decision.
+* A restored cluster is there on purpose. It verifies, and refuses nothing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import TYPE_CHECKING, Final
+
+from holdfast import wire
+from holdfast.table.formats.levels import CLUSTER_ID_LEVEL
+from holdfast.table.limits.limits import INCARNATION_BITS
+from holdfast.table.once import verification
+from holdfast.table.operations import OpenSession, ReopenSession
+from holdfast.table.outcomes import Refused
+from holdfast.table.records import VerificationPeriod
+
+if TYPE_CHECKING:
+    from holdfast.table.state import State
+
+PREDECESSORS_MAX: Final = 1_024
+"""The remembered pairs of an earlier cluster and a key prefix. Clients name them, so the number needs a bound."""
+
+REFUSAL: Final = Refused(wire.Code.CLUSTER_REPLACED, wire.CLUSTER_REPLACED_DETAIL)
+
+
+def tell_cluster_id(state: State, session: str) -> str | None:
+    """Return the id that a client should remember. While the cluster refuses attempts, clients keep the one that they know.
+
+    The first session gives the cluster its id. Session ids are random, except those of heartbeats, so the time is added.
+    """
+    if state.cluster_id is None and state.level >= CLUSTER_ID_LEVEL:
+        seed = f"{state.wall_ms} {state.last_token} {session}".encode(errors="replace")
+        state.cluster_id = hashlib.blake2b(seed, digest_size=16).hexdigest()
+    return None if is_replacing_another(state) else state.cluster_id
+
+
+def is_replacing_another(state: State) -> bool:
+    """Return whether the cluster refuses attempts on some keys, because a client has reported another cluster."""
+    periods, now_ms = state.periods.values(), state.cluster_time_ms
+    return any(each.cause == "replaced" and each.deadline_ms > now_ms for each in periods)
+
+
+def compare_cluster_ids(state: State, operation: OpenSession) -> str | None:
+    """Start a period if the client of a new session knows another cluster, and return the id that it should remember."""
+    if isinstance(operation, ReopenSession):
+        if operation.cluster_id == state.cluster_id:
+            return state.cluster_id
+        known = tuple(prefix for name, prefix in state.predecessors if name == operation.cluster_id)
+        if prefixes := tuple(each for each in operation.prefixes if not each.startswith(known)):
+            _add_predecessor(state, operation.cluster_id, prefixes)
+            _start_period(state, prefixes)
+    return tell_cluster_id(state, operation.session)
+
+
+def retire_cluster_id(state: State) -> None:
+    """Make a restored table the successor of its source, so that the source is noticed if it ever serves again."""
+    if state.cluster_id is not None:
+        _add_predecessor(state, state.cluster_id, ("",))
+        state.cluster_id = None
+
+
+def is_refusing_attempts(state: State, key: str) -> bool:
+    """Return whether the record of a key may be in another cluster, and no operator has accepted that."""
+    period = verification.find_period(state.periods, key, state.cluster_time_ms)
+    return period is not None and period.cause == "replaced"
+
+
+def _add_predecessor(state: State, cluster_id: str, prefixes: tuple[str, ...]) -> None:
+    state.predecessors += [(cluster_id, prefix) for prefix in prefixes]
+    del state.predecessors[:-PREDECESSORS_MAX]
+
+
+def _start_period(state: State, prefixes: tuple[str, ...]) -> None:
+    was_restored = state.event_log.last_revision >> INCARNATION_BITS
+    cause: wire.VerificationCause = "restore" if was_restored else "replaced"
+    now_ms = state.cluster_time_ms
+    period = VerificationPeriod(state.last_token + 1, now_ms, now_ms + wire.RETAIN_MS_MAX, cause)
+    periods = verification.fill_gaps(state.periods, prefixes, period)
+    if verification.check_period_count(periods) is not None:
+        periods = verification.fill_gaps(state.periods, ("",), period)
+    state.periods = periods

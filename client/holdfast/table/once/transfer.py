@@ -1,0 +1,150 @@
+"""The rules by which the record of a key leaves one store and enters another. The SQL stores apply them too.
+
+Invariants:
+* A running attempt is exported as the doubt that it would leave.
+* An import never changes a result or a digest, and ends only a doubt that an earlier import has brought. The same holds for
+  replacing a recorded note. So it can be repeated, with the same export or a later one.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple, cast
+
+from msgspec.structs import replace
+
+from holdfast import wire
+from holdfast.portable import ImportOutcome, PortableDoubt, PortableRecord
+from holdfast.table.once import doubts
+from holdfast.table.once.closed_views import build_doubt_view
+from holdfast.table.once.moment import Moment
+from holdfast.table.records import Closure, DoubtDetails, Hold
+
+CHANGES: Final[frozenset[ImportOutcome]] = frozenset({"added", "updated"})
+"""The outcomes of an import that change more than the age of a doubt."""
+
+
+class ImportDecision(NamedTuple):
+    """What an import does with a key. The key gets `closure` unless that is None, and with one of `CHANGES` the generation."""
+
+    outcome: ImportOutcome
+    closure: Closure | None = None
+
+
+def export_record(
+    state: Moment, key: str, found: Closure | Hold | None, generation: int | None
+) -> PortableRecord | None:
+    """Return the record of a key that is closed, held by its own attempt or free, or None if there is nothing to move."""
+    if isinstance(found, Hold):
+        found = doubts.find_doubt_after_attempt(state, found, "expired", None)
+    if found is None or found.by == "delay":
+        return None if generation is None else PortableRecord(key, generation=generation)
+    if found.result is not None:
+        left_ms = (found.deadline_ms or 0) - state.cluster_time_ms
+        retain_ms = min(max(1, left_ms), wire.RETAIN_MS_MAX)  # a database's clock may step back
+        return PortableRecord(key, found.digest, found.result, retain_ms, None, generation)
+    details = found.details or DoubtDetails(state.cluster_time_ms)
+    view = build_doubt_view(state, key, details)
+    doubt = PortableDoubt(
+        "released" if found.ended == "completed" else found.ended,
+        max(0, view.age_ms),
+        details.owner,
+        details.context,
+        details.ended_wall_ms,
+        view.error,
+        view.arguments,
+        view.check_after_ms,
+        view.later_attempts,
+        view.later_age_ms and max(0, view.later_age_ms),
+        view.later_wall_ms,
+        view.later_error,
+        None if details.began_ms is None else max(0, state.cluster_time_ms - details.began_ms),
+        details.note,
+    )
+    return PortableRecord(key, found.digest, doubt=doubt, generation=generation)
+
+
+def decide_import(
+    record: PortableRecord, present: Closure | None, generation: int | None, token: int, now_ms: int
+) -> ImportDecision:
+    """Decide on a record for a key that is not in use, and has the closure `present`. A new closure gets `token`."""
+    if present is not None and record.digest and present.digest not in (None, record.digest):
+        return ImportDecision("other_arguments")
+    if present is not None and present.result is not None:
+        if record.result is None:
+            # The other store may have reopened the key, and recorded an outcome that this one would never book.
+            note = None if record.doubt is None else record.doubt.note
+            has_news = note and note != present.result
+            return ImportDecision("other_result" if has_news else "already_done")
+        return ImportDecision("unchanged" if record.result == present.result else "other_result")
+    if generation not in (None, record.generation):
+        return ImportDecision("other_idempotency_key")
+    is_new_generation = generation != record.generation
+    closure = _build_closure(record, token, now_ms)
+    if present is None:
+        return ImportDecision("added" if closure or is_new_generation else "unchanged", closure)
+    return _decide_on_doubt(present, closure, is_new_generation=is_new_generation)
+
+
+def _decide_on_doubt(
+    present: Closure, closure: Closure | None, *, is_new_generation: bool
+) -> ImportDecision:
+    details = cast("DoubtDetails", present.details)
+    is_settled = closure is not None and closure.result is not None
+    # No attempt takes over the doubt of a plain lock, because `recover` knows nothing of its work. A digest would allow that.
+    gains_digest = closure is not None and closure.digest is not None and present.digest is None
+    notes = {present.note, None if closure is None else closure.note} - {None, ""}
+    is_decisive = is_settled or is_new_generation or gains_digest or len(notes) > 1
+    if is_decisive and not details.is_imported:
+        return ImportDecision("other_attempt")
+    if closure is None:
+        return ImportDecision("updated" if is_new_generation else "unchanged")
+    digest = present.digest or closure.digest
+    if (offered := closure.details) is None:
+        return ImportDecision("updated", replace(closure, digest=digest))
+    merged = replace(
+        details,
+        arguments=details.arguments or offered.arguments or details.arguments,
+        check_at_ms=offered.check_at_ms if details.check_at_ms is None else details.check_at_ms,
+        note=offered.note or details.note or (offered.note if details.note == "" else None),
+    )
+    is_same = (merged, digest) == (details, present.digest) and not is_new_generation
+    # The body may have run again in the other store, so the age counts from the later end.
+    merged = doubts.restart_age(merged, max(details.body_ended_ms, offered.body_ended_ms))
+    if details.began_ms is not None or offered.began_ms is not None:
+        merged = replace(merged, began_ms=min(map(doubts.read_first_time, (details, offered))))
+    return ImportDecision(
+        "unchanged" if is_same else "updated", replace(present, digest=digest, details=merged)
+    )
+
+
+def _build_closure(record: PortableRecord, token: int, now_ms: int) -> Closure | None:
+    key, doubt = record.key, record.doubt
+    if record.result is not None:
+        deadline_ms = now_ms + (record.retain_ms or 0)
+        return Closure(key, "done", token, "completed", deadline_ms, record.result, record.digest)
+    if doubt is None:
+        return None
+    closure = Closure(key, "in_doubt", token, doubt.ended, None, None, record.digest)
+    details = DoubtDetails(
+        now_ms - doubt.age_ms,
+        doubt.owner,
+        doubt.context,
+        doubt.ended_wall_ms,
+        doubt.error,
+        doubt.arguments,
+        None if doubt.check_after_ms is None else now_ms + doubt.check_after_ms,
+        is_imported=True,
+        began_ms=None if doubt.first_age_ms is None else now_ms - doubt.first_age_ms,
+        note=doubt.note,
+    )
+    if doubt.later_attempts:
+        later_age_ms = doubt.age_ms if doubt.later_age_ms is None else doubt.later_age_ms
+        details = replace(
+            details,
+            later_attempts=doubt.later_attempts,
+            later_ms=now_ms - min(later_age_ms, doubt.age_ms),
+            later_wall_ms=doubt.later_wall_ms,
+            later_error=doubt.later_error,
+        )
+    closure.details = details
+    return closure

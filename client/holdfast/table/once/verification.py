@@ -1,0 +1,137 @@
+"""Verification periods: the time after a possible loss of records, in which a key without a record may still have been paid.
+
+A period applies to the keys below its prefix, and the longest matching prefix decides. So an ended period that lies within a
+running one exempts its keys. The functions take the periods as an argument, so that the SQL stores can apply the same rules.
+
+Invariant: starting a period shortens none, and ending one lengthens none. So both can be repeated.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from holdfast import wire
+from holdfast.table.operations import SetVerification
+from holdfast.table.outcomes import Refused
+from holdfast.table.records import Hold, VerificationPeriod
+from holdfast.table.rules.refusals import limit_reached
+
+Periods = Mapping[str, VerificationPeriod]
+"""Verification periods by prefix, in the order of the prefixes."""
+
+PERIODS_MAX: Final = 100
+
+
+def find_period(periods: Periods, key: str, now_ms: int) -> VerificationPeriod | None:
+    """Return the running period that applies to a key, or to a prefix as a whole."""
+    found = _find_enclosing(periods, key)
+    return found if found is not None and found.deadline_ms > now_ms else None
+
+
+def _find_enclosing(periods: Periods, key: str) -> VerificationPeriod | None:
+    found = None
+    for prefix, period in periods.items():
+        if key.startswith(prefix):
+            found = period
+    return found
+
+
+def set_first_stage(hold: Hold, periods: Periods, now_ms: int) -> None:
+    """Decide whether a newly granted attempt is a lookup.
+
+    It is if it asks to be one, if it verifies and its key's record may be missing, or if it is a payment's and has inherited
+    a doubt.
+    """
+    attempt = hold.terms.attempt
+    assert attempt is not None
+    is_told = hold.doubt is None or attempt.payment  # a restored doubt may lack a later booking
+    if periods and is_told and (period := find_period(periods, attempt.key, now_ms)):
+        hold.verification = period.number
+    is_lookup = (
+        attempt.lookup
+        or (attempt.verify and hold.verification is not None)
+        or (attempt.payment and hold.doubt is not None)
+    )
+    hold.stage = "lookup" if is_lookup else None
+
+
+def start_period(periods: Periods, prefix: str, period: VerificationPeriod) -> Periods:
+    """Return the periods after `period` has begun for all keys below a prefix."""
+    changed = {**periods, prefix: _find_enclosing(periods, prefix) or period}
+    for name, each in changed.items():
+        if name.startswith(prefix):
+            changed[name] = replace(period, deadline_ms=max(each.deadline_ms, period.deadline_ms))
+    return drop_needless_periods(changed, period.started_ms)
+
+
+def start_after_loss(
+    periods: Periods, number: int, now_ms: int, cause: wire.VerificationCause, reason: str | None
+) -> Periods:
+    """Return the periods after a store has found that it may have lost any record."""
+    period = VerificationPeriod(number, now_ms, now_ms + wire.RETAIN_MS_MAX, cause, reason)
+    return start_period(periods, "", period)
+
+
+def fill_gaps(periods: Periods, prefixes: tuple[str, ...], period: VerificationPeriod) -> Periods:
+    """Return the periods after `period` has begun for those keys below the prefixes that have none, or only the founder's."""
+    changed = dict(periods)
+    for name in (*periods, *prefixes):
+        running = find_period(periods, name, period.started_ms)
+        if name.startswith(prefixes) and (running is None or running.operator == wire.FOUNDER):
+            deadline_ms = max((running or period).deadline_ms, period.deadline_ms)
+            changed[name] = replace(period, deadline_ms=deadline_ms)
+    return drop_needless_periods(changed, period.started_ms)
+
+
+def end_period(periods: Periods, prefix: str, deadline_ms: int, now_ms: int) -> Periods:
+    """Return the periods after those of all keys below a prefix were made to end by `deadline_ms`."""
+    changed = dict(periods)
+    if (enclosing := _find_enclosing(periods, prefix)) is not None:
+        changed[prefix] = enclosing
+    for name, each in changed.items():
+        if name.startswith(prefix):
+            changed[name] = replace(each, deadline_ms=min(each.deadline_ms, deadline_ms))
+    return drop_needless_periods(changed, now_ms)
+
+
+def apply_operator_request(
+    periods: Periods, operation: SetVerification, number: int, now_ms: int
+) -> Periods:
+    """Return the periods after an operator has started the period `number`, or shortened others."""
+    deadline_ms = now_ms + operation.duration_ms
+    if operation.action == "end":
+        return end_period(periods, operation.prefix, deadline_ms, now_ms)
+    attribution = (operation.reason, operation.operator)
+    period = VerificationPeriod(number, now_ms, deadline_ms, "operator", *attribution)
+    return start_period(periods, operation.prefix, period)
+
+
+def start_for_import(
+    periods: Periods, prefix: str, operator: str, number: int, now_ms: int
+) -> Periods:
+    """Return the periods after one batch of an import. All batches share a period, which counts from the last."""
+    period = find_period(periods, prefix, now_ms)
+    if period is None or period.cause != "import":
+        period = VerificationPeriod(number, now_ms, now_ms, "import", None, operator)
+    period = replace(period, deadline_ms=now_ms + wire.RETAIN_MS_MAX)
+    return drop_needless_periods(start_period(periods, prefix, period), now_ms)
+
+
+def drop_needless_periods(periods: Periods, now_ms: int) -> Periods:
+    """Return the periods in order, without those that say the same as the enclosing one."""
+    kept: dict[str, VerificationPeriod] = {}
+    for prefix, period in sorted(periods.items()):
+        running = period if period.deadline_ms > now_ms else None
+        if running != find_period(kept, prefix, now_ms):
+            kept[prefix] = period
+    return kept
+
+
+def check_period_count(periods: Periods) -> Refused | None:
+    """Refuse a change that would give too many prefixes a period of their own."""
+    if len(periods) - ("" in periods) <= PERIODS_MAX:
+        return None
+    return limit_reached("verification_periods", PERIODS_MAX, "prefixes with a verification period")

@@ -1,0 +1,190 @@
+"""Incremental, paginated listing of the keys in the lock table.
+
+A page is consistent as of the last step. The scan copies the keys at the start, filters a few thousand per step, and reads
+intervening changes from the event log. It restarts if a snapshot replaces the state.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import islice
+from typing import Final, NamedTuple
+
+from holdfast.table.event_log import NoLongerKept
+from holdfast.table.formats.record_store import DONE, read_record_kind
+from holdfast.table.once.closed_views import classify_closed_key
+from holdfast.table.outcomes import ClosedBy
+from holdfast.table.records import Closure
+from holdfast.table.state import State
+
+KEYS_PER_STEP: Final = 8_000
+"""Keys examined per scan step, which takes two to three milliseconds."""
+
+RECORDS_PER_STEP: Final = 4_096
+"""Events read per scan step. This exceeds what a cluster writes between steps; any excess is read in the next step."""
+
+STORED_KEYS_PER_STEP: Final = 256
+"""Keys read from the record store per scan step."""
+
+
+class KeyFilter(NamedTuple):
+    """The selection of keys for a listing: `keys` returns the candidates, and `has` tests whether one currently matches.
+
+    With `reads_store`, the keys of the record store are candidates too.
+    """
+
+    keys: Callable[[State], Collection[str]]
+    has: Callable[[State, str], bool]
+    reads_store: bool = False
+
+
+def is_key_held_or_awaited(state: State, key: str) -> bool:
+    """Return whether a key is held or waited for."""
+    occupant = state.occupants.get(key)
+    return (occupant is not None and type(occupant) is not Closure) or key in state.queues
+
+
+IN_USE: Final = KeyFilter(lambda state: state.occupants, is_key_held_or_awaited)
+"""The listing filter for keys that are held or waited for."""
+
+
+def closed_key_filter(by: ClosedBy | None) -> KeyFilter:
+    """Return the listing filter for keys closed `by` the given cause, or by any cause if None. `done` includes `declined`."""
+
+    def has(state: State, key: str) -> bool:
+        closure = state.find_listed_closure(key)
+        if closure is None:
+            return False
+        return by in (None, classify_closed_key(state, closure)) or by == closure.by == "done"
+
+    def list_unsettled(state: State) -> list[str]:
+        return [*state.closures, *state.recoveries]
+
+    if by not in (None, "done", "declined"):
+        return KeyFilter(list_unsettled, has)
+    return KeyFilter(lambda state: list_unsettled(state) + state.records.changed_keys(), has, True)
+
+
+class KeyPageScan:
+    """An incremental search for one page of keys.
+
+    Call `step` until it returns True. Then `keys` is the page and `following` is the next cursor, or None at the end. A page
+    may be shorter than `limit` without being the last. `prefixes` must be sorted and must not overlap.
+    """
+
+    def __init__(
+        self, kind: KeyFilter, prefixes: Sequence[str], after: str | None, limit: int
+    ) -> None:
+        self._kind = kind
+        self._prefixes = prefixes
+        self._after = after or ""
+        self._limit = max(1, limit)
+        self._state: State | None = None
+        self.keys: list[str] = []
+        self.following: str | None = None
+
+    def step(self, state: State) -> bool:
+        """Advance the scan and return whether the page is complete."""
+        if state is not self._state:
+            self._begin(state)
+        try:
+            is_up_to_date = self._collect_changed_keys(state)
+        except NoLongerKept:
+            self._state = None
+            return False
+        if self._rest:
+            self._collect_matches(state, self._rest[-KEYS_PER_STEP:])
+            del self._rest[-KEYS_PER_STEP:]
+            return False  # the page is made in a step of its own
+        if self._unread_prefixes:
+            self._read_store(state)
+            return False
+        if not is_up_to_date:
+            return False
+        self._finalize_page(state)
+        return True
+
+    def _begin(self, state: State) -> None:
+        self._state = state
+        self._rest = list(self._kind.keys(state))
+        self._revision = state.event_log.last_revision
+        self._found: list[str] = []
+        self._changed: set[str] = set()
+        has_store = self._kind.reads_store and state.records.store is not None
+        self._unread_prefixes = deque(self._prefixes if has_store else ())
+        self._read_until = self._after
+
+    def _read_store(self, state: State) -> None:
+        """Examine the next keys of the record store, which are sorted, until the page is full."""
+        store, prefix = state.records.store, self._unread_prefixes[0]
+        assert store is not None
+        records = store.scan(max(prefix, self._read_until + "\0"), STORED_KEYS_PER_STEP)
+        records = [each for each in records if each[0].startswith(prefix)]
+        self._collect_matches(
+            state, [key for key, data in records if read_record_kind(data) == DONE]
+        )
+        if records:
+            self._read_until = records[-1][0]
+        if len(self._found) > self._limit and self._found[-1] <= self._read_until:
+            self._unread_prefixes.clear()
+        elif len(records) < STORED_KEYS_PER_STEP:
+            self._unread_prefixes.popleft()
+
+    def _collect_changed_keys(self, state: State) -> bool:
+        """Collect from the event log the keys that changed since the last step, and return whether the scan has caught up."""
+        event_log = state.event_log
+        if self._revision < event_log.last_revision:
+            for record in event_log.read(self._revision, RECORDS_PER_STEP):
+                self._changed.update(filter(self._matches_cursor_and_prefixes, record.keys))
+                self._revision = record.revision
+        return self._revision == event_log.last_revision
+
+    def _collect_matches(self, state: State, keys: Iterable[str]) -> None:
+        has = self._kind.has
+        candidates = filter(self._matches_cursor_and_prefixes, keys)
+        if len(self._found) > self._limit:
+            candidates = filter(self._found[-1].__gt__, candidates)
+        ordered = sorted(set(candidates))  # a key in doubt may also have a changed stored record
+        found = islice((key for key in ordered if has(state, key)), self._limit + 1)
+        self._found = sorted({*self._found, *found})[: self._limit + 1]
+
+    def _matches_cursor_and_prefixes(self, key: str) -> bool:
+        if key <= self._after:
+            return False
+        prefixes = self._prefixes
+        if len(prefixes) == 1:
+            return key.startswith(prefixes[0])
+        # The prefixes are sorted and disjoint, so only the last one at or before the key can match.
+        number = bisect_right(prefixes, key)
+        return number > 0 and key.startswith(prefixes[number - 1])
+
+    def _finalize_page(self, state: State) -> None:
+        found, limit, has = self._found, self._limit, self._kind.has
+        # Beyond this key, the scan knows only the keys that changed.
+        horizon = found[limit] if len(found) > limit else None
+        candidates = {
+            *found,
+            *self._changed,
+            *filter(self._matches_cursor_and_prefixes, _unheld_keys_with_waiters(state)),
+        }
+        present = sorted(
+            key for key in candidates if (horizon is None or key <= horizon) and has(state, key)
+        )
+        self.keys = present[:limit]
+        if len(present) > limit:
+            self.following = self.keys[-1]
+        else:
+            self.following = horizon
+
+
+def _unheld_keys_with_waiters(state: State) -> Iterable[str]:
+    """Return the keys that have waiters but no holder, which the event log does not reveal.
+
+    Such keys exist only while a multi-key request waits or a key is delayed.
+    """
+    if not state.tally.waiters_of_several and not state.tally.closed["delay"]:
+        return ()
+    occupants = state.occupants
+    return [key for key in state.queues if isinstance(occupants.get(key), Closure | None)]

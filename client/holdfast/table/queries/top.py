@@ -1,0 +1,213 @@
+"""Diagnostic queries for stuck locks: longest queues, oldest holds, their sessions, and wait chains.
+
+The queries are read-only and incremental, since there may be a million holds. Holds are stored in grant order, so finding the
+oldest needs no full scan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from heapq import nlargest, nsmallest
+from itertools import chain, islice
+from typing import Final, Literal, NamedTuple
+
+from holdfast.table.queries.scanning import is_key_held_or_awaited
+from holdfast.table.records import Hold, Queue, RedisKey, Session, Waiter
+from holdfast.table.rules.deadlocks import blocking_holds
+from holdfast.table.state import State
+from holdfast.table.table import visible_holds_on
+
+RankBy = Literal["waiters", "held"]
+
+RECORDS_PER_STEP: Final = 8_000
+"""Records examined per search step, which takes two to three milliseconds."""
+
+CHAIN_LINKS_MAX: Final = 20
+"""The maximum length of a reported chain of holders that wait for each other, chosen to fit a screen."""
+
+_Record = Hold | Waiter | Session
+
+
+class _IncrementalTopSearch:
+    """An incremental search for the first `limit` distinct keys or session ids, at most `per_step` records at a time."""
+
+    def __init__(self, limit: int, per_step: int) -> None:
+        self._limit = limit
+        self._per_step = per_step
+        self._state: State | None = None
+        self._rest: Iterator[_Record] = iter(())
+        self.found: dict[str, None] = {}
+
+    def step(self, state: State) -> bool:
+        """Advance the search and return whether it is complete. It restarts if a snapshot has replaced the state."""
+        if state is not self._state:
+            self._state, self.found = state, {}
+            # Most searches end here, without a copy of the records.
+            if self._collect_keys_or_session_ids(
+                state, islice(self._records(state), self._per_step)
+            ):
+                return True
+            self._rest = iter(list(self._records(state)))
+            return False
+        return self._collect_keys_or_session_ids(state, islice(self._rest, self._per_step))
+
+    def _collect_keys_or_session_ids(self, state: State, records: Iterator[_Record]) -> bool:
+        visited = 0
+        for record in records:
+            visited += 1
+            self.found.update(dict.fromkeys(self._names(state, record)))
+            if len(self.found) >= self._limit:
+                return True
+        return visited < self._per_step
+
+    def _records(self, state: State) -> Iterator[_Record]:
+        raise NotImplementedError
+
+    def _names(self, state: State, record: _Record) -> Iterator[str]:
+        raise NotImplementedError
+
+
+class TopKeysSearch(_IncrementalTopSearch):
+    """An incremental search for the most contended or longest-held keys under `prefixes` that pass `permits`.
+
+    `by="waiters"` ranks by queue length and then by hold age; `by="held"` ranks by hold age alone.
+    """
+
+    def __init__(
+        self,
+        by: RankBy,
+        prefixes: Sequence[str],
+        limit: int,
+        per_step: int = RECORDS_PER_STEP,
+        *,
+        permits: Callable[[str], bool] = bool,
+    ) -> None:
+        super().__init__(limit, per_step)
+        self._by = by
+        self._permits = permits
+        self._prefixes = tuple(prefixes)
+        self._queues: list[tuple[str, Queue]] | None = None
+        self._longest: list[tuple[int, int, str]] = []
+        self._redis_buckets: list[int] | None = None
+        self._oldest_redis_keys: list[tuple[int, str]] = []
+        self.keys: list[str] = []
+
+    def step(self, state: State) -> bool:
+        """Advance the search and return whether `keys` is complete."""
+        if self._by == "waiters" and not self._rank_next_queue_batch(state):
+            return False
+        if not self._rank_next_redis_batch(state) or not super().step(state):
+            return False
+        keys = (key for *_, key in self._longest)
+        oldest = sorted(
+            chain(self.found, (key for _, key in self._oldest_redis_keys)),
+            key=lambda key: next((hold.token for hold in visible_holds_on(state, key)), 0),
+        )
+        # Some may have been released since the first step.
+        present = dict.fromkeys(
+            key for key in chain(keys, oldest) if is_key_held_or_awaited(state, key)
+        )
+        self.keys = list(present)[: self._limit]
+        return True
+
+    def _rank_next_queue_batch(self, state: State) -> bool:
+        if self._queues is None:
+            self._queues = list(state.queues.items())
+        batch = self._queues[-self._per_step :]
+        del self._queues[-self._per_step :]
+        lengths = (
+            # Break ties in favor of the queue with the older first request.
+            (len(queue), -next(iter(queue), 0), key)
+            for key, queue in batch
+            if key.startswith(self._prefixes) and self._permits(key)
+        )
+        self._longest = nlargest(self._limit, chain(self._longest, lengths))
+        return not self._queues
+
+    def _rank_next_redis_batch(self, state: State) -> bool:
+        """Examine the next buckets of Redis keys, which are not stored in grant order, and return whether all are done."""
+        if self._redis_buckets is None:
+            self._redis_buckets = list(state.redis.buckets)
+        batch: list[RedisKey] = []
+        while self._redis_buckets and len(batch) < self._per_step:
+            batch += state.redis.buckets.get(self._redis_buckets.pop(), {}).values()
+        ages = (
+            (each.token, each.key)
+            for each in batch
+            if each.key.startswith(self._prefixes) and self._permits(each.key)
+        )
+        self._oldest_redis_keys = nsmallest(self._limit, chain(self._oldest_redis_keys, ages))
+        return not self._redis_buckets
+
+    def _records(self, state: State) -> Iterator[_Record]:
+        return iter(state.holds.values())
+
+    def _names(self, state: State, record: _Record) -> Iterator[str]:
+        assert type(record) is Hold
+        return (key for key in record.keys if key.startswith(self._prefixes) and self._permits(key))
+
+
+class TopSessionsSearch(_IncrementalTopSearch):
+    """An incremental search for matching session ids: holders first (oldest hold first), then waiters, then the rest."""
+
+    def __init__(
+        self, matches: Callable[[Session], bool], limit: int, per_step: int = RECORDS_PER_STEP
+    ) -> None:
+        super().__init__(limit, per_step)
+        self._matches = matches
+
+    def _records(self, state: State) -> Iterator[_Record]:
+        return chain(state.holds.values(), state.waiters.values(), state.sessions.values())
+
+    def _names(self, state: State, record: _Record) -> Iterator[str]:
+        name = record.id if type(record) is Session else record.session
+        session = state.sessions.get(name)
+        if session is not None and name not in self.found and self._matches(session):
+            yield name
+
+
+def resolve_session_owner(session: Session) -> str | None:
+    """Return the owner of a session, falling back to the first owner named by its holds or waiters."""
+    if session.owner:
+        return session.owner
+    holds = (hold.owner for hold in session.holds.values())
+    waiters = (waiter.owner for waiter in (session.waiters or {}).values())
+    return next(filter(None, chain(holds, waiters)), None)
+
+
+class HolderWaitLink(NamedTuple):
+    """One link of a wait chain: a key, its hold, and the request that the holder is itself waiting on, if any."""
+
+    key: str
+    hold: Hold
+    waiter: Waiter | None
+
+
+def trace_wait_chain(state: State, key: str) -> tuple[list[HolderWaitLink], bool]:
+    """Return the chain of holders that wait for each other, starting at `key`, and whether it forms a cycle.
+
+    The oldest hold of a shared key is followed. A cycle is only a possible deadlock: certain ones are refused, so this one
+    involves requests without a context, which may belong to any task of their session.
+    """
+    links: list[HolderWaitLink] = []
+    seen: set[int] = set()
+    hold = next(iter(visible_holds_on(state, key)), None)
+    while hold is not None and len(links) < CHAIN_LINKS_MAX:
+        if hold.token in seen:
+            return links, True
+        seen.add(hold.token)
+        waiter = find_queued_request_of_holder(state, hold)
+        links.append(HolderWaitLink(key, hold, waiter))
+        if waiter is None:
+            break
+        key, hold = next(blocking_holds(state, waiter), (key, None))
+    return links, False
+
+
+def find_queued_request_of_holder(state: State, hold: Hold) -> Waiter | None:
+    """Return the queued request of the task that owns `hold`, or None."""
+    session = state.sessions.get(hold.session)  # a Redis key has none
+    for waiter in ((session and session.waiters) or {}).values():
+        if None in (hold.context, waiter.context) or hold.context == waiter.context:
+            return waiter
+    return None

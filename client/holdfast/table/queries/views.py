@@ -1,0 +1,75 @@
+"""Read-only views of the state of a key.
+
+The views still contain secret session ids, which the API layer must hide.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+from holdfast.table.once.closed_views import build_closed_key_view
+from holdfast.table.once.generations import find_generation
+from holdfast.table.outcomes import Blocker, Explanation, LockView, WaiterView
+from holdfast.table.records import Queue, Waiter
+from holdfast.table.rules.deadlocks import blocking_holds
+from holdfast.table.state import State
+from holdfast.table.table import list_holders
+
+WAITERS_EXPLAINED_MAX: Final = 100
+"""The maximum number of waiters whose blockers are reported. Later waiters have the same blockers."""
+BLOCKERS_MAX: Final = 100
+"""The maximum number of blocking holds reported per waiter."""
+
+
+_EMPTY_QUEUE: Final = Queue()
+
+
+def lock_view(state: State, key: str, shown_max: int | None) -> LockView:
+    """Return the state of one key, listing at most `shown_max` holders and waiters each."""
+    closure, queue = state.find_closure(key), state.queues.get(key, _EMPTY_QUEUE)
+    found, more = list_holders(state, (key,), shown_max)
+    waiters = [_waiter_view(state, each) for each in islice(queue.values(), shown_max)]
+    return LockView(
+        key,
+        found,
+        tuple(waiters),
+        None if closure is None else build_closed_key_view(state, closure),
+        state.checkpoints.get(key),
+        state.history.last_hold(key),
+        more,
+        len(queue) - len(waiters),
+        find_generation(state, key),
+    )
+
+
+def _waiter_view(state: State, waiter: Waiter) -> WaiterView:
+    now_ms = state.cluster_time_ms
+    return WaiterView(
+        waiter.session,
+        waiter.owner,
+        waiter.keys,
+        waiter.terms.mode,
+        max(0, waiter.deadline_ms - now_ms),
+        waiter.terms.limit,
+        waiter.context,
+        now_ms - waiter.since_ms,
+    )
+
+
+def explain_key(state: State, key: str, shown_max: int | None) -> Explanation:
+    """Return the state of a key and the holds that block each waiter."""
+    waiters = islice(state.queues.get(key, {}).values(), WAITERS_EXPLAINED_MAX)
+    return Explanation(
+        lock_view(state, key, shown_max),
+        tuple([_list_waiter_blockers(state, waiter) for waiter in waiters]),
+    )
+
+
+def _list_waiter_blockers(state: State, waiter: Waiter) -> tuple[Blocker, ...]:
+    return tuple(
+        [
+            Blocker(key, hold.token, hold.session, hold.owner, hold.context)
+            for key, hold in islice(blocking_holds(state, waiter), BLOCKERS_MAX)
+        ]
+    )

@@ -1,0 +1,1 @@
+"""The handlers that validate and apply the operations of sessions, lock holders and operators."""

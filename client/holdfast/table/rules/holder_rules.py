@@ -1,0 +1,191 @@
+"""Handlers for the operations of a lock holder: `checkpoint`, `complete`, and the marks of an attempt.
+
+The contract of `rules.py` applies. All need an exclusive hold: one of several holders cannot declare the work done.
+"""
+
+from __future__ import annotations
+
+from holdfast import wire
+from holdfast.table.checkpoints import store_checkpoint
+from holdfast.table.containers.steps import Steps, run_first_steps
+from holdfast.table.endings import keys_receiving_result
+from holdfast.table.once import doubts
+from holdfast.table.once.attempts import check_result_capacity
+from holdfast.table.operations import (
+    Checkpoint,
+    Complete,
+    CompleteKeys,
+    MarkAttempt,
+    MarkWithNote,
+    Origin,
+)
+from holdfast.table.outcomes import Checkpointed, Completed, Marked, Refused, StoredCheckpoint
+from holdfast.table.records import Closure, Hold
+from holdfast.table.rules.operator_rules import record_reopening
+from holdfast.table.rules.refusals import field_conflict_refusal, not_held
+from holdfast.table.rules.rules import remove_session
+from holdfast.table.rules.validation import check_checkpoint, check_mark, check_result_and_retention
+from holdfast.table.state import OutcomeList, State
+from holdfast.table.table import (
+    end_hold,
+    grant_unblocked_waiters,
+    refuse_waiters_of_closed_key,
+    register_closed_key,
+)
+
+
+def complete(state: State, origin: Origin, operation: Complete, out: OutcomeList) -> Steps | None:
+    """End a hold and mark its keys as done, so that later requests receive the stored result."""
+    hold = _find_hold_owned_by_session(state, operation.session, operation.token)
+    refusal = check_result_and_retention(operation)
+    if refusal is None and hold is None:
+        out.append((origin, _answer_retried_complete(state, operation)))
+        return None
+    if refusal is not None or hold is None:
+        out.append((origin, refusal or not_held(None)))
+        return None
+    attempt, keys = hold.terms.attempt, keys_receiving_result(hold)
+    refusal = _check_hold_is_exclusive(hold)
+    if refusal is None and type(operation) is CompleteKeys:
+        if not operation.keys or not set(operation.keys).issubset(keys):
+            refusal = field_conflict_refusal(
+                "keys", "keys must belong to this hold; an attempt can complete only its first key"
+            )
+        keys = tuple([key for key in keys if key in operation.keys])
+    if refusal is None and attempt is None:
+        refusal = check_result_capacity(
+            state, len(keys), len(keys) * len(operation.result.encode())
+        )
+    if refusal is not None:
+        out.append((origin, refusal))
+        return None
+    session = state.sessions[hold.session]
+    result, digest = operation.result, doubts.read_attempt_digest(hold)
+    hold.error = wire.stored_error_name(result)
+    end_hold(state, session, hold, "completed", completed=keys)
+    doubts.erase_kept_arguments(state, hold)
+    if session.implicit:
+        remove_session(state, session, "completed")
+    out.append((origin, Completed(hold.token, operation.retain_ms)))
+    deadline_ms = state.cluster_time_ms + operation.retain_ms
+    closures = [
+        Closure(key, "done", hold.token, "completed", deadline_ms, result, digest) for key in keys
+    ]
+    for closure in closures:
+        register_closed_key(state, closure)
+        if state.records.is_enabled:
+            state.history.record_completed_key(hold.token, closure.key)
+    if not state.queues:
+        return None
+    return run_first_steps(_send_result_and_grant_waiters(state, hold, closures, out))
+
+
+def _send_result_and_grant_waiters(
+    state: State, hold: Hold, closures: list[Closure], out: OutcomeList
+) -> Steps:
+    """Give the result to the waiters of the completed keys, and promote those of the released keys."""
+    changed = dict.fromkeys(hold.keys)
+    for closure in closures:
+        yield from refuse_waiters_of_closed_key(state, closure, changed, out)
+    yield from grant_unblocked_waiters(state, changed, out) or ()
+
+
+def mark_attempt(state: State, origin: Origin, operation: MarkAttempt, out: OutcomeList) -> None:
+    """Record what the holder of an attempt reports. A `lookup` mark that arrives after the `body` mark changes nothing."""
+    hold = _find_hold_owned_by_session(state, operation.session, operation.token)
+    refusal = check_mark(operation) or (
+        _refuse_ended_hold(state, operation) if hold is None else check_mark_fits(hold, operation)
+    )
+    out.append((origin, refusal or Marked(operation.token)))
+    if refusal is not None or hold is None:
+        return
+    if (doubt := doubts.apply_mark(state, hold, operation)) is not None:
+        del state.recoveries[doubt.key]
+        record_reopening(state, doubt, hold.owner)
+
+
+def check_mark_fits(hold: Hold, operation: MarkAttempt) -> Refused | None:
+    """Refuse a mark that contradicts what is known of the hold."""
+    if hold.terms.attempt is None:
+        return field_conflict_refusal(
+            "token", "only an attempt can be marked, and this hold is none"
+        )
+    if type(operation) is MarkWithNote and not hold.terms.attempt.payment:
+        return field_conflict_refusal("note", "only the attempt of a payment can leave a note")
+    is_pending = hold.check_at_ms is not None or (hold.doubt is not None and hold.doubt.is_pending)
+    if is_pending and operation.mark in ("body", "not_done"):
+        return field_conflict_refusal(
+            "mark", "the work is pending, so only a result or an operator can end it"
+        )
+    if operation.mark == "not_done" and hold.stage != "lookup":
+        return field_conflict_refusal("mark", "not_done needs a lookup whose body has not begun")
+    return None
+
+
+def checkpoint(state: State, origin: Origin, operation: Checkpoint, out: OutcomeList) -> None:
+    """Store a holder's checkpoint, replacing the previous one.
+
+    Every later grant of the keys includes the checkpoint, until a hold ends cleanly.
+    """
+    hold = _find_hold_owned_by_session(state, operation.session, operation.token)
+    refusal = check_checkpoint(operation)
+    if refusal is None:
+        refusal = (
+            _refuse_ended_hold(state, operation) if hold is None else _check_hold_is_exclusive(hold)
+        )
+    if refusal is None and hold is not None and _is_stale_checkpoint(state, hold, operation.number):
+        out.append((origin, Checkpointed(hold.token)))
+        return
+    if refusal is None and hold is not None:
+        note = StoredCheckpoint(hold.token, operation.value, operation.number or 0)
+        refusal = store_checkpoint(state, keys_receiving_result(hold), note)
+    out.append((origin, refusal or Checkpointed(operation.token)))
+
+
+def _is_stale_checkpoint(state: State, hold: Hold, number: int | None) -> bool:
+    """Return whether the hold has already stored a checkpoint with the same or a higher number.
+
+    Time 0: checkpoint 1 is sent to a node that does not respond. Time 1: it is sent again through another node, and then
+    checkpoint 2. Time 2: the first node forwards checkpoint 1, which must not replace the newer one.
+    """
+    note = state.checkpoints.get(hold.keys[0])
+    return (
+        note is not None and note.token == hold.token and (number or note.number + 1) <= note.number
+    )
+
+
+def _find_hold_owned_by_session(state: State, session: str, token: int) -> Hold | None:
+    hold = state.holds.get(token)
+    return hold if hold is not None and hold.session == session else None
+
+
+def _refuse_ended_hold(state: State, operation: Complete | Checkpoint | MarkAttempt) -> Refused:
+    session, ended = state.history.endings.get(operation.token, (None, None))
+    return not_held(ended if session == operation.session else None)
+
+
+def _answer_retried_complete(state: State, operation: Complete) -> Completed | Refused:
+    """Confirm a retried `complete` with the remaining retention, or refuse a different result or caller."""
+    session, ended = state.history.endings.get(operation.token, (None, None))
+    if session != operation.session or ended != "completed":
+        return _refuse_ended_hold(state, operation)
+    stored = map(state.find_closure, state.history.completed.get(operation.token, ()))
+    closures = state.done.get(operation.token) or [
+        each for each in stored if each and each.by == "done" and each.token == operation.token
+    ]
+    if not closures:
+        return Completed(operation.token, 0)
+    closure = closures[0]  # one result and one deadline for all the keys that are left
+    if closure.result != operation.result:
+        return field_conflict_refusal(
+            "result", "the work was already completed with a different result"
+        )
+    return Completed(operation.token, (closure.deadline_ms or 0) - state.cluster_time_ms)
+
+
+def _check_hold_is_exclusive(hold: Hold) -> Refused | None:
+    if hold.terms.mode == "exclusive":
+        return None
+    return field_conflict_refusal(
+        "token", "checkpoint and complete require an exclusive hold, but this hold is shared"
+    )

@@ -1,0 +1,246 @@
+"""Handlers for operator interventions: force-releasing a hold, and reopening a closed key or marking it as done.
+
+The contract of `rules.py` applies. The event log records the operator and the reason. Operations name the hold by its token
+(optional for a force-release), so that neither a retry nor an outdated request affects the next holder.
+"""
+
+from __future__ import annotations
+
+import json
+
+from holdfast import wire
+from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
+from holdfast.table.containers.steps import Steps, run_first_steps
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.limits.limits import REPORTED_FORCED_TOKENS_MAX
+from holdfast.table.once import done_records, doubts, generations
+from holdfast.table.once.attempts import check_result_capacity
+from holdfast.table.operations import (
+    ForceRelease,
+    ForceReleaseWithin,
+    Origin,
+    Resolve,
+    ResolveDone,
+    ResolveWithNewGeneration,
+)
+from holdfast.table.outcomes import Ended, ForceReleased, Refused, Resolved
+from holdfast.table.records import Closure, Hold, RedisKey, Session
+from holdfast.table.redis.redis_rules import end_key
+from holdfast.table.rules.refusals import forbidden_prefix_refusal, limit_reached, not_held
+from holdfast.table.rules.rules import close_keys_after_hold, remove_session
+from holdfast.table.rules.validation import check_operator_request, check_result_and_retention
+from holdfast.table.state import OutcomeList, State
+from holdfast.table.table import (
+    check_tokens_not_exhausted,
+    close_key,
+    end_hold,
+    grant_unblocked_waiters,
+    reopen_key,
+    visible_holds_on,
+)
+
+
+def force_release(
+    state: State, origin: Origin, operation: ForceRelease, out: OutcomeList
+) -> Steps | None:
+    """Force-release the holds of a key, and issue a floor: a token above those holds and below all future grants."""
+    refusal = check_operator_request(operation)
+    holds = [] if refusal is not None else _select_holds_to_force(state, operation)
+    if refusal is None and not holds:
+        out.append((origin, _answer_retried_force_release(state, operation)))
+        return None
+    if isinstance(operation, ForceReleaseWithin) and not _are_keys_under_prefixes(
+        holds, operation.prefixes
+    ):
+        refusal = refusal or forbidden_prefix_refusal()
+    refusal = refusal or check_tokens_not_exhausted(state)
+    if refusal is not None:
+        out.append((origin, refusal))
+        return None
+    floor = state.last_token = state.last_token + 1
+    out.append((origin, ForceReleased(tuple([hold.token for hold in holds]), floor)))
+    return run_first_steps(_force_release_steps(state, operation, holds, floor, out))
+
+
+def _force_release_steps(
+    state: State, operation: ForceRelease, holds: list[Hold], floor: int, out: OutcomeList
+) -> Steps:
+    changed: dict[str, None] = {}
+    attribution = (operation.operator, operation.reason)
+    for hold in holds:
+        if type(record := state.occupants[operation.key]) is RedisKey:
+            end_key(state, record, "forced", floor, attribution)
+            changed[record.key] = None
+            continue
+        session = state.sessions[hold.session]
+        end_hold(state, session, hold, "forced", floor, attribution)
+        _record_forced_token(session, hold)
+        yield from close_keys_after_hold(state, hold, "forced", changed, out)
+        if session.implicit:
+            remove_session(state, session, "forced")
+        yield
+    yield from grant_unblocked_waiters(state, changed, out) or ()
+
+
+def _are_keys_under_prefixes(holds: list[Hold], prefixes: tuple[str, ...]) -> bool:
+    return all(key.startswith(prefixes) for hold in holds for key in hold.keys)
+
+
+def _select_holds_to_force(state: State, operation: ForceRelease) -> list[Hold]:
+    """Return the holds that a force-release ends: all holds of the key, provided that the named token is among them.
+
+    A shared phase has one fence and ends as a whole, because the floor would exclude the remaining holders. The holds of a
+    semaphore have no fence, so a single one can end. The named hold ends last, so that `previous` describes it.
+    """
+    holds = list(visible_holds_on(state, operation.key))
+    named = [hold for hold in holds if hold.token == operation.token]
+    if operation.token is None:
+        return holds
+    if not named or named[0].terms.limit is not None:
+        return named
+    return [hold for hold in holds if hold is not named[0]] + named
+
+
+def _answer_retried_force_release(state: State, operation: ForceRelease) -> ForceReleased | Refused:
+    """Return the original floor for a retried force-release, or `not_held` if the request is not a retry.
+
+    Time 0: token 17 is forced out, floor 18, and the answer is lost. Time 1: 19 is granted (and perhaps released). Time 2: the
+    operator asks again; a new floor of 20 would exclude holder 19, and `not_held` would report a refusal for an operation that
+    took effect.
+    """
+    key, token = operation.key, operation.token
+    if token is None:
+        return not_held(None)
+    keys, floor = state.history.forced.get(token, ((), 0))
+    if key in keys:
+        return ForceReleased((token,), floor)
+    previous = state.history.last_hold(key)
+    return not_held(previous.ended if previous is not None and previous.token == token else None)
+
+
+def _record_forced_token(session: Session, hold: Hold) -> None:
+    if session.forced is None:
+        session.forced = []
+    session.forced.append(hold.token)
+    del session.forced[:-REPORTED_FORCED_TOKENS_MAX]
+
+
+def resolve(state: State, origin: Origin, operation: Resolve, out: OutcomeList) -> Steps | None:
+    """Reopen a closed key and mark its last hold as resolved by an operator."""
+    key, token = operation.key, operation.token
+    is_renewed = type(operation) is ResolveWithNewGeneration
+    refusal = check_operator_request(operation)
+    if refusal is None and is_renewed:
+        refusal = generations.check_room_for_generation(state, key)
+    if refusal is not None:
+        out.append((origin, refusal))
+        return None
+    closure = state.find_closure(key)
+    is_closed = closure is not None and closure.token == token
+    # The doubt belongs to the attempt that is recovering it, and returns if that attempt fails.
+    was_unclean = key not in state.recoveries and state.history.resolve(key, token)
+    out.append((origin, Resolved(is_closed or was_unclean)))
+    if closure is not None and is_closed:
+        reopen_key(state, closure)
+        if (closure.by, closure.ended) == ("in_doubt", "released"):
+            keep_checkpoint_for_next_holder(state, key, evictable=True)
+    if not is_closed and not was_unclean:
+        return None
+    if is_closed or key not in state.occupants:  # a running attempt keeps its idempotency key
+        generation = token if is_renewed else generations.find_generation(state, key)
+        generations.keep_generation(state, key, generation)
+    context = wire.CONTEXT_NEW_IDEMPOTENCY_KEY if is_renewed else None
+    before = closure.result if closure is not None and is_closed else None
+    ended = None if closure is None else closure.ended
+    _append_resolved_event(state, operation, ended, context, before)
+    return grant_unblocked_waiters(state, (key,), out)
+
+
+def record_reopening(state: State, doubt: Closure, owner: str | None) -> None:
+    """Record that a lookup has ended a doubt, as if its owner had resolved the key."""
+    key = doubt.key
+    state.history.resolve(key, doubt.token)
+    keep_checkpoint_for_next_holder(state, key, evictable=doubt.ended == "released")
+    generations.keep_generation(state, key, generations.find_generation(state, key))
+    operation = Resolve(key, doubt.token, wire.REASON_NOT_DONE, owner or "reconcile")
+    _append_resolved_event(state, operation, doubt.ended)
+
+
+def resolve_done(
+    state: State, origin: Origin, operation: ResolveDone, out: OutcomeList
+) -> Steps | None:
+    """Mark a key as done with the result that an operator supplies, or correct the result of a key that is already done.
+
+    The done record gets a new token. Otherwise a second operator, who still sees the doubt, could reopen the finished work.
+    A payment stays open with the result as its note, so that its handler books it.
+    """
+    key, token, result = operation.key, operation.token, operation.result
+    closure = state.find_closure(key)
+    refusal = check_operator_request(operation) or check_result_and_retention(operation)
+    ended = _hold_end_reason_if_resolvable(state, key, token)
+    is_repeat = closure is not None and doubts.repeats_operator_result(closure, result, token)
+    if refusal is None and ended is not None and not is_repeat:
+        done_records.forget_if_expired(state, key)
+        refusal = _check_room_for_result(state, closure, result) or check_tokens_not_exhausted(
+            state
+        )
+    out.append((origin, refusal or Resolved(is_repeat or ended is not None)))
+    if refusal is not None or ended is None or is_repeat:
+        return None
+    if closure is not None:
+        reopen_key(state, closure)
+    state.history.resolve(key, token)
+    drop_checkpoint(state, key)
+    _append_resolved_event(
+        state, operation, ended, wire.CONTEXT_DONE, closure and closure.result, result
+    )
+    deadline_ms = state.cluster_time_ms + operation.retain_ms
+    digest = None if closure is None else closure.digest
+    state.last_token += 1
+    done = Closure(key, "done", state.last_token, "completed", deadline_ms, result, digest)
+    unbooked = doubts.record_operator_result(state, closure, result, done.token)
+    return run_first_steps(_close_key_as_done(state, unbooked or done, out))
+
+
+def _hold_end_reason_if_resolvable(state: State, key: str, token: int) -> Ended | None:
+    """Return how the hold `token` ended, if it closed `key` or was the last to leave its work unfinished."""
+    occupant = state.find_occupant(key)
+    if occupant is not None:
+        return occupant.ended if type(occupant) is Closure and occupant.token == token else None
+    previous = state.history.last_hold(key) if state.history.is_unfinished(key) else None
+    return previous.ended if previous is not None and previous.token == token else None
+
+
+def _check_room_for_result(state: State, closure: Closure | None, result: str) -> Refused | None:
+    size, keys_max = len(result.encode()), state.limits.keys_held_max
+    if closure is not None:
+        has_record = closure.by == "done" or closure.digest is not None
+        return check_result_capacity(
+            state, int(not has_record), size - len((closure.result or "").encode())
+        )
+    if not state.records.is_enabled and state.keys_in_use >= keys_max:
+        return limit_reached("keys_held_max", keys_max, "keys held or waited for")
+    return check_result_capacity(state, 1, size)
+
+
+def _close_key_as_done(state: State, done: Closure, out: OutcomeList) -> Steps:
+    changed: dict[str, None] = {done.key: None}  # a payment that has waited may reopen it
+    yield from close_key(state, done, changed, out)
+    yield from grant_unblocked_waiters(state, changed, out) or ()
+
+
+def _append_resolved_event(
+    state: State,
+    operation: Resolve,
+    ended: Ended | None,
+    context: str | None = None,
+    before: str | None = None,
+    after: str | None = None,
+) -> None:
+    """Append a `resolved` event. Events get no new members, so `mode` has the results before and after, as a JSON array."""
+    results = None
+    if state.level >= DOUBT_DETAILS_LEVEL and (before, after) != (None, None):
+        results = json.dumps([before, after], ensure_ascii=False)
+    head = ("resolved", state.cluster_time_ms, state.wall_ms, operation.token, (operation.key,))
+    details = (None, context, results, None, None, None, ended)
+    state.event_log.append((*head, *details, operation.operator, operation.reason), 1)

@@ -1,0 +1,611 @@
+"""Handlers for session, acquire and release operations, and for expiries.
+
+Contract: a handler never raises, and appends exactly one final outcome to `out` (later, for an acquire that waits). It may
+return remaining `Steps` for the caller to run. `machine.py` decides the order of handlers within an entry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import cast
+
+from holdfast import wire
+from holdfast.table import outcomes
+from holdfast.table.containers.steps import Steps, run_first_steps
+from holdfast.table.deadlines import Expiring
+from holdfast.table.formats.levels import ATTEMPTS_LEVEL, BOUNDED_REFUSALS_LEVEL, REDIS_KEYS_LEVEL
+from holdfast.table.formats.record_store import DONE
+from holdfast.table.limits import quotas
+from holdfast.table.limits.limits import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
+from holdfast.table.once import attempts, done_records, doubts, succession
+from holdfast.table.once.closed_views import build_refusal_view
+from holdfast.table.operations import (
+    Acquire,
+    Barrier,
+    Cancel,
+    CloseSession,
+    Malformed,
+    OpenSession,
+    Origin,
+    Release,
+    ReleaseOutcome,
+    ReleaseWithError,
+    ReleaseWithOutcome,
+    RenewSession,
+    Withdraw,
+)
+from holdfast.table.outcomes import UNCLEAN, Ended, Queued, Refused, Released, Renewed
+from holdfast.table.records import (
+    AcquireOutcomeCache,
+    Closure,
+    Hold,
+    RedisKey,
+    Session,
+    StoredAcquireOutcome,
+    Waiter,
+    build_stored_grant,
+)
+from holdfast.table.redis import redis_rules
+from holdfast.table.redis.redis_keys import SESSION_PREFIX
+from holdfast.table.rules import refusals
+from holdfast.table.rules.deadlocks import find_deadlock_cycle
+from holdfast.table.rules.repeats import (
+    acquire_retry_fingerprint,
+    check_outcome_cache_capacity,
+    delete_acknowledged_outcomes,
+    delete_request_outcome,
+    is_request_acknowledged,
+    replay_outcome,
+    store_request_outcome,
+)
+from holdfast.table.rules.validation import (
+    check_acquire,
+    check_cancel,
+    check_new_session_id,
+    check_open_session,
+    relax_for_retry,
+)
+from holdfast.table.state import OutcomeList, State
+from holdfast.table.table import (
+    are_keys_available,
+    check_options_allow_grant,
+    check_tokens_not_exhausted,
+    close_key,
+    dequeue,
+    end_hold,
+    enqueue,
+    grant,
+    grant_unblocked_waiters,
+    key_use_and_semaphore_limit,
+    list_holders,
+    longest_queue_length,
+    refuse_waiter,
+    remaining_lease_ms,
+    reopen_key,
+)
+
+# --- sessions ---------------------------------------------------------------------------------------------------------
+
+
+def open_session(state: State, origin: Origin, operation: OpenSession, out: OutcomeList) -> None:
+    """Open a session, or confirm one that is already open with the same TTL."""
+    refusal = check_open_session(operation, state.limits)
+    session = state.sessions.get(operation.session)
+    if refusal is not None and session is not None and state.limits_revision:
+        refusal = check_open_session(operation, relax_for_retry(state.limits))
+    if refusal is None and session is None:
+        refusal = _check_can_open_session(state, operation.session)
+        if refusal is None and state.limits.quotas:
+            refusal = quotas.check_session_quota(state, operation.owner)
+    elif refusal is None and session is not None and session.implicit:
+        refusal = refusals.field_conflict_refusal(
+            "session", "the id is in use by an implicit session; choose another"
+        )
+    elif refusal is None and session is not None and session.ttl_ms != operation.ttl_ms:
+        refusal = refusals.field_conflict_refusal(
+            "ttl_ms", f"the session is already open with ttl_ms={session.ttl_ms}"
+        )
+    if refusal is not None:
+        out.append((origin, refusal))
+        return
+    created = session is None
+    if session is None:
+        deadline_ms = state.cluster_time_ms + operation.ttl_ms
+        session = Session(operation.session, operation.ttl_ms, operation.owner, False, deadline_ms)
+        state.sessions[session.id] = session
+        state.deadlines.schedule_session_expiry(session)
+        if state.limits.quotas:
+            quotas.adjust_session_usage(state, session, 1)
+    cluster_id = succession.compare_cluster_ids(state, operation)
+    opened = outcomes.SessionOpened(
+        session.id, session.ttl_ms, remaining_lease_ms(state, session), created, cluster_id
+    )
+    out.append((origin, opened))
+
+
+def renew_session(state: State, origin: Origin, operation: RenewSession, out: OutcomeList) -> None:
+    """Restart the lease of a session. The expiry heap picks up the later deadline lazily."""
+    session = state.sessions.get(operation.session)
+    if session is None:
+        out.append((origin, _refuse_missing_session(state, operation.session)))
+        return
+    if session.deadline_ms is not None:
+        session.deadline_ms = state.cluster_time_ms + session.ttl_ms
+    cluster_id = succession.tell_cluster_id(state, session.id)
+    out.append((origin, Renewed(session.ttl_ms, tuple(session.forced or ()), cluster_id)))
+
+
+def close_session(
+    state: State, origin: Origin, operation: CloseSession, out: OutcomeList
+) -> Steps | None:
+    """Close a session and release its holds. Closing it again succeeds without effect."""
+    session = state.sessions.get(operation.session)
+    if session is not None:
+        released = tuple(session.holds)
+        out.append((origin, outcomes.Closed(released)))
+        if session.implicit and len(released) == 1 and not session.waiters:
+            return _release_hold(state, session.holds[released[0]], out)
+        return run_first_steps(end_session(state, session, "released", out))
+    if state.history.ended_sessions.get(operation.session) == "released":
+        out.append((origin, outcomes.Closed(())))
+    else:
+        out.append((origin, _refuse_missing_session(state, operation.session)))
+    return None
+
+
+def end_session(state: State, session: Session, ended: Ended, out: OutcomeList) -> Steps:
+    """End a session with its waiters and holds.
+
+    Waiters are removed first, so that the freed keys are not granted to the same session. Holds end in token order.
+    """
+    changed: dict[str, None] = {}
+    for waiter in list((session.waiters or {}).values()):
+        dequeue(state, waiter)
+        changed.update(dict.fromkeys(waiter.keys))
+        out.append((waiter.attachment, refusals.session_ended(ended)))
+        yield
+    for hold in list(session.holds.values()):
+        end_hold(state, session, hold, ended)
+        yield from close_keys_after_hold(state, hold, ended, changed, out)
+        yield
+    remove_session(state, session, ended)
+    yield from grant_unblocked_waiters(state, changed, out) or ()
+
+
+def close_keys_after_hold(
+    state: State,
+    hold: Hold,
+    ended: Ended,
+    changed: dict[str, None],
+    out: OutcomeList,
+    outcome: ReleaseOutcome | None = None,
+) -> Steps:
+    """Close the keys of an ended hold if its `on_unclean` policy or its attempt requires that.
+
+    Keys whose waiters may now be grantable are added to `changed`.
+    """
+    changed.update(dict.fromkeys(hold.keys))
+    terms = hold.terms
+    if terms.attempt is not None:
+        doubt = doubts.find_doubt_after_attempt(state, hold, ended, outcome)
+        doubts.erase_kept_arguments(state, hold)
+        if doubt is not None:
+            yield from close_key(state, doubt, changed, out)
+        return
+    if (ended not in UNCLEAN and outcome != "unclean") or terms.on_unclean == "grant":
+        return
+    for key in hold.keys:
+        if terms.on_unclean == "delay":
+            deadline_ms = state.cluster_time_ms + terms.delay_ms
+            closure = Closure(key, "delay", hold.token, ended, deadline_ms)
+        else:
+            closure = Closure(key, "in_doubt", hold.token, ended, None)
+        closure.details = doubts.describe_hold_end(state, hold)
+        yield from close_key(state, closure, changed, out)
+
+
+def remove_session(state: State, session: Session, ended: Ended) -> None:
+    """Delete a session that has no holds or waiters left, and record how it ended."""
+    del state.sessions[session.id]
+    if state.limits.quotas:
+        quotas.adjust_session_usage(state, session, -1)
+    state.history.session_ended(session.id, ended)
+
+
+def _refuse_missing_session(state: State, session: str) -> Refused:
+    ended = state.history.ended_sessions.get(session)
+    return refusals.no_such_session() if ended is None else refusals.session_ended(ended)
+
+
+def _check_can_open_session(state: State, session: str) -> Refused | None:
+    """Return a refusal if a session with this id cannot be opened, or None."""
+    refusal = check_new_session_id(session)
+    if refusal is not None:
+        return refusal
+    if session in state.history.ended_sessions:
+        return refusals.session_ended(state.history.ended_sessions[session])
+    if len(state.sessions) >= state.limits.sessions_max:
+        return refusals.limit_reached("sessions_max", state.limits.sessions_max, "sessions")
+    return None
+
+
+# --- acquire ----------------------------------------------------------------------------------------------------------
+
+
+def acquire(state: State, origin: Origin, operation: Acquire, out: OutcomeList) -> Steps | None:
+    """Validate an acquire, then replay its stored outcome or grant, queue or refuse it."""
+    session = state.sessions.get(operation.session)
+    refusal = check_acquire(operation, state.limits)
+    if refusal is not None and state.limits_revision and _is_retry(session, operation):
+        refusal = check_acquire(operation, relax_for_retry(state.limits))
+    if refusal is None and (session is None or operation.ttl_ms is not None):
+        refusal = _check_acquire_session(state, operation, session)
+    if refusal is not None:
+        out.append((origin, refusal))
+        return None
+    if session is not None and operation.settled is not None:
+        steps = delete_acknowledged_outcomes(state, session, operation.settled, out)
+        if steps is not None:
+            return _drop_acknowledged_then_acquire(steps, state, origin, operation, session, out)
+    _replay_or_acquire(state, origin, operation, session, out)
+    return None
+
+
+def _is_retry(session: Session | None, operation: Acquire) -> bool:
+    cache = None if session is None else session.requests
+    return cache is not None and operation.request_id in cache.by_id
+
+
+def _drop_acknowledged_then_acquire(
+    steps: Steps,
+    state: State,
+    origin: Origin,
+    operation: Acquire,
+    session: Session,
+    out: OutcomeList,
+) -> Steps:
+    """Finish deleting acknowledged requests, then process the acquire."""
+    yield from steps
+    _replay_or_acquire(state, origin, operation, session, out)
+
+
+def _replay_or_acquire(
+    state: State, origin: Origin, operation: Acquire, session: Session | None, out: OutcomeList
+) -> None:
+    request_id = operation.request_id
+    refusal: Refused | None = None
+    if session is not None:
+        cache = session.requests
+        if request_id is not None and cache is not None:
+            request = cache.by_id.get(request_id)
+            if request is not None:
+                replay_outcome(state, origin, operation, session, request, out)
+                return
+            if is_request_acknowledged(cache, request_id):
+                detail = "the request id was already settled (acknowledged); use a higher one"
+                refusal = refusals.field_conflict_refusal("request_id", detail)
+            elif len(cache.by_id) >= state.limits.request_ids_per_session_max:
+                refusal = check_outcome_cache_capacity(state, cache)
+        if session.implicit:
+            refusal = refusals.field_conflict_refusal(
+                "session", "an implicit session allows only one acquire; use a new id"
+            )
+        if refusal is not None:
+            out.append((origin, refusal))
+            return
+    refusal = _grant_or_enqueue(state, origin, operation, session, out)
+    if refusal is not None:
+        if request_id is not None and session is not None:
+            request = StoredAcquireOutcome(acquire_retry_fingerprint(operation), refused=refusal)
+            store_request_outcome(session, request_id, request)
+        out.append((origin, refusal))
+
+
+def _check_acquire_session(
+    state: State, operation: Acquire, session: Session | None
+) -> Refused | None:
+    """Return a refusal if an acquire cannot use the session that it names, or None.
+
+    An acquire with `ttl_ms` must create its session or retry the request that did. Any other needs an open session.
+    """
+    if operation.ttl_ms is None:
+        return _refuse_missing_session(state, operation.session) if session is None else None
+    if session is None:
+        if state.level >= REDIS_KEYS_LEVEL and operation.session.startswith(SESSION_PREFIX):
+            return redis_rules.STALE_READ  # a Redis port built it before the level rose
+        return _check_can_open_session(state, operation.session)
+    if not session.implicit or operation.request_id is None:
+        return refusals.field_conflict_refusal(
+            "session", "ttl_ms creates a new session, but this session id is in use"
+        )
+    return None
+
+
+def _grant_or_enqueue(
+    state: State, origin: Origin, operation: Acquire, session: Session | None, out: OutcomeList
+) -> Refused | None:
+    """Grant or queue a new acquire request, or return its refusal."""
+    keys, terms = operation.keys, operation.terms
+    if (
+        state.periods
+        and terms.attempt
+        and succession.is_refusing_attempts(state, terms.attempt.key)
+    ):
+        return succession.REFUSAL
+    owner = operation.owner
+    if owner is None and session is not None:
+        owner = session.owner
+    is_grantable = are_keys_available(state, keys, terms)
+    if state.records.counts[DONE]:
+        for key in keys:
+            if state.records.find_done(key) is not None:
+                done_records.forget_if_expired(state, key)
+                if (done := state.records.find_done(key)) is not None:
+                    is_grantable = is_grantable and attempts.may_take_over_in_doubt_key(done, terms)
+    refusal = (
+        check_options_allow_grant(state, keys, terms)
+        if is_grantable
+        else _check_can_wait(state, operation, session, owner)
+    )
+    if refusal is None:
+        refusal = _check_acquire_capacity(state, keys, owner, is_grantable)
+    if refusal is not None:
+        return refusal
+    if session is None:  # an implicit session; validation has ensured that ttl_ms is set
+        session = Session(operation.session, operation.ttl_ms or 0, operation.owner, True, None)
+        state.sessions[session.id] = session
+    request_id = operation.request_id
+    if is_grantable:
+        hold, granted = grant(state, session, operation, owner, 0)
+        out.append((origin, granted))
+        if request_id is not None:
+            request = build_stored_grant(acquire_retry_fingerprint(operation), hold, granted)
+            store_request_outcome(session, request_id, request)
+        return None
+    waiter, position = enqueue(state, session, operation, owner, origin)
+    out.append((origin, Queued(position)))
+    if request_id is not None:
+        store_request_outcome(
+            session,
+            request_id,
+            StoredAcquireOutcome(acquire_retry_fingerprint(operation), waiter=waiter),
+        )
+    return None
+
+
+def _check_can_wait(
+    state: State, operation: Acquire, session: Session | None, owner: str | None
+) -> Refused | None:
+    """Return the refusal of a request that cannot be granted now, or None if it may wait."""
+    keys, terms = operation.keys, operation.terms
+    if terms.attempt is not None and (
+        refusal := attempts.check_holder_digest_matches(state, terms.attempt)
+    ):
+        return refusal
+    delay: Closure | None = None
+    for key in keys:
+        closure = state.find_closure(key)
+        if closure is not None:
+            if refusal := attempts.check_closed_key_refusal(state, closure, terms):
+                return refusal
+            if closure.by == "delay":
+                delay = delay or closure
+        is_key_held_or_awaited, limit = key_use_and_semaphore_limit(state, key)
+        if is_key_held_or_awaited and limit != terms.limit:
+            return refusals.field_conflict_refusal(
+                "limit", f"the limit of this key is {limit or 'none'} while it is in use"
+            )
+    if operation.wait_ms == 0:
+        is_bounded = state.level >= BOUNDED_REFUSALS_LEVEL
+        found, more = list_holders(state, keys, REPORTED_HOLDERS_MAX if is_bounded else None)
+        state.effort += len(found)
+        if delay is not None and not found:
+            return refusals.closed_key_refusal(build_refusal_view(state, delay))
+        return refusals.key_held_refusal(found, longest_queue_length(state, keys), more)
+    if session is not None and (cycle := find_deadlock_cycle(state, session, operation, owner)):
+        state.totals.deadlocks += 1
+        if state.level >= BOUNDED_REFUSALS_LEVEL and len(cycle) > REPORTED_CYCLE_EDGES_MAX:
+            cycle = (*cycle[: REPORTED_CYCLE_EDGES_MAX - 1], cycle[-1])  # keep the closing edge
+        return refusals.deadlock_refusal(cycle)
+    return None
+
+
+def _check_acquire_capacity(
+    state: State, keys: tuple[str, ...], owner: str | None, is_grantable: bool
+) -> Refused | None:
+    limits = state.limits
+    if state.keys_in_use + len(keys) > limits.keys_held_max:
+        return refusals.limit_reached(
+            "keys_held_max", limits.keys_held_max, "keys held or waited for"
+        )
+    if limits.quotas:
+        refusal = quotas.check_key_quota(state, keys, owner, waiting=not is_grantable)
+        if refusal is not None:
+            return refusal
+    if is_grantable:
+        return check_tokens_not_exhausted(state)
+    if len(state.waiters) >= limits.waiters_max:
+        return refusals.limit_reached("waiters_max", limits.waiters_max, "waiters")
+    if longest_queue_length(state, keys) >= limits.waiters_per_key_max:
+        return refusals.limit_reached(
+            "waiters_per_key_max", limits.waiters_per_key_max, "waiters for one key"
+        )
+    return None
+
+
+# --- release, cancel, withdraw ----------------------------------------------------------------------------------------
+
+
+def release(state: State, origin: Origin, operation: Release, out: OutcomeList) -> Steps | None:
+    """Release a hold and grant its keys to waiters. A retried release gets the original response."""
+    token = operation.token
+    hold = state.holds.get(token)
+    if hold is not None and hold.session == operation.session:
+        out.append((origin, Released(token)))
+        if type(operation) is Release:
+            return _release_hold(state, hold, out)
+        if type(operation) is ReleaseWithError:
+            hold.error = wire.to_error_label(operation.error)
+        return _release_hold(state, hold, out, cast("ReleaseWithOutcome", operation).outcome)
+    session, ended = state.history.endings.get(token, (None, None))
+    if _acknowledge_forced_token(state, operation.session, token):
+        out.append((origin, refusals.not_held("forced")))
+    elif session != operation.session:
+        out.append((origin, refusals.not_held(None)))
+    elif ended == "released":
+        out.append((origin, Released(token)))
+    else:
+        out.append((origin, refusals.not_held(ended)))
+    return None
+
+
+def _acknowledge_forced_token(state: State, session_id: str, token: int) -> bool:
+    """Stop reporting a force-released token to its session, and return whether it was being reported.
+
+    The session keeps the token until this call, even if the history has evicted the hold.
+    """
+    session = state.sessions.get(session_id)
+    if session is None or session.forced is None or token not in session.forced:
+        return False
+    session.forced.remove(token)
+    return True
+
+
+def _release_hold(
+    state: State, hold: Hold, out: OutcomeList, outcome: ReleaseOutcome | None = None
+) -> Steps | None:
+    session = state.sessions[hold.session]
+    end_hold(state, session, hold, "released", outcome=outcome)
+    if session.implicit:
+        remove_session(state, session, "released")
+    if outcome is not None or hold.terms.attempt is not None:
+        return run_first_steps(_close_keys_and_grant_waiters(state, hold, out, outcome))
+    return grant_unblocked_waiters(state, hold.keys, out) if state.queues else None
+
+
+def _close_keys_and_grant_waiters(
+    state: State, hold: Hold, out: OutcomeList, outcome: ReleaseOutcome | None
+) -> Steps:
+    changed: dict[str, None] = {}
+    yield from close_keys_after_hold(state, hold, "released", changed, out, outcome)
+    yield from grant_unblocked_waiters(state, changed, out) or ()
+
+
+def cancel(state: State, origin: Origin, operation: Cancel, out: OutcomeList) -> Steps | None:
+    """Cancel an acquire by request id, removing its waiter or releasing its hold.
+
+    An unknown id is stored as cancelled: the acquire may still be in flight and must have no effect when it arrives.
+    """
+    session = state.sessions.get(operation.session)
+    refusal = check_cancel(operation)
+    if refusal is not None or session is None:
+        out.append((origin, refusal or _refuse_missing_session(state, operation.session)))
+        return None
+    request_id = operation.request_id
+    cache = session.requests or AcquireOutcomeCache()
+    request = cache.by_id.get(request_id)
+    if request is None:
+        is_over = is_request_acknowledged(cache, request_id)
+        refusal = None if is_over else check_outcome_cache_capacity(state, cache)
+        if refusal is None and not is_over:
+            cancelled = refusals.wait_ended_refusal("cancelled by its client before it arrived")
+            store_request_outcome(
+                session, request_id, StoredAcquireOutcome(None, refused=cancelled)
+            )
+        out.append((origin, refusal or outcomes.Cancelled(None)))
+    elif request.waiter is not None:
+        waiter, request.waiter = request.waiter, None
+        request.refused = refusals.wait_ended_refusal("cancelled by its client")
+        out.append((origin, outcomes.Cancelled(None)))
+        out.append((waiter.attachment, request.refused))
+        dequeue(state, waiter)
+        if session.implicit:
+            remove_session(state, session, "released")
+        return grant_unblocked_waiters(state, waiter.keys, out)
+    elif request.hold is not None and request.hold.ended is None:
+        out.append((origin, outcomes.Cancelled(request.hold.token)))
+        return _release_hold(
+            state, request.hold, out, "unused" if state.level >= ATTEMPTS_LEVEL else None
+        )
+    else:
+        out.append((origin, outcomes.Cancelled(None)))
+    return None
+
+
+def withdraw(state: State, origin: Origin, operation: Withdraw, out: OutcomeList) -> Steps | None:
+    """Remove the waiter of a disconnected caller, and grant any waiters that it blocked."""
+    waiter = state.attachments.get(Origin(operation.node, operation.boot, operation.sequence))
+    out.append((origin, outcomes.Withdrawn(waiter is not None)))
+    if waiter is None:
+        return None
+    _withdraw_waiter(state, waiter, out)
+    return grant_unblocked_waiters(state, waiter.keys, out)
+
+
+def _withdraw_waiter(state: State, waiter: Waiter, out: OutcomeList) -> None:
+    """Remove a disconnected caller's waiter and free its request id. A retry joins the end of the queue."""
+    session = state.sessions[waiter.session]
+    dequeue(state, waiter)
+    if waiter.request_id is not None:
+        delete_request_outcome(session, waiter.request_id)
+    if session.implicit:
+        del state.sessions[session.id]
+    out.append((waiter.attachment, outcomes.Withdrawn(True)))
+
+
+def withdraw_all_waiters(state: State, out: OutcomeList) -> None:
+    """Remove all waiters without granting any, as when every caller has disconnected."""
+    for waiter in list(state.waiters.values()):
+        _withdraw_waiter(state, waiter, out)
+
+
+def withdraw_waiters_of_restarted_nodes(
+    state: State, newer_boots: Sequence[Origin], out: OutcomeList
+) -> Steps:
+    """Remove the waiters that lost their connection in a node restart and have no request id to retry with.
+
+    All of them are removed before any waiter is promoted. Time 0: two such waiters are in one queue, the first blocked by another
+    key. Time 1: the first is removed; a promotion now would grant the key to the second one, whose caller is disconnected too.
+    """
+    changed: dict[str, None] = {}
+    boots = {origin.node: origin.boot for origin in newer_boots}
+    for waiter in list(state.waiters.values()):
+        attachment = waiter.attachment
+        if waiter.request_id is None and attachment.boot < boots.get(attachment.node, 0):
+            _withdraw_waiter(state, waiter, out)
+            changed.update(dict.fromkeys(waiter.keys))
+            yield
+    yield from grant_unblocked_waiters(state, changed, out) or ()
+
+
+# --- the rest ---------------------------------------------------------------------------------------------------------
+
+
+def acknowledge_read_barrier(
+    _state: State, origin: Origin, _operation: Barrier, out: OutcomeList
+) -> None:
+    """Acknowledge a read barrier without changing the state."""
+    out.append((origin, outcomes.Passed()))
+
+
+def refuse_malformed(_state: State, origin: Origin, operation: Malformed, out: OutcomeList) -> None:
+    """Refuse an operation that could not be decoded."""
+    out.append((origin, refusals.bad_request("operation", operation.reason)))
+
+
+def expire_due_record(state: State, record: Expiring, out: OutcomeList) -> Steps | None:
+    """Expire a session or Redis key, time out a waiter, or reopen a closed key whose deadline has passed."""
+    if type(record) is Session:
+        state.totals.expired_sessions += 1
+        return run_first_steps(end_session(state, record, "expired", out))
+    if type(record) is Waiter:
+        state.totals.wait_timeouts += 1
+        refuse_waiter(state, record, refusals.wait_ended_refusal("waited in vain"), out)
+        return grant_unblocked_waiters(state, record.keys, out)
+    if type(record) is RedisKey:
+        redis_rules.end_key(state, record, "expired")
+        return grant_unblocked_waiters(state, (record.key,), out)
+    reopen_key(state, record)
+    if record.by == "done":
+        done_records.append_forgotten_event(state, record.key, record.token)
+    return grant_unblocked_waiters(state, (record.key,), out)

@@ -1,0 +1,89 @@
+"""The log lines about lost records: verification periods, and the incarnation that the next restore needs.
+
+The lock table is polled, so applying an entry costs nothing extra, and a node that replays its journal logs no past periods.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from holdfast.table import incarnation_of
+from holdfast.table.once.verification import Periods, find_period
+from holdfast.wire import CLUSTER_REPLACED_DETAIL
+
+if TYPE_CHECKING:
+    from holdfast.table import Machine
+    from holdfast.table.records import VerificationPeriod
+    from holdfast_coordinator.node.types import NodePort
+
+log = structlog.get_logger("holdfast.records")
+
+POLL_INTERVAL_SECONDS: Final = 0.5
+"""The interval between checks. A shorter period may appear only in the audit log."""
+
+_REPLACED_EFFECT: Final = f"once and payment are refused: {CLUSTER_REPLACED_DETAIL}"
+_PERIOD_EFFECT: Final = (
+    "records may be missing: once functions with verify=True run recover before a first attempt, "
+    "and others may repeat finished work; see `holdfast verification`"
+)
+
+
+class LossLog:
+    """A poller that logs each start and end of a verification period, and tokens above the configured `incarnation`."""
+
+    def __init__(self, incarnation: int) -> None:
+        self._configured = self._logged_incarnation = incarnation
+        self._periods: Periods = {}
+        self._checked_ms = 0
+
+    async def follow(self, node: NodePort) -> None:
+        """Log the changes in a node's lock table while the node is ready, until cancelled."""
+        while True:
+            machine = await node.readable_table()
+            if node.is_ready:
+                self.log_changes(machine)
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+
+    def log_changes(self, machine: Machine) -> None:
+        """Log what has changed since the last call. At the first call, every running period is new."""
+        self._log_periods(machine.state.periods, machine.cluster_time_ms)
+        if (reached := incarnation_of(machine)) > self._logged_incarnation:
+            self._logged_incarnation = reached
+            log.warning(
+                "tokens_above_incarnation",
+                configured=self._configured,
+                next_restore_needs=reached + 1,
+                reason=f"an import has raised the fencing tokens: the next restore, also of an older backup or without one, "
+                f"needs `incarnation: {reached + 1}` or higher in cluster.yml. Do not change it before then",
+            )
+
+    def _log_periods(self, periods: Periods, now_ms: int) -> None:
+        earlier, earlier_ms = self._periods, self._checked_ms
+        self._periods, self._checked_ms = periods, now_ms
+        for prefix in sorted({*earlier, *periods}):
+            before = find_period(earlier, prefix, earlier_ms)
+            period = find_period(periods, prefix, now_ms)
+            if period is None and before is not None:
+                log.info("verification_period_ended", prefix=prefix, cause=before.cause)
+            elif period is not None and _identify(period) not in (
+                _identify(before),
+                _identify(find_period(periods, prefix[:-1], now_ms) if prefix else None),
+            ):
+                log.warning(
+                    "verification_period_running",
+                    prefix=prefix,
+                    cause=period.cause,
+                    reason=period.reason,
+                    operator=period.operator,
+                    age_ms=now_ms - period.started_ms,
+                    remaining_ms=period.deadline_ms - now_ms,
+                    effect=_REPLACED_EFFECT if period.cause == "replaced" else _PERIOD_EFFECT,
+                )
+
+
+def _identify(period: VerificationPeriod | None) -> object:
+    """Return what stays the same while a period is shortened, or extended by an import."""
+    return period and (period.number, period.started_ms, period.cause, period.reason)

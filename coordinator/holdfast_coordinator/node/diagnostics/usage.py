@@ -1,0 +1,104 @@
+"""Measurement of how much of each replicated limit, each quota and the history budget is in use.
+
+Measuring runs at every metrics scrape and never reads the disk. A quota is named `quota.<kind>:<tenant>`, as in refusals;
+`label_quotas` gives the labels that hide the tenant in metrics, reports and logs.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from holdfast import wire
+from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
+from holdfast.table.limits.limits import LIMIT_NAMES
+from holdfast.table.once.attempts import KEPT_BYTES_MIN, KEPT_BYTES_PER_KEY
+from holdfast_coordinator.node.diagnostics.report import HistoryUsage
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from holdfast.table import Limits, Machine, Quota
+    from holdfast_coordinator.config import HistorySettings
+
+QUOTA_LIMIT_PREFIX: Final = "quota."
+"""Prefix of the limit names that denote tenant quotas, as in `quota.<kind>:<tenant>`."""
+
+QUOTA_ORDER: Final = "order of quotas"
+"""The name of the difference between limits that have the same values; the order decides which quota a refusal names."""
+
+QUOTA_KINDS: Final = ("sessions", "holds", "waiters")
+"""The fields of a replicated quota that set a limit."""
+
+
+def can_change_limits(machine: Machine) -> bool:
+    """Return whether the format level allows changing the limits through the log."""
+    return machine.level >= STORED_RECORDS_LEVEL
+
+
+def format_quota_limit(kind: str, tenant: str) -> str:
+    """Return the name of one limit of a quota, given the tenant's name or label."""
+    return f"{QUOTA_LIMIT_PREFIX}{kind}:{tenant}"
+
+
+def list_limit_values(limits: Limits) -> dict[str, int]:
+    """Return the value of every replicated limit and of every limit that a quota sets, by name."""
+    values = {name: getattr(limits, name) for name in LIMIT_NAMES}
+    for quota in limits.quotas:
+        for kind in QUOTA_KINDS:
+            if (value := getattr(quota, kind)) is not None:
+                values[format_quota_limit(kind, quota.name)] = value
+    return values
+
+
+def list_differing_limits(one: Limits, other: Limits) -> list[str]:
+    """Return the names of the limits that have different values, or that only one side sets, or `QUOTA_ORDER`."""
+    first, second = list_limit_values(one), list_limit_values(other)
+    names = [name for name in first | second if first.get(name) != second.get(name)]
+    return names if names or one == other else [QUOTA_ORDER]
+
+
+def label_quotas(quotas: Iterable[Quota], configured: Mapping[str, str]) -> dict[str, str]:
+    """Return the label of each tenant: the one from cluster.yml, or `@` and its position if the file lacks it."""
+    return {each.name: f"@{number}" for number, each in enumerate(quotas, 1)} | dict(configured)
+
+
+def hide_tenant(limit: str, labels: Mapping[str, str]) -> str:
+    """Return a limit's name with a quota's prefix or owner replaced by its label."""
+    if not limit.startswith(QUOTA_LIMIT_PREFIX):
+        return limit
+    kind, _, tenant = limit.partition(":")
+    return f"{kind}:{labels.get(tenant, 'unknown')}"
+
+
+def measure_table_usage(machine: Machine) -> dict[str, int]:
+    """Return the usage of the replicated limits, and of all three kinds of each quota, by name.
+
+    Bounds on a single request, such as `ttl_ms_max`, have no usage. `in_doubt_max` also bounds the bytes of kept arguments, and
+    its usage is the fuller of the two, in keys.
+    """
+    state = machine.state
+    usage, tally = machine.usage() | machine.cache_usage(), state.tally
+    if "in_doubt_max" in usage:
+        keys_max = state.limits.in_doubt_max
+        bytes_max = max(KEPT_BYTES_MIN, KEPT_BYTES_PER_KEY * keys_max)
+        usage["in_doubt_max"] = max(usage["in_doubt_max"], tally.kept_bytes * keys_max // bytes_max)
+    counts = (tally.quota_sessions, tally.quota_holds, tally.quota_waiters)
+    for kind, used_by_quota in zip(QUOTA_KINDS, counts, strict=True):
+        for quota, used in zip(state.limits.quotas, used_by_quota, strict=True):
+            usage[format_quota_limit(kind, quota.name)] = used
+    return usage
+
+
+def measure_history(machine: Machine, settings: HistorySettings) -> HistoryUsage:
+    """Return the size of the history on disk, and the size that it needs to reach back for the whole retention time."""
+    archive = machine.event_log.archive
+    size = needed = 0 if archive is None else archive.size_bytes
+    if archive is not None and (oldest_ms := archive.oldest_wall_ms) is not None:
+        span_ms = max(1, machine.state.wall_ms - oldest_ms)
+        needed = min(size * settings.retention_ms // span_ms, wire.INTEGER_MAX)
+    budget = (
+        settings.bytes_max if archive is None else min(settings.bytes_max, archive.disk_cap_bytes)
+    )
+    is_damaged = archive is not None and archive.damage is not None
+    gaps = tuple(machine.event_log.gaps)
+    return HistoryUsage(size, budget, needed, settings.retention_ms, is_damaged, gaps)

@@ -1,0 +1,1 @@
+"""What the demo prints: the live display, the final report and the JSON summary."""

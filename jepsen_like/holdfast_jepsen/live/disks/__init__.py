@@ -1,0 +1,1 @@
+"""Disk faults for real nodes: power cuts, slow or full disks, and flipped bits."""
