@@ -21,7 +21,7 @@ NEWEST_TESTS := tests/client tests/interruption tests/testing \
   --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py --ignore tests/testing/test_checker_verdicts.py
 # The frameworks' tests, without those that start brokers, clusters or web servers.
 NEWEST_CONTRIB_TESTS := tests/contrib \
-  $(foreach name,celery_brokers celery_prefork examples forking_servers,--ignore tests/contrib/test_$(name).py)
+  $(foreach name,celery_tasks/test_celery_brokers celery_tasks/test_celery_prefork test_examples test_forking_servers,--ignore tests/contrib/$(name).py)
 NEWEST_PYTEST := $(VENV)/newest/bin/pytest --numprocesses 2 --dist worksteal --quiet
 # How long `make torture` goes on; it may be left overnight.
 TORTURE_MINUTES ?= 10
@@ -154,7 +154,7 @@ $(VENV)/.ready-to-develop: $(VENV)/.ready-to-run pyproject.toml constraints.txt 
 	@touch $@
 
 $(VENV)/.ready-with-servers: $(VENV)/.ready-to-develop
-	@VENV=$(VENV) tools/get_servers.sh
+	@VENV=$(VENV) tools/install/get_servers.sh
 	@touch $@
 
 $(VENV)/.ready-for-newest: $(VENV)/.ready-with-servers tools/newest_python.py

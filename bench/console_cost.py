@@ -22,8 +22,8 @@ sys.path.insert(0, str(ROOT / "tests"))
 
 from measuring import cpu_seconds, family, resident_mib, say  # noqa: E402
 
-from console.browsing import chromium  # noqa: E402
-from console.scene import Scene  # noqa: E402
+from coordinator.console.browsing import chromium  # noqa: E402
+from coordinator.console.scene import Scene  # noqa: E402
 from holdfast_coordinator.local_cluster import LocalCluster  # noqa: E402
 
 if TYPE_CHECKING:

@@ -18,9 +18,9 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT / "tests"))
 
 import holdfast  # noqa: E402
-from console.browsing import chromium  # noqa: E402
-from console.payments import OWNER, leave_one_of_each  # noqa: E402
-from console.scene import HOSTILE, Scene  # noqa: E402
+from coordinator.console.browsing import chromium  # noqa: E402
+from coordinator.console.payments import OWNER, leave_one_of_each  # noqa: E402
+from coordinator.console.scene import HOSTILE, Scene  # noqa: E402
 from holdfast_coordinator.local_cluster import LocalCluster  # noqa: E402
 
 if TYPE_CHECKING:

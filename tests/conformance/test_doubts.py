@@ -1,6 +1,6 @@
 """The contract for finishing work in doubt: `final`, `Pending`, `keep`, `settle` and `reconcile`, in both styles on every store.
 
-`tests/client/test_reconcile.py` has what needs no store of each kind: ages, backoff, pacing and rebuilt arguments.
+`tests/client/once/test_reconcile.py` has what needs no store of each kind: ages, backoff, pacing and rebuilt arguments.
 """
 
 from __future__ import annotations

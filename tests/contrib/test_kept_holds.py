@@ -22,7 +22,7 @@ from holdfast.once import commits
 from holdfast.testing import Cluster
 from kit.waiting import block_until, until
 
-from .test_celery_outcomes import payments
+from .celery_tasks.test_celery_outcomes import payments
 from .test_transactions import (
     CREATE,
     INSERT,

@@ -1,6 +1,6 @@
 """The two recipes of docs/guide/frameworks.md that are built on `once`, run in their frameworks, on several replicas.
 
-The provider ignores idempotency keys, and its books decide. tests/docs/test_handlers.py also fails the endpoint's `collect` after
+The provider ignores idempotency keys, and its books decide. tests/project/docs/test_handlers.py also fails the endpoint's `collect` after
 each of its statements.
 """
 
@@ -20,8 +20,8 @@ from fastapi import Header
 from fastapi.testclient import TestClient
 
 import holdfast
-from docs.page_provider import CardDeclined, Provider
 from kit.waiting import WITHIN_SECONDS, block_until
+from project.docs.page_provider import CardDeclined, Provider
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

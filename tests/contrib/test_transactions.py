@@ -20,7 +20,7 @@ from holdfast.contrib.celery import OnceTask, client_of
 from kit.cluster import run_in_background
 from kit.waiting import block_until
 
-from .test_celery_outcomes import payments
+from .celery_tasks.test_celery_outcomes import payments
 
 __all__ = ["payments"]
 

@@ -196,7 +196,10 @@ def test_mutant_is_isolated_in_child_process() -> None:
 @FORKS
 def test_unit_tests_in_the_child_process_import_the_mutated_module_and_fail() -> None:
     """Pytest would import Holdfast from its files by itself: it has a plugin, whose whole package pytest rewrites."""
-    path, test = "client/holdfast/table/containers/swept_heap.py", "tests/table/test_swept_heap.py"
+    path, test = (
+        "client/holdfast/table/containers/swept_heap.py",
+        "tests/table/containers/test_swept_heap.py",
+    )
     name = f"{test}::test_each_sweep_examines_a_bounded_number_of_items"
     source = targets.read_sources()[path]
     text = source.replace("heappush(self.items, item)", "raise OSError", 1)

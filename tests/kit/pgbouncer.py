@@ -1,7 +1,7 @@
 """PgBouncer on a free port of loopback, in front of a PostgreSQL that a test has started.
 
 It pools transactions, which is the usual mode and the one that restricts its clients most. The program is the system's, or
-Debian's from `tools/get_pgbouncer.sh`. A test that cannot get it fails.
+Debian's from `tools/install/get_pgbouncer.sh`. A test that cannot get it fails.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from kit.waiting import block_until, is_listening
 if TYPE_CHECKING:
     from holdfast_jepsen.servers.postgres import PostgresServer
 
-GET: Final = Path(__file__).parents[2] / "tools" / "get_pgbouncer.sh"
+GET: Final = Path(__file__).parents[2] / "tools" / "install" / "get_pgbouncer.sh"
 BROUGHT: Final = Path(sys.prefix) / "lib" / "pgbouncer"
 
 

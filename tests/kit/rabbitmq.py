@@ -1,4 +1,4 @@
-"""A real RabbitMQ on free loopback ports, installed on first use by `tools/get_rabbitmq.sh`.
+"""A real RabbitMQ on free loopback ports, installed on first use by `tools/install/get_rabbitmq.sh`.
 
 The broker and its port mapper (epmd) are child processes and are ended by their ids. The Erlang runtime is started directly,
 because the `rabbitmq-server` script reads the system's configuration and leaves an epmd daemon that listens on all interfaces.
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 READY_WITHIN_SECONDS: Final = 120.0
-INSTALLER: Final = Path(__file__).parents[2] / "tools" / "get_rabbitmq.sh"
+INSTALLER: Final = Path(__file__).parents[2] / "tools" / "install" / "get_rabbitmq.sh"
 PREFIX: Final = Path(sys.prefix) / "rabbitmq"
 NODE: Final = "holdfast@localhost"
 

@@ -72,7 +72,7 @@ def _find_program(name: str) -> str:
     found = shutil.which(name, path=f"{UNPACKED}:{os.environ['PATH']}:/usr/sbin")
     if found is not None:
         return found
-    script = ROOT / "tools" / "get_proxies.sh"
+    script = ROOT / "tools" / "install" / "get_proxies.sh"
     result = subprocess.run([script], capture_output=True, text=True, check=False)  # noqa: S603 - our script
     if result.returncode != 0:
         cannot_run(name, f"{script.name}: {result.stderr.strip()[-300:]}")
@@ -82,7 +82,7 @@ def _find_program(name: str) -> str:
 def build_uwsgi_command() -> list[str]:
     """Return the start of a command line for uWSGI, installing it if necessary."""
     if not (UWSGI / "uwsgi").exists():
-        script = ROOT / "tools" / "get_uwsgi.sh"
+        script = ROOT / "tools" / "install" / "get_uwsgi.sh"
         result = subprocess.run([script], capture_output=True, text=True, check=False)  # noqa: S603 - our script
         if result.returncode != 0:
             cannot_run("uwsgi", f"{script.name}: {result.stderr.strip()[-300:]}")

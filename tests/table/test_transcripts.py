@@ -1,4 +1,4 @@
-"""Lock stories in text, in tests/transcripts: what is asked, then after `----` what the machine answers.
+"""Lock stories in text, in tests/table/transcripts: what is asked, then after `----` what the machine answers.
 
     entry [+MS] [term=T] [level=L]   one log entry; the indented lines below it are its operations
       n1 acquire anna k wait=5000 as=1
@@ -74,7 +74,7 @@ from holdfast.table.operations import (
 )
 from holdfast.table.outcomes import DoubtView
 
-STORIES = sorted((Path(__file__).parent.parent / "transcripts").glob("*.txt"))
+STORIES = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 
 
 def request_id(text: str) -> int | str:

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any, Final
 
-from archives import unpack
+from kit.archives import unpack
 
 FORMATS: Final = Path(__file__).parents[1] / "fixtures" / "formats"
 LEVELS: Final = sorted(int(path.name.removeprefix("level-")) for path in FORMATS.glob("level-*"))

@@ -15,10 +15,10 @@ import pytest
 from mixed_versions import Mixed
 
 import holdfast
-from archives import unpack
 from holdfast import Declined, Paid, Reversed
 from holdfast.table.formats.levels import PAYMENTS_LEVEL
 from holdfast_jepsen.raw_calls import raw_call
+from kit.archives import unpack
 from kit.requirements import cannot_run
 from kit.waiting import until
 

@@ -17,7 +17,7 @@ from holdfast.portable import PortableRecord
 from holdfast.reading.text_encoding import encoding_from_bom, looks_like_utf16
 from holdfast.wire import AttemptMark, ReleaseOutcome
 
-# These patterns parse msgspec's error messages; `tests/http` fails if their wording changes.
+# These patterns parse msgspec's error messages; `tests/coordinator/http` fails if their wording changes.
 _PATH = re.compile(r"^(?P<what>.*?)(?: - at `\$\.?(?P<path>.*)`)?$", re.DOTALL)
 _UNKNOWN = re.compile(r"^Object contains unknown field `(?P<name>.*)`$", re.DOTALL)
 _MISSING = re.compile(r"^Object missing required field `(?P<name>.*)`$", re.DOTALL)

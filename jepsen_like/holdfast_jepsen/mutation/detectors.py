@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 
 TEST_FOLDERS: Final = (
     "table",
-    "node",
-    "raft",
+    "coordinator/node",
+    "coordinator/raft",
     "client",
     "testing",
     "upgrade",

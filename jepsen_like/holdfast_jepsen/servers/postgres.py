@@ -169,7 +169,7 @@ def _binaries(who: dict[str, Any], directory: Path) -> Path:
         raise CannotStart(
             f"{found[0]} is where {UNPRIVILEGED} may not enter, and PostgreSQL does not run as root: apt-get install postgresql"
         )
-    raise CannotStart("there is no PostgreSQL: tools/get_servers.sh gets one")
+    raise CannotStart("there is no PostgreSQL: tools/install/get_servers.sh gets one")
 
 
 def _copied(package: Path, directory: Path) -> Path:

@@ -1,6 +1,6 @@
 """Locates the PostgreSQL and Redis executables.
 
-The search order is: the directory that `tools/get_servers.sh` fills in this Python environment, PATH, Debian's PostgreSQL
+The search order is: the directory that `tools/install/get_servers.sh` fills in this Python environment, PATH, Debian's PostgreSQL
 directories, and Python packages that bundle a server.
 """
 

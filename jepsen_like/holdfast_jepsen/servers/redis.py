@@ -109,5 +109,5 @@ class RedisServer:
 def _binary() -> Path:
     found = programs.find(*programs.REDIS)
     if found is None:
-        raise CannotStart("there is no redis-server: tools/get_servers.sh gets one")
+        raise CannotStart("there is no redis-server: tools/install/get_servers.sh gets one")
     return found

@@ -5,11 +5,14 @@ from __future__ import annotations
 from typing import Final
 
 _DEVIATIONS, _ELECTIONS = (
-    "tests/raft/core/test_deviations.py",
-    "tests/raft/core/test_stock_elections.py",
+    "tests/coordinator/raft/core/test_deviations.py",
+    "tests/coordinator/raft/core/test_stock_elections.py",
 )
-_APPLICATION = "tests/raft/core/test_stock_application.py"
-_JOURNAL, _SNAPSHOTS = "tests/raft/storage/test_stock.py", "tests/raft/snapshot/test_stock.py"
+_APPLICATION = "tests/coordinator/raft/core/test_stock_application.py"
+_JOURNAL, _SNAPSHOTS = (
+    "tests/coordinator/raft/storage/test_stock.py",
+    "tests/coordinator/raft/snapshot/test_stock.py",
+)
 
 STOCK_FAILURE_TESTS: Final = {
     "D1": f"{_SNAPSHOTS}::test_d1_stock_pysyncobj_loses_entries_after_a_crash_between_snapshot_and_log_compaction",
@@ -40,7 +43,7 @@ STOCK_FAILURE_TESTS: Final = {
     "D23": f"{_SNAPSHOTS}::test_d23_stock_pysyncobj_forks_multithreaded_process_for_snapshot",
     "D24": f"{_JOURNAL}::test_d24_stock_pysyncobj_journal_offset_overflows_at_4_gib",
     "D25": f"{_ELECTIONS}::test_d25_stock_pysyncobj_starts_election_with_unread_heartbeat",
-    "D26": "tests/raft/test_engine_page.py::test_d26_stock_pysyncobj_queues_a_command_despite_raising_and_holdfast_bans_that_queue",
+    "D26": "tests/coordinator/raft/test_engine_page.py::test_d26_stock_pysyncobj_queues_a_command_despite_raising_and_holdfast_bans_that_queue",
     "D27": f"{_ELECTIONS}::test_d27_stock_pysyncobj_omits_prev_log_index_when_next_index_is_beyond_its_log",
     "D28": f"{_APPLICATION}::TestD28ThreeListsOfMembers::test_stock_pysyncobj_elects_a_leader_with_two_of_five_votes_after_restart",
     "D29": f"{_APPLICATION}::TestD29TheLibrarysLockManager::test_stock_pysyncobj_grants_held_lock_to_client_with_fast_clock",

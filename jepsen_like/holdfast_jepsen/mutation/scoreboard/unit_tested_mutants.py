@@ -240,8 +240,11 @@ def _first_only(log: Any, index: int, commit_index: int) -> int:
     return index
 
 
-DEVIATIONS, ELECTIONS = "tests/raft/core/test_deviations.py", "tests/raft/core/test_elections.py"
-JOURNAL, SNAPSHOTS = "tests/raft/storage", "tests/raft/snapshot"
+DEVIATIONS, ELECTIONS = (
+    "tests/coordinator/raft/core/test_deviations.py",
+    "tests/coordinator/raft/core/test_elections.py",
+)
+JOURNAL, SNAPSHOTS = "tests/coordinator/raft/storage", "tests/coordinator/raft/snapshot"
 SKIP_ENTRY_VALIDATION = (messages, "validate_log_entry", lambda command, entry_bytes_max: None)
 
 UNIT_TESTED_MUTANTS = (
@@ -276,18 +279,18 @@ UNIT_TESTED_MUTANTS = (
            f"{DEVIATIONS}::TestD13PoisonPill::test_holdfast_stops_without_retrying_when_applying_an_entry_raises_midway",
            (EntryApplier, "apply_committed", _ignore_apply_errors)),
     UnitTestedMutant("versions", "D14", "entries of the library's own types are taken",
-           "tests/raft/core/test_stock_application.py::TestD14CodeVersionsAndNumbersOfMethods::"
+           "tests/coordinator/raft/core/test_stock_application.py::TestD14CodeVersionsAndNumbersOfMethods::"
            "test_holdfast_rejects_code_version_and_method_number_entries", SKIP_ENTRY_VALIDATION),
     UnitTestedMutant("damaged-snapshot", "D16", "a damaged snapshot is skipped, leaving an empty state",
            f"{SNAPSHOTS}/test_recovery.py::test_d16_startup_fails_when_the_only_snapshot_is_corrupt_and_the_journal_is_compacted",
            (recovery, "recover_from_snapshot", _ignores_damage)),
     UnitTestedMutant("no-stickiness", "D19", "a partitioned node deposes a live leader",
-           "tests/raft/core/test_cluster_in_memory.py::TestD19Elections::test_rejoining_partitioned_node_does_not_depose_leader",
+           "tests/coordinator/raft/core/test_cluster_in_memory.py::TestD19Elections::test_rejoining_partitioned_node_does_not_depose_leader",
            (Election, "is_other_leader_active", lambda self, candidate: False)),
     UnitTestedMutant("old-news", "D20", "a delayed ack counts as recent contact",
-           "tests/raft/core/test_cluster_in_memory.py::TestD20OldAnswersAreNoNews", (Replication, "on_ack", _treat_ack_as_fresh)),
+           "tests/coordinator/raft/core/test_cluster_in_memory.py::TestD20OldAnswersAreNoNews", (Replication, "on_ack", _treat_ack_as_fresh)),
     UnitTestedMutant("never-again", "D21", "a lost forwarded operation is not resent",
-           "tests/node/test_node.py::test_lost_forwarded_operation_is_resent_and_applied_once",
+           "tests/coordinator/node/test_node.py::test_lost_forwarded_operation_is_resent_and_applied_once",
            (OperationForwarder, "resend_if_stalled", lambda self, now_ns: None), errors=("InvalidStateError",)),  # no response yet
     UnitTestedMutant("one-by-one", "D22", "a follower names one entry before the conflict, not its term",
            f"{DEVIATIONS}::TestD22BacktrackingOneIndexAProbe::test_holdfast_repairs_divergent_follower_in_two_responses",
@@ -298,25 +301,25 @@ UNIT_TESTED_MUTANTS = (
            f"{JOURNAL}/test_journal.py::test_journal_never_reports_durability_after_disk_error",
            (Journal, "_raise_if_failed", lambda self: None)),
     UnitTestedMutant("decides-first", "D25", "after a stall, timeouts are checked before sockets are read",
-           "tests/raft/test_engine.py::test_d25_stalled_follower_reads_sockets_before_starting_election",
+           "tests/coordinator/raft/test_engine.py::test_d25_stalled_follower_reads_sockets_before_starting_election",
            (RoundScheduler, "_must_read_sockets_first", _decides_at_once),
            errors=("TimeoutError",)),  # the test's wait times out
     UnitTestedMutant("library-queue", "D26", "the library's queue takes commands",
-           "tests/raft/test_engine_page.py::test_d26_stock_pysyncobj_queues_a_command_despite_raising_and_holdfast_bans_that_queue",
+           "tests/coordinator/raft/test_engine_page.py::test_d26_stock_pysyncobj_queues_a_command_despite_raising_and_holdfast_bans_that_queue",
            (library.Raft, "_applyCommand", _takes_into_its_queue)),
     UnitTestedMutant("beyond-the-end", "D27", "a follower's next index may exceed the leader's log",
-           "tests/raft/test_engine_page.py::test_d27_leader_next_index_never_exceeds_log_end",
+           "tests/coordinator/raft/test_engine_page.py::test_d27_leader_next_index_never_exceeds_log_end",
            (message_filter, "next_index_after_rejection", _never_beyond_its_own_end)),
     UnitTestedMutant("members-in-the-log", "D28", "the log may change the members",
            f"{DEVIATIONS}::TestD34PickleInTheLog::test_holdfast_rejects_unknown_entry_types_from_peer", SKIP_ENTRY_VALIDATION),
     UnitTestedMutant("change-never-undone", "members", "a truncated membership entry stays in effect",
-           "tests/raft/membership/test_membership.py::test_membership_change_is_reverted_when_its_entry_is_truncated",
+           "tests/coordinator/raft/membership/test_membership.py::test_membership_change_is_reverted_when_its_entry_is_truncated",
            (Membership, "on_log_truncated", lambda self, last_index: None)),
     UnitTestedMutant("removal-told-too-soon", "members", "a node gets the entry that removes it before that is committed",
-           "tests/raft/membership/test_membership.py::test_removed_node_receives_removal_entry_only_after_commit",
+           "tests/coordinator/raft/membership/test_membership.py::test_removed_node_receives_removal_entry_only_after_commit",
            (Replica, "is_entry_withheld", lambda self, peer, index: False)),
     UnitTestedMutant("lock-manager", "D29", "impossible here: it is not imported",
-           "tests/raft/test_engine_page.py::test_d29_no_product_module_imports_the_pysyncobj_lock_manager"),
+           "tests/coordinator/raft/test_engine_page.py::test_d29_no_product_module_imports_the_pysyncobj_lock_manager"),
     UnitTestedMutant("lists", "D31", "entries come back as lists",
            f"{JOURNAL}/test_journal.py::test_journal_indexes_and_slices_like_list_of_tuples", (Journal, "add", _lists)),
     UnitTestedMutant("one-temporary-name", "D32", "all processes of a node share one temporary file name",
@@ -332,11 +335,11 @@ UNIT_TESTED_MUTANTS = (
     UnitTestedMutant("no-exemption", "D36", "voters refuse the target of a leadership transfer",
            f"{ELECTIONS}::TestD36LeadershipTransfer", (Election, "on_vote_request", _no_exemption)),
     UnitTestedMutant("body-without-lock", "G10", "a `with` block runs although the lock was refused",
-           "tests/client/test_acquire.py::test_lock_held_by_another_raises_not_acquired_and_with_block_does_not_run",
+           "tests/client/locking/test_acquire.py::test_lock_held_by_another_raises_not_acquired_and_with_block_does_not_run",
            (Lock, "__aenter__", _enters_anyway),
            ((Lock, "__aexit__", _leaves_anyway),)),
     UnitTestedMutant("drop-unnoticed", "once", "a SQL store takes its dropped tables for new ones",
-           "tests/jepsen/test_lost_records.py::test_dropped_tables_charge_nothing_twice_with_verify",
+           "tests/jepsen/workload/test_lost_records.py::test_dropped_tables_charge_nothing_twice_with_verify",
            (losses, "_find_loss", lambda *_: None), ((losses, "_find_step_back", lambda *_: None),)),
     *[UnitTestedMutant(each.name, "store", each.description, store_mutants.TEST, (each.owner, each.attribute, each.value))
       for each in store_mutants.TESTED],

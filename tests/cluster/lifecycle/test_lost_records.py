@@ -1,0 +1,190 @@
+"""Payments are redelivered after a restore or a move, to a provider that has forgotten its idempotency keys."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import json
+import re
+import shutil
+from collections import Counter
+from pathlib import Path
+
+import aiohttp
+import pytest
+import redis.asyncio
+from click.testing import CliRunner
+
+import holdfast
+from holdfast.cli.app import command
+from holdfast.portable import PortableDoubt, PortableRecord
+from kit.nodes import leader_of
+from kit.waiting import until
+
+pytestmark = pytest.mark.timeout(240)
+
+LEVEL_7_BACKUP = Path(__file__).parents[2] / "fixtures" / "formats" / "level-7" / "backup.gz"
+POSTGRESQL_FLOOR = 18 * 10**12
+PERIOD_LINE = "verification_period_running"
+
+
+class Provider:
+    """A provider that charges for every request, and can list its charges."""
+
+    def __init__(self):
+        self.charges = Counter()
+        self.lookups = 0
+
+    async def charge(self, order: int) -> str:
+        self.charges[order] += 1
+        return f"receipt {order}"
+
+    async def find(self, order: int) -> str | holdfast.NotDone:
+        self.lookups += 1
+        return f"receipt {order}" if self.charges[order] else holdfast.NOT_DONE
+
+    async def deliver(self, cluster, orders, *, verify=True):
+        async with holdfast.connect(cluster.endpoints) as client:
+            pay = client.once("pay/{order}", recover=self.find, verify=verify)(self.charge)
+            assert [await pay(each) for each in orders] == [f"receipt {each}" for each in orders]
+
+
+async def run(*arguments, exit_code=0):
+    result = await asyncio.to_thread(CliRunner().invoke, command, list(map(str, arguments)))
+    assert result.exit_code == exit_code, result.output
+    return result
+
+
+async def lose_data(cluster, incarnation):
+    """Kill the nodes, set the incarnation, and return the directory to which their data has moved."""
+    for name in cluster.running:
+        await cluster.kill(name)
+    old = cluster.directory.parent / "old"
+    shutil.rmtree(old, ignore_errors=True)
+    cluster.data_dir("n1").parent.rename(old)
+    set_option(cluster, "incarnation", incarnation)
+    return old
+
+
+def set_option(cluster, name, value):
+    others = re.sub(rf"(?m)^{name}:.*\n", "", cluster.config_path.read_text())
+    cluster.config_path.write_text(f"{others}{name}: {value}\n")
+
+
+async def restore(cluster, *source):
+    result = await run("restore", *source, "--config", cluster.config_path)
+    assert "verification period" in result.stderr
+    await cluster.start(*cluster.names)
+
+
+async def test_redelivery_after_each_kind_of_restore_charges_nobody_twice(tmp_path, new_cluster):
+    """The last delivery is the control: without `verify`, a payment whose record was lost is charged again."""
+    provider, file = Provider(), tmp_path / "the.backup"
+    async with new_cluster(tmp_path / "cluster", nodes=1) as cluster:
+        await provider.deliver(cluster, range(3))
+        await run("backup", "--endpoints", cluster.endpoints, file)
+        await provider.deliver(cluster, range(6))
+        assert provider.lookups == 0
+        assert PERIOD_LINE not in cluster.log("n1")
+
+        await lose_data(cluster, 1)
+        await restore(cluster, file, "--holds", "drop")
+        await provider.deliver(cluster, range(8))
+        assert provider.lookups == 5
+        await until(lambda: PERIOD_LINE in cluster.log("n1"))
+
+        async with holdfast.connect(cluster.endpoints) as client:
+            await client.end_verification(reason="all redelivered", operator="olga")
+        await until(lambda: "verification_period_ended" in cluster.log("n1"))
+        await cluster.kill("n1")
+        await run("backup", "--data-dir", cluster.data_dir("n1"), tmp_path / "survivor.backup")
+        provider.charges[8] += 1  # by the majority, after this node was cut off
+        await lose_data(cluster, 2)
+        await restore(cluster, tmp_path / "survivor.backup", "--holds", "keep")
+        await provider.deliver(cluster, range(10))
+
+        await lose_data(cluster, 3)
+        await restore(cluster, "--without-backup")
+        await provider.deliver(cluster, range(1, 12))
+        assert provider.charges == Counter(range(12))
+        await provider.deliver(cluster, [0], verify=False)
+        assert provider.charges[0] == 2
+
+
+async def test_verifying_function_does_not_run_on_a_level_7_backup_before_its_period_begins(
+    tmp_path, new_cluster
+):
+    provider, file = Provider(), tmp_path / "the.backup"
+    provider.charges[0] += 1
+    file.write_bytes(gzip.decompress(LEVEL_7_BACKUP.read_bytes()))
+
+    def restore_before_start(config):
+        arguments = ["restore", str(file), "--holds", "drop", "--config", str(config)]
+        assert CliRunner().invoke(command, arguments).exit_code == 0
+
+    settings = "incarnation: 1\nformat_level_max: 7"
+    async with new_cluster(
+        nodes=1, settings=settings, before_start=restore_before_start
+    ) as cluster:
+        with pytest.raises(holdfast.Unsuitable, match="format level 8"):
+            await provider.deliver(cluster, [0])
+        await cluster.kill("n1")
+        set_option(cluster, "format_level_max", 8)
+        await cluster.start_without_waiting("n1")
+        await provider.deliver(cluster, range(2))  # arrives while the level rises
+        assert provider.charges == Counter(range(2))
+
+
+async def test_import_survives_snapshots_restarts_a_leader_change_and_a_restore(
+    tmp_path, new_cluster
+):
+    """The import moves the tokens to incarnation 17, while cluster.yml and the revisions stay at 0."""
+    records = [
+        PortableRecord(f"pay/{each}", None, f'"receipt {each}"', 3_600_000) for each in range(400)
+    ]
+    records.append(PortableRecord("pay/doubt", doubt=PortableDoubt("expired", owner="old worker")))
+    provider, file = Provider(), tmp_path / "the.backup"
+    provider.charges.update(range(402))
+
+    async def check_import(cluster, cause, token_min):
+        async with holdfast.connect(cluster.endpoints) as client:
+            page = await client.read_records("pay/")
+            assert {(each.key, each.result) for each in page.records} == {
+                (each.key, each.result) for each in records
+            }
+            assert [each.cause for each in await client.verification_periods()] == [cause]
+        async with redis.asyncio.from_url(f"redis://{cluster.redis['n1']}") as port:
+            assert await port.set(cause, "me", nx=True, ex=60)
+            assert await port.execute_command("FENCE", cause) > token_min
+        export = tmp_path / f"{cause}.jsonl"
+        await run("history", "export", export, "--endpoints", cluster.endpoints)
+        await run("history", "verify", export)
+        assert export.read_text().count('"reason":"imported"') == len(records)
+
+    async with (
+        new_cluster(tmp_path / "cluster", redis=True) as cluster,
+        aiohttp.ClientSession() as http,
+    ):
+        async with holdfast.connect(cluster.endpoints) as client:
+            await client.import_records(records[:200], floor=POSTGRESQL_FLOOR, operator="olga")
+            leader = await leader_of(cluster, http)
+            await run("backup", "--endpoints", cluster.url(leader), file)  # takes a snapshot
+            await client.import_records(records[200:], floor=POSTGRESQL_FLOOR, operator="olga")
+        await until(lambda: all(PERIOD_LINE in cluster.log(name) for name in cluster.names))
+        await cluster.kill(leader)
+        await cluster.start(leader)
+        await until(lambda: cluster.log(leader).count(PERIOD_LINE) == 2)
+        await until(lambda: cluster.log(leader).count('"next_restore_needs": 18') == 2)
+        await check_import(cluster, "import", POSTGRESQL_FLOOR)
+        await run("backup", "--endpoints", cluster.url(leader), file)
+        verified = await run("backup", "verify", "--json", file)
+        assert json.loads(verified.stdout)["incarnation"] == 17
+
+        await lose_data(cluster, 1)
+        options = ("--holds", "drop", "--config", cluster.config_path)
+        assert "`incarnation: 18`" in (await run("restore", file, *options, exit_code=1)).stderr
+        set_option(cluster, "incarnation", 18)
+        await restore(cluster, file, "--holds", "drop")
+        await check_import(cluster, "restore", 18 << 40)
+        await provider.deliver(cluster, range(398, 403))
+        assert provider.charges == Counter(range(403))

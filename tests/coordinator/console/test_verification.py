@@ -1,0 +1,59 @@
+"""The console shows verification periods and imported records."""
+
+from __future__ import annotations
+
+import aiohttp
+import pytest
+from playwright.async_api import expect
+
+from coordinator.console.scene import HOSTILE, SAID
+
+pytestmark = [
+    pytest.mark.timeout(240),  # it may start the cluster and the browser
+    pytest.mark.asyncio(loop_scope="session"),
+]
+
+
+async def test_console_shows_periods_as_text_until_they_end_and_names_imported_records(
+    cluster, page
+):
+    url = cluster.url("n1")
+
+    async def post(path, **body):
+        async with aiohttp.ClientSession(raise_for_status=True) as http:
+            await http.post(f"{url}/v1/{path}", json=body)
+
+    batch = {"floor": 0, "operator": "mover", "prefix": "moved/"}
+    done = {"key": "moved/1", "result": "1", "retain_ms": 60_000}
+    banner = page.locator(".notice", has_text="Verification period")
+    try:
+        await post(
+            "records/import", records=[{"key": "moved/1", "doubt": {"ended": "expired"}}], **batch
+        )
+        await post("records/import", records=[done], **batch)
+        await post("verification", action="start", prefix=HOSTILE, reason=HOSTILE, operator=HOSTILE)
+        await post("verification", action="end", prefix="moved/mail/", **SAID)
+        await page.goto(f"{url}/ui/#/lock/moved%2F1")
+        rows = banner.locator("li")
+        await expect(rows).to_contain_text(
+            [f"by {HOSTILE}: {HOSTILE}", "after an import", "moved/mail/: exempt"]
+        )
+        await expect(rows.first.locator(".key")).to_have_text(HOSTILE)
+        assert await page.locator("img").count() == 0
+        await expect(page.locator("td.main")).to_have_text(
+            ["result imported by mover", "imported without a result by mover"]
+        )
+    finally:
+        await post("verification", action="end", **SAID)
+    await page.reload()
+    await expect(page.locator("header .state")).to_contain_text("live")
+    await expect(banner).to_have_count(0)
+
+
+@pytest.mark.parametrize(("status", "code"), [(404, "not_found"), (403, "forbidden")])
+async def test_console_works_with_a_node_that_lists_no_periods(cluster, page, status, code):
+    await page.route(
+        "**/v1/verification*", lambda route: route.fulfill(status=status, json={"code": code})
+    )
+    await page.goto(f"{cluster.url('n1')}/ui/#/cluster")
+    await expect(page.get_by_role("heading", name="Nodes")).to_be_visible()

@@ -1,0 +1,68 @@
+"""The age of the last backup in the metrics and in `doctor`."""
+
+import asyncio
+import math
+import re
+from dataclasses import replace
+
+from holdfast.table import Limits
+from holdfast_coordinator.http.server import backup_monitor
+from kit.command import run
+from kit.waiting import until
+
+from ..conftest import FakeNode
+from .test_doubts import pass_seconds
+
+
+async def scrape(caller):
+    text = (await caller.get("/metrics")).raw.decode()
+    found = re.search(r"^holdfast_backup_age_seconds (.*)", text, re.MULTILINE)
+    return found and float(found[1])
+
+
+async def command(caller, *words):
+    return (await asyncio.to_thread(run, *words, "--endpoints", caller.url)).stdout
+
+
+async def test_only_a_verified_and_delivered_backup_counts(caller, node, tmp_path):
+    assert "ok      backups: there is no" in await command(caller, "doctor", "--seconds", 0.1)
+    await caller.acquire("k")
+    await caller.post("/v1/cluster/backup", None)
+    await command(caller, "backup", tmp_path, "--keep", 1, "--pipe", "false")
+    assert await scrape(caller) == math.inf
+    assert "warning backups: no verified" in await command(caller, "doctor", "--seconds", 0.1)
+    for _ in range(2):
+        await command(caller, "backup", tmp_path, "--keep", 1)
+        pass_seconds(node, 120)
+        assert (await scrape(caller), node.machine.counts().sessions) == (120, 1)
+    restored = replace(node.status(), cluster="test#1")
+    node.status = lambda: restored
+    assert await scrape(caller) == math.inf
+    node.is_ready = False
+    assert await scrape(caller) is None
+
+
+async def test_age_grows_beyond_the_longest_lease(serve, monkeypatch):
+    monkeypatch.setattr(backup_monitor, "RENEWAL_SECONDS_MAX", 0.01)
+    node = FakeNode(Limits(ttl_ms_max=14 * 3_600_000))
+    node.leader = node.status().node
+    caller = await serve(node)
+    await caller.post("/v1/cluster/backup/confirm", None)
+    [session] = node.machine.state.sessions.values()
+    for _ in range(2):
+        pass_seconds(node, 13 * 3600)
+        await until(lambda: session.deadline_ms == node.machine.cluster_time_ms + session.ttl_ms)
+    assert await scrape(caller) == 26 * 3600
+    assert "warning backups: the last" in await command(caller, "doctor", "--seconds", 0.1)
+
+
+async def test_new_cluster_with_the_old_name_and_log_index_rotates_only_its_own_backups(
+    serve, tmp_path
+):
+    for count in (1, 2):
+        node = FakeNode()
+        node.wall_ms += count
+        caller = await serve(node)
+        for _ in range(2):
+            await command(caller, "backup", tmp_path, "--keep", 1)
+        assert len(list(tmp_path.iterdir())) == count

@@ -1,0 +1,145 @@
+"""The calls that find the cause when a lock is stuck."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any
+
+import pytest
+import structlog
+
+from ..access import access_of, bearer, grant, identity
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+ALICE = "alice-0123456789abcdef"
+BOB = "bob-0123456789abcdef"
+
+
+@asynccontextmanager
+async def waiting(caller: Any, node: Any, key: str, **fields: Any) -> AsyncIterator[None]:
+    """Somebody waits for `key`."""
+    node.queued.clear()
+    request = asyncio.create_task(caller.acquire(key, wait_ms=30_000, **fields))
+    await node.queued.wait()
+    yield
+    request.cancel()
+    await asyncio.gather(request, return_exceptions=True)
+
+
+async def test_top_locks_route_lists_contended_lock_first_with_holder_and_remaining_lease(
+    caller, node
+):
+    """A client renews every third of its lease: one that is much later has stopped."""
+    await caller.open(ALICE)
+    await caller.acquire("old", ttl_ms=60_000)
+    await caller.acquire("stuck", session=ALICE, owner="worker 7", context="task 1")
+    async with waiting(caller, node, "stuck"):
+        node.advance(8_000)
+        answer = (await caller.post("/v1/locks/top", {"prefix": ""}, "?consistency=local")).body
+    assert [lock["key"] for lock in answer["locks"]] == ["stuck", "old"]
+    assert answer["locks"][0] == {
+        "key": "stuck",
+        "holder": {
+            "token": 2,
+            "session_ref": node.session_ref(ALICE),
+            "owner": "worker 7",
+            "context": "task 1",
+            "mode": "exclusive",
+            "held_ms": 8_000,
+            "ttl_ms": 10_000,
+            "remaining_ms": 2_000,
+        },
+        "waits_for": [],
+        "holder_count": 1,
+        "queue_length": 1,
+        "waited_ms": 8_000,
+    }
+    assert (answer["consistency"], answer["age_ms"]) == ("local", 7)
+
+
+async def test_wait_chain_route_follows_waiting_holders_and_detects_a_cycle(caller, node):
+    """`a` stands still because its holder waits for `b`."""
+    await caller.open(ALICE)
+    await caller.open(BOB)
+    await caller.acquire("a", session=ALICE)
+    await caller.acquire("b", session=BOB)
+    async with waiting(caller, node, "b", session=ALICE):
+        chain = (await caller.post("/v1/locks/wait-chain", {"key": "a"})).body
+        found = [(link["key"], link["waits_for"]) for link in chain["links"]]
+        assert (found, chain["cycle"]) == ([("a", ["b"]), ("b", [])], False)
+        async with waiting(caller, node, "a", session=BOB):
+            chain = (await caller.post("/v1/locks/wait-chain", {"key": "a"})).body
+            assert (len(chain["links"]), chain["cycle"]) == (2, True)
+
+
+@pytest.mark.parametrize("by", ["ref", "token", "owner"])
+async def test_session_is_looked_up_without_revealing_its_id(caller, node, by):
+    """Its id is not shown: whoever knows it could act in its name."""
+    await caller.post("/v1/sessions", {"session": ALICE, "ttl_ms": 10_000, "owner": "worker 7"})
+    await caller.open(BOB)
+    await caller.acquire("k", session=ALICE)
+    asked = {
+        "ref": {"session_ref": node.session_ref(ALICE)},
+        "token": {"token": 1},
+        "owner": {"owner": "work"},
+    }
+    answer = await caller.post("/v1/sessions/read", asked[by])
+    (session,) = answer.body["sessions"]
+    assert ALICE.encode() not in answer.raw
+    assert (session["owner"], session["hold_count"], session["wait_count"]) == ("worker 7", 1, 0)
+    assert session["holds"][0]["keys"] == ["k"]
+    await caller.post("/v1/sessions/close", {"session": ALICE})
+    assert (await caller.post("/v1/sessions/read", asked[by])).body["sessions"] == []
+
+
+async def test_session_lookup_refuses_more_than_one_selector(caller):
+    """A second field would be ignored, and people would not notice."""
+    for more in ({"owner": "w"}, {"limit": 3}, {"token": 1}):
+        refused = await caller.post("/v1/sessions/read", {"session_ref": "x", **more})
+        assert (refused.code, refused.body["field"]) == ("bad_request", *more)
+
+
+async def test_unreadable_keys_appear_in_no_response(serve, node):
+    """Neither as a lock, nor beside another key, nor in a chain, nor as a session's."""
+    everybody = identity("all", grant("read"), grant("acquire"))
+    mine = identity("me", grant("read", "mine/"))
+    caller = await serve(node, access=access_of(everybody, mine))
+
+    async def post(who: str, path: str, body: dict[str, Any]) -> Any:
+        return await caller.send("POST", path, json=body, headers=bearer(who))
+
+    await post("all", "/v1/sessions", {"session": ALICE, "ttl_ms": 10_000})
+    await post("all", "/v1/locks/acquire", {"session": ALICE, "keys": ["mine/1", "secret/1"]})
+    await post("all", "/v1/locks/acquire", {"session": ALICE, "key": "secret/2"})
+    for path, body in (
+        ("/v1/locks/top", {}),
+        ("/v1/sessions/read", {}),
+        ("/v1/locks/wait-chain", {"key": "mine/1"}),
+    ):
+        answer = await post("me", path, body)
+        assert b"mine/1" in answer.raw
+        assert b"secret" not in answer.raw
+    assert (await post("me", "/v1/locks/wait-chain", {"key": "secret/1"})).code == "forbidden"
+
+
+async def test_health_warnings_include_severity_and_advice(caller, node):
+    """The node that answers has a peer which it does not reach."""
+    findings = (await caller.get("/v1/cluster/findings")).body["findings"]
+    assert all(each["severity"] in ("warning", "bad") and each["advice"] for each in findings)
+    node.leader = None
+    worst = (await caller.get("/v1/cluster/findings")).body["findings"][0]
+    assert (worst["check"], worst["severity"], worst["nodes"]) == ("leader", "bad", ["n1"])
+    assert "open the console of n2" in worst["advice"]
+
+
+async def test_reason_and_operator_of_a_leadership_transfer_are_logged(caller):
+    """They stand in the audit log; an empty reason says nothing, and is refused."""
+    said = {"reason": "it is slow", "operator": "ada"}
+    with structlog.testing.capture_logs() as logs:
+        assert (await caller.post("/v1/cluster/step-down", said)).body == {"leader": "n2"}
+    assert [(log["operator"], log["reason"]) for log in logs] == [("ada", "it is slow")]
+    refused = await caller.post("/v1/cluster/step-down", {"reason": " "})
+    assert refused.code == "bad_request"

@@ -1,0 +1,34 @@
+"""The transcripts of docs/guide/http.md show what a node responds."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+PAGE = (Path(__file__).parents[3] / "docs" / "guide" / "http.md").read_text()
+
+
+def shown_part(response: Any, shown: Any) -> Any:
+    """Return the fields of a response that the page shows."""
+    if isinstance(shown, list):
+        return [shown_part(*pair) for pair in zip(response, shown, strict=True)]
+    if not isinstance(shown, dict):
+        return response
+    return {name: shown_part(response[name], value) for name, value in shown.items()}
+
+
+async def test_documented_http_calls_return_documented_responses(caller):
+    """The bodies are sent as written, after the one grant of the page's first section."""
+    await caller.acquire("pay/1")
+    exchanges = re.findall(r"^\$ (curl [^']*'[^']*')\n(.*)$", PAGE, re.MULTILINE)
+    assert len(exchanges) == PAGE.count("\n$ ") > 0
+    for command, output in exchanges:
+        _, silent, url, option, body = shlex.split(command)
+        assert (silent, option) == ("-s", "--json")
+        reply = await caller.post(urlsplit(url).path, json.loads(body))
+        shown = json.loads(output)
+        assert shown_part(reply.body, shown) == shown

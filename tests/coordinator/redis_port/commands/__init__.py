@@ -1,0 +1,1 @@
+"""The tests of the commands and scripts that the Redis port serves."""

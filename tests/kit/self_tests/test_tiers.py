@@ -1,0 +1,59 @@
+"""The tiers of `kit.tiers`, on a small suite of its own."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+SUITE = """
+import pytest
+
+@pytest.fixture
+def database(postgres_server): ...
+
+@pytest.fixture
+def postgres_server(): ...
+
+def test_plain(): ...
+def test_indirect_fixture(database): ...
+
+@pytest.mark.slow
+def test_marked(): ...
+
+@pytest.mark.parametrize("store", ["memory", pytest.param("redis", marks=pytest.mark.needs("redis_server"))])
+def test_store(store): ...
+"""
+FAST = ["test_plain", "test_store[memory]"]
+FULL = ["test_indirect_fixture", "test_marked", "test_store[redis]"]
+
+
+def run_suite(directory, *options, conftest=""):
+    (directory / "test_suite.py").write_text(SUITE)
+    (directory / "conftest.py").write_text(conftest)
+    environment = {
+        "PYTHONPATH": str(Path(__file__).parents[2]),
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+    }
+    command = [sys.executable, "-m", "pytest", "-p", "kit.tiers", "-v", *options]
+    return subprocess.run(  # noqa: S603 - this interpreter
+        command, cwd=directory, env=environment, capture_output=True, text=True, check=True
+    ).stdout.splitlines()
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"), [(["--tier=fast"], FAST), (["--tier=full"], FULL), ([], FAST + FULL)]
+)
+def test_tier_option_selects_fast_or_slow_tests_by_their_fixtures_and_marks(
+    tmp_path, options, expected
+):
+    lines = run_suite(tmp_path, *options)
+    passed = [line.split()[0].partition("::")[2] for line in lines if " PASSED" in line]
+    assert sorted(passed) == sorted(expected)
+
+
+def test_summary_lists_only_tests_that_exceed_the_time_limit_of_their_speed_tier(tmp_path):
+    lines = run_suite(tmp_path, conftest="from kit import tiers\ntiers.BUDGET_SECONDS['fast'] = 0")
+    assert sorted(line.partition("::")[2] for line in lines if " allows " in line) == FAST

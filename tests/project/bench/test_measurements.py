@@ -1,0 +1,83 @@
+"""What the measurements themselves promise: when a clock begins, at which rate a load comes, that a run is a whole one."""
+
+from __future__ import annotations
+
+import resource
+from pathlib import Path
+
+import pytest
+
+BENCH = Path(__file__).parents[3] / "bench"
+
+
+@pytest.fixture(autouse=True)
+def beside(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The programs find their neighbours beside them."""
+    monkeypatch.syspath_prepend(str(BENCH))
+
+
+def test_network_round_trip_is_measured_against_a_server_in_a_separate_process() -> None:
+    """Both ends on one event loop would take half of the time."""
+    import measuring
+
+    def of_children() -> float:
+        used = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return used.ru_utime + used.ru_stime
+
+    before = of_children()
+    assert measuring.round_trip_us(200) > 0
+    assert of_children() > before
+
+
+@pytest.mark.parametrize(
+    ("grants", "gap"), [([9, 13, 14], 3), ([11, 14], 3), ([11, 12, 16], 3), ([9, 16], 5)]
+)
+def test_longest_gap_between_grants_includes_the_start_and_end_of_the_fault_period(
+    grants: list[float], gap: float
+) -> None:
+    """The fault lasts from 10 to 15: the times before its first grant and after its last count too."""
+    import failover
+
+    assert failover.longest_gap(grants, 10, 15) == gap
+
+
+@pytest.mark.parametrize(
+    ("stolen", "kept"),
+    [([0, 0, 0], [0, 1]), ([0, 0.9, 0.1, 0], [0, 2]), ([0.9, 0.3, 0.8, 0.2, 0], [1, 3])],
+)
+async def test_benchmark_round_is_rerun_for_all_compared_systems_when_cpu_steal_is_high(
+    stolen: list[float], kept: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import rounds
+
+    async def measure_window(contender, seconds):
+        number, cores = next(contender)
+        return rounds.Window(number, seconds, 0.0, stolen_cpu=cores * seconds)
+
+    monkeypatch.setattr(rounds, "measure_window", measure_window)
+    contenders = {"calm": enumerate([0] * 5), "disturbed": enumerate(stolen)}
+    measured = await rounds.measure_rounds(contenders, 2, 3.0)
+    for name in contenders:
+        assert [each[name].cycles for each in measured] == kept
+
+
+@pytest.mark.slow
+def test_disabling_invariant_checks_changes_neither_simulator_events_nor_verdict() -> None:
+    """The same events, and the same verdict, as with them."""
+    import simulator
+
+    whole, _ = simulator.measured("hot-key", 0, simulator.STRETCH)
+    with simulator.without_invariants():
+        without, _ = simulator.measured("hot-key", 0, simulator.STRETCH)
+    assert (without.verdict, without.events) == (whole.verdict, whole.events)
+
+
+@pytest.mark.slow
+async def test_backlog_benchmark_settles_its_keys_while_other_calls_are_served(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    import backlog
+
+    monkeypatch.setattr(backlog, "QUIET_WINDOWS", 1)
+    await backlog.measure(f"sqlite:///{tmp_path / 'locks.db'}", 20, 2)
+    assert capsys.readouterr().out.startswith("settled 20 keys in ")

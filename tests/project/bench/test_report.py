@@ -1,0 +1,132 @@
+"""The benchmark's arithmetic, and the publishing of its results."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import holdfast
+
+BENCH = Path(__file__).parents[3] / "bench"
+
+
+@pytest.fixture
+def report(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
+    """Return bench/report.py, writing to copies of the pages."""
+    monkeypatch.syspath_prepend(str(BENCH))
+    import report
+
+    for name in ("PAGE", "README", "PUBLISHED"):
+        (tmp_path / name).write_text(getattr(report, name).read_text())
+        monkeypatch.setattr(report, name, tmp_path / name)
+    return report
+
+
+def summary(*rates: int, other_cores: float = 0.0) -> dict[str, Any]:
+    costs = {"client_us": 100, "server_us": 200, "client_mib": 30, "other_cores": other_cores}
+    costs["stolen_cores"] = 0
+    return {"rates": list(rates), "per_second": sorted(rates)[len(rates) // 2], **costs}
+
+
+def shapes(**changed: Any) -> dict[str, Any]:
+    row = {"holdfast": summary(900, 900), "etcd": summary(200, 200), "redis": summary(1000, 1000)}
+    return {"comparisons": {"32 processes": {**row, "redis-port": summary(500, 500), **changed}}}
+
+
+def test_performance_page_and_readme_match_published_results(report: Any) -> None:
+    before = report.PAGE.read_text(), report.README.read_text()
+    report.publish(json.loads(report.PUBLISHED.read_text()))
+    assert (report.PAGE.read_text(), report.README.read_text()) == before
+
+
+def test_throughput_ratio_compares_measurements_from_the_same_benchmark_round(report: Any) -> None:
+    assert report.compute_ratio(summary(10, 400, 90), summary(5, 200, 300))[1] == 2
+
+
+def test_the_readme_shows_the_rows_in_which_holdfast_is_slower(report: Any) -> None:
+    text = report.render_readme({"shapes": shapes()})
+    assert "4.5 times the lock cycles of etcd, and 0.9 times" in text
+    assert "redis-py on the Redis port | 500 | 200 | 1,000 |" in text
+
+
+def test_terminal_report_shows_missed_targets_and_cpu_used_by_other_programs(report: Any) -> None:
+    text = report.render_terminal({"shapes": shapes(etcd=summary(200, 200, other_cores=0.4))})
+    assert "| 32 processes: holdfast to redis | 0.90 | at least 1.0 | NO |" in text
+    assert "| 32 processes: holdfast to etcd | 4.50 | at least 3.3 | yes |" in text
+    assert "Other programs used up to 0.40 cores during `shapes`." in text
+
+
+def test_payment_on_a_cluster_is_compared_with_three_times_the_rate_of_dbos(report: Any) -> None:
+    row = dict.fromkeys(report.PAYMENTS, summary(290, 290)) | {"dbos": summary(100, 100)}
+    part = {"versions": {"DBOS": "3", "PostgreSQL": "15"}, "comparisons": {"16 processes": row}}
+    text = report.render_terminal({"payments": part})
+    assert "| `payment` on three nodes | 290 (100 + 200) | 2.90 (2.90 to 2.90) |" in text
+    assert "| `payment` on PostgreSQL | 290 (100 + 200) |" in text
+    assert "| 16 processes: cluster-payment to dbos | 2.90 | at least 3.0 | NO |" in text
+
+
+def test_payment_cycle_fails_if_a_stored_outcome_spares_it_the_work(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.syspath_prepend(str(BENCH))
+    import clients
+
+    with holdfast.connect_sync(f"sqlite:///{tmp_path}/locks.db") as client:
+        monkeypatch.setattr(clients, "_connect_cluster_or_sql", lambda _: client)
+        cycle = clients.connect_holdfast_payment("")
+        assert cycle("p1") < cycle("p2")
+        with pytest.raises(KeyError, match="p1"):
+            cycle("p1")
+
+
+def test_report_warns_of_cpu_time_stolen_by_hypervisor(report: Any) -> None:
+    assert "hypervisor" not in report.render_terminal({"shapes": shapes()})
+    stolen = shapes(redis=summary(200, 200) | {"stolen_cores": 0.9})
+    assert "took up to 0.90 cores during `shapes`." in report.render_terminal({"shapes": stolen})
+
+
+def test_rerunning_some_benchmarks_updates_only_the_results_of_those_that_succeed(
+    report: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    import run
+
+    def measure_part(name: str, _: object) -> dict[str, Any]:
+        if name == "latency":
+            raise RuntimeError("no port")
+        row = {"cycle": summary(1000, 1000), "once": summary(777, 777)}
+        return {"records": 5, "versions": {}, "comparisons": {"32 processes": row}}
+
+    before = json.loads(report.PUBLISHED.read_text())
+    monkeypatch.setattr(run, "measure_part", measure_part)
+    monkeypatch.setattr(run, "machine_facts", lambda _: {"commit": "new"})
+    options = {"directory": tmp_path, "quick": False, "publish": True, "json": False}
+    assert run.run(SimpleNamespace(only=["latency", "once"], **options)) == 1
+    after = json.loads(report.PUBLISHED.read_text())
+    assert {name for name in after if after[name] != before[name]} == {"once"}
+    page = " ".join(report.PAGE.read_text().split())
+    assert "| 777 (100 + 200) | 0.78 (0.78 to 0.78) |" in page
+    assert "at commit `new`" in page
+
+
+def test_measured_latency_includes_time_spent_queued_behind_a_stalled_request(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.syspath_prepend(str(BENCH))
+    import worker
+
+    now, durations = 0.0, iter([3.5, 0, 0, 0, 0])
+
+    def sleep(seconds: float) -> None:
+        nonlocal now
+        now += seconds
+
+    def cycle(_payment: str) -> float:
+        sleep(next(durations))
+        return now
+
+    monkeypatch.setattr(worker, "time", SimpleNamespace(sleep=sleep, perf_counter=lambda: now))
+    assert worker.run_arrivals(cycle, first=0, interval=1, end=5) == [3.5, 2.5, 1.5, 0.5, 0]

@@ -1,0 +1,47 @@
+"""ARCHITECTURE.md names files and tests that exist."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[3]
+TEXT = (ROOT / "ARCHITECTURE.md").read_text()
+TEST_FILE = re.compile(r"`((?:tests/)?(?:[a-z_]+/)*test_[a-z_]+\.py)((?:::[A-Za-z_0-9]+)*)`")
+FOLDER = re.compile(r"`((?:client|coordinator|jepsen_like|deploy|bench|tools)/[a-z_/]*)`")
+
+
+def file_of(name: str) -> Path:
+    """A name is a path from the root, from `tests/`, or that of the one file which is called so."""
+    for path in (ROOT / name, ROOT / "tests" / name):
+        if path.is_file():
+            return path
+    found = list((ROOT / "tests").rglob(name))
+    assert len(found) == 1, f"{name}: {found}"
+    return found[0]
+
+
+@pytest.mark.parametrize(("name", "case"), sorted(set(TEST_FILE.findall(TEXT))))
+def test_tests_cited_in_the_architecture_document_exist(name: str, case: str) -> None:
+    text = file_of(name).read_text()
+    for part in filter(None, case.split("::")):
+        assert re.search(rf"(def|class) {part}\b", text), f"{name} has no {part}"
+
+
+@pytest.mark.parametrize("name", sorted(set(FOLDER.findall(TEXT))))
+def test_folders_cited_in_the_architecture_document_exist(name: str) -> None:
+    assert (ROOT / name).is_dir()
+
+
+def test_every_test_folder_is_listed_in_architecture_md() -> None:
+    """What is missing there is not run by somebody who follows the table."""
+    elsewhere = {"fixtures", "servers", "transcripts", "bench"}
+    folders = {each.name for each in (ROOT / "tests").iterdir() if each.is_dir()}
+    missing = [
+        each
+        for each in sorted(folders - elsewhere - {"__pycache__"})
+        if f"tests/{each}" not in TEXT
+    ]
+    assert missing == []

@@ -1,0 +1,85 @@
+"""What people install: the wheel of the product, and the harness as a distribution of its own."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tomllib
+import zipfile
+from email import message_from_string
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+import holdfast
+from holdfast.runtime.extras import DISTRIBUTION
+
+if TYPE_CHECKING:
+    from email.message import Message
+
+ROOT = Path(__file__).parents[3]
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
+    """Built as pip builds it."""
+    folder = tmp_path_factory.mktemp("wheel")
+    build = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory"]
+    subprocess.run([*build, str(folder)], cwd=ROOT, check=True, capture_output=True)  # noqa: S603 - a fixed command
+    (file,) = folder.glob("*.whl")
+    return zipfile.ZipFile(file)
+
+
+def metadata(wheel: zipfile.ZipFile) -> Message:
+    (name,) = (name for name in wheel.namelist() if name.endswith(".dist-info/METADATA"))
+    return message_from_string(wheel.read(name).decode())
+
+
+def test_wheel_contains_product_and_no_test_code(wheel: zipfile.ZipFile) -> None:
+    """Three packages, with the files that they read."""
+    names = wheel.namelist()
+    folders = {name.partition("/")[0] for name in names if ".dist-info/" not in name}
+    assert folders == {"holdfast", "holdfast_ledger", "holdfast_coordinator", "holdfast_demo"}
+    assert "holdfast_demo/sample_messages.jsonl" in names
+    for read in (
+        "cluster.yml",
+        "bundles/files/holdfast@.service",
+        "bundles/files/install.sh",
+        "http/openapi.yaml",
+        "console/static/main.js",
+    ):
+        assert f"holdfast_coordinator/{read}" in names
+
+
+def test_package_description_has_only_absolute_links(wheel: zipfile.ZipFile) -> None:
+    """The README is shown there without the files beside it."""
+    told = metadata(wheel)
+    description = told.get_payload()
+    assert isinstance(description, str)
+    assert description.startswith("# Holdfast")
+    targets = re.findall(r"\]\(([^)]*)\)", description)
+    assert [target for target in targets if not target.startswith("https://")] == []
+
+
+def test_install_hints_use_distribution_name(wheel: zipfile.ZipFile) -> None:
+    """So that a hint for a missing extra works."""
+    assert metadata(wheel)["Name"] == DISTRIBUTION
+
+
+def test_jepsen_package_depends_on_exactly_the_current_holdfast_version() -> None:
+    """It tests the internals of one."""
+    project = tomllib.loads((ROOT / "jepsen_like" / "pyproject.toml").read_text())["project"]
+    assert project["version"] == holdfast.__version__
+    assert project["dependencies"] == [f"{DISTRIBUTION}[server,ledger]=={holdfast.__version__}"]
+
+
+def test_jepsen_command_prints_an_install_hint_when_the_jepsen_package_is_missing() -> None:
+    """One sentence and exit code 2, where only the product is installed."""
+    hide = "import importlib.util as u; u.find_spec = lambda name: None; "
+    code = hide + "from holdfast.__main__ import jepsen; jepsen()"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)  # noqa: S603 - our own code
+    assert done.returncode == 2
+    assert done.stderr.count("\n") == 1
+    assert "./jepsen_like" in done.stderr

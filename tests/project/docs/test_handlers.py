@@ -1,0 +1,342 @@
+"""Every payment handler in the Markdown files survives a failure after each of its statements.
+
+The first delivery fails at one point, the second at any point of the recovery or not at all, and two more run undisturbed. The
+provider ignores idempotency keys, and its books decide. A handler that expects a refusal also meets one, a charge
+also succeeds or fails later, and a transfer is also returned. New handlers are found and run automatically (`page_handlers.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from celery import Task
+from page_handlers import Handler, find_handlers
+from page_provider import AsyncProvider, CardDeclined, Provider
+from sqlalchemy import StaticPool, create_engine
+from sqlalchemy import text as sql_text
+from sqlalchemy.orm import Session
+
+import holdfast
+from holdfast.contrib.celery import client_of
+from holdfast_ledger import Ledger, RefundRefused
+
+ROOT = Path(__file__).parents[3]
+PAGES = {
+    str(path.relative_to(ROOT)): text
+    for pattern in ("*.md", "docs/**/*.md", "examples/**/*.md")
+    for path in sorted(ROOT.glob(pattern))
+    if "node_modules" not in path.parts and "```py" in (text := path.read_text(encoding="utf-8"))
+}
+del PAGES["docs/guide/checking-a-handler.md"]  # wrong on purpose; tests/testing runs it
+WITH_HANDLERS = {"README.md", "docs/reference/once.md"} | {
+    f"docs/guide/{name}.md"
+    for name in ("frameworks", "ledger", "payments", "testing_workers", "tutorial")
+}
+"""Finding no handler in one of these pages means that the extraction is broken."""
+
+FAILURES = ("exception", "shutdown", "kill")
+AMOUNT = 1999
+INTERRUPTED, IN_DOUBT, PENDING, DECLINED = object(), object(), object(), object()
+OUTCOMES = {holdfast.Processing: PENDING, holdfast.Declined: DECLINED, holdfast.Reversed: DECLINED}
+
+
+class Killed(BaseException):
+    """Unwinds a handler whose hold has been ended from outside, so that its cleanup cannot change the key."""
+
+
+class Trial:
+    """Delivers messages to one handler, on a lock table, a ledger and a provider of its own."""
+
+    def __init__(self, handler: Handler, failure: str, stack: ExitStack) -> None:
+        self.handler, self.failure = handler, failure
+        self.passed: list[str] = []
+        self.fail_at: int | None = None
+        self.injected: BaseException | None = None
+        self.payments = 0
+        self.is_refusing = False
+        self.provider = Provider(self.failure_point)
+        self.provider.lists_refusals = handler.mentions("Declined(") and not handler.mentions(
+            "CardDeclined"
+        )
+        self.ledger = stack.enter_context(Ledger("sqlite://"))
+        self.runner = stack.enter_context(asyncio.Runner())
+        address = f"memory://{uuid.uuid4().hex}"
+        self.operator = stack.enter_context(holdfast.connect_sync(address))
+        if handler.is_async:
+            hf = holdfast.connect(address)
+            stack.callback(lambda: self.runner.run(hf.aclose()))
+        else:
+            hf = stack.enter_context(holdfast.connect_sync(address))
+        self.hf = hf
+        self.session = None
+        if handler.mentions("Session"):
+            engine = create_engine("sqlite://", poolclass=StaticPool)
+            stack.callback(engine.dispose)
+            self.session = stack.enter_context(Session(engine))
+            with self.session.begin():
+                self.session.execute(sql_text("CREATE TABLE paid (id text PRIMARY KEY)"))
+        names = {
+            "__name__": f"page_{uuid.uuid4().hex}",  # Celery shares tasks of the same name between applications
+            "holdfast": holdfast,
+            "hf": hf,
+            "ADDRESS": address,
+            "ledger": self.ledger,
+            "provider": AsyncProvider(self.provider) if handler.is_async else self.provider,
+            "CardDeclined": CardDeclined,
+            "failure_point": self.failure_point,
+        }
+        code, self.unreached = handler.instrument()
+        exec(code, names)  # noqa: S102 - our own page
+        self.function: Any = names[handler.name]
+        self.arguments = {"session": self.session}
+        if "Order" in names:  # the body of a request
+            self.arguments["order"] = names["Order"](amount=AMOUNT)
+        if isinstance(self.function, Task):
+            stack.enter_context(client_of(self.function.app))
+        if handler.name.startswith("make_"):
+            self.function = call(self.function, names)
+
+    def failure_point(self, point: str, value: Any = None) -> Any:
+        self.unreached.discard(point)
+        self.passed.append(point)
+        if len(self.passed) - 1 != self.fail_at:
+            return value
+        if self.failure == "exception":
+            self.injected = TimeoutError()
+        elif self.failure == "shutdown":
+            self.injected = asyncio.CancelledError() if self.handler.is_async else SystemExit(143)
+        else:
+            self.injected = Killed()
+            with ThreadPoolExecutor(
+                1
+            ) as pool:  # a blocking client must not be called on an event loop
+                pool.submit(self.end_holds).result()
+        raise self.injected
+
+    def end_holds(self) -> None:
+        held = {
+            hold.token: lock.key
+            for lock in self.operator.list_locks().locks
+            for hold in lock.holders
+        }
+        for token, key in held.items():
+            self.operator.force_release(key, token=token, reason="killed", operator="test")
+
+    def deliver_until_decided(self, message: dict[str, Any], fail_at: int | None) -> object:
+        """Deliver a message; if it is pending, again after the bank's decision. The points of both deliveries count."""
+        self.passed, self.fail_at, self.injected = [], fail_at, None
+        result = self.deliver(message)
+        if result is PENDING:
+            self.provider.decide_charges("failed" if self.is_refusing else "succeeded")
+            return self.deliver(message)
+        return result
+
+    def deliver(self, message: dict[str, Any]) -> object:
+        try:
+            with nullcontext() if self.session is None else self.session.begin():
+                result = call(self.function, message | self.arguments)
+            result = self.runner.run(result) if self.handler.is_async else result
+            return OUTCOMES.get(type(result), result)
+        except holdfast.InDoubt:
+            return IN_DOUBT
+        except holdfast.Pending:
+            return PENDING
+        except (CardDeclined, RefundRefused):
+            return DECLINED
+        except (TimeoutError, asyncio.CancelledError, SystemExit, Killed):
+            if self.injected is None:
+                raise
+            return INTERRUPTED
+
+    def run(self, *failures: int) -> tuple[str, ...]:
+        """Process a new payment with these failures, and return the points that the next delivery passed."""
+        self.payments += 1
+        payment = f"p-{self.payments}"
+        order = {"payment": payment, "customer": "1234", "amount": AMOUNT, "currency": "EUR"}
+        is_refund = self.handler.mentions("provider.refund")
+        if is_refund:
+            self.ledger.capture("setup", **(order | {"amount": 3 * AMOUNT}), fence=1)
+        message = order | {"refund_id": "r-1", "shipment": "s-1"}
+        story = f"{self.handler}, {self.failure}"
+        if self.is_refusing:
+            self.provider.refusing.add(payment)
+            story += ", refused once"
+        for fail_at in failures:
+            self.deliver_until_decided(message, fail_at)
+            story += f", {self.passed[fail_at]}"
+        result = self.deliver_until_decided(message, None)
+        points = tuple(self.passed)
+        duplicate = self.deliver_until_decided(message, None)
+
+        sent = [each for each in self.provider.transfers if each["payment"] == payment]
+        paid = [each["amount"] for each in sent if each["status"] == "succeeded"]
+        assert len(sent) <= 1, f"paid twice: {story}"
+        assert duplicate == result, f"a duplicate got another result: {story}"
+        if result is IN_DOUBT and failures and not self.handler.mentions("provider.find"):
+            return points  # a handler without recovery leaves the decision to an operator
+        assert result is not IN_DOUBT, f"not recovered: {story}"
+        if self.is_refusing and result is DECLINED:
+            assert not paid, f"declined but paid: {story}"
+        else:  # a refusal that a failure has hidden is not repeated
+            assert result not in (PENDING, DECLINED), f"no result: {story}"
+            assert paid == [AMOUNT], f"never paid: {story}"
+        if self.session is not None:
+            with self.session.begin():
+                booked = self.session.scalars(sql_text("SELECT id FROM paid")).all()
+            assert payment in booked, f"not booked: {story}"
+        if self.handler.mentions("ledger."):
+            assert self.list_booked(payment) == paid, f"not booked as paid: {story}"
+        if paid and self.handler.mentions("'returned'"):
+            sent[0]["status"] = "returned"
+            outcome = call(self.function, message, partial(self.hf.settle, self.function))
+            assert isinstance(outcome, holdfast.Reversed), f"not reversed: {story}"
+            assert self.list_booked(payment) == [], f"not reversed: {story}"
+        return points
+
+    def list_booked(self, payment: str) -> list[int]:
+        is_refund = self.handler.mentions("provider.refund")
+        bookings = (self.ledger.refunds if is_refund else self.ledger.captures)(payment)
+        return [each.amount for each in bookings if not each.reversed]
+
+    def run_refunds_that_the_ledger_refuses(self) -> None:
+        """Deliver a refund that exceeds its payment, and one whose booking is reversed while its key has no record."""
+        order = {"payment": "refused", "customer": "1234", "amount": AMOUNT, "currency": "EUR"}
+        self.ledger.capture("setup", **order, fence=1)
+        self.ledger.refund("setup", **order, refund_id="reversed", fence=1)
+        self.ledger.reverse_refund("setup", payment="refused", refund_id="reversed", fence=1)
+        for fields in ({"refund_id": "reversed"}, {"refund_id": "large", "amount": AMOUNT + 1}):
+            self.deliver_until_decided(order | fields, None)
+            assert not self.provider.transfers, f"paid although refused: {self.handler}, {fields}"
+
+
+def call(function: Any, values: dict[str, Any], caller: Any = None) -> Any:
+    """Call a function or a Celery task, or else `caller`, with those of `values` that the function takes."""
+    parameters = inspect.signature(getattr(function, "run", function)).parameters
+    return (caller or function)(**{name: values[name] for name in parameters if name in values})
+
+
+def check(handler: Handler, failure: str) -> None:
+    with ExitStack() as stack:
+        trial = Trial(handler, failure, stack)
+        scenarios = [(False, "succeeded")]
+        if handler.mentions("except RefundRefused"):
+            trial.run_refunds_that_the_ledger_refuses()
+        if handler.mentions("except CardDeclined") or trial.provider.lists_refusals:
+            scenarios += [(True, "succeeded")]
+        if handler.mentions("Processing(") and handler.mentions("provider.charge"):
+            scenarios += [(False, "processing"), (True, "processing")]
+        for is_refusing, first_status in scenarios:
+            trial.is_refusing, trial.provider.first_status = is_refusing, first_status
+            # Many first failures lead to the same path through the recovery. Each distinct path is interrupted at every point.
+            recoveries = {trial.run(first): first for first in range(len(trial.run()))}
+            for path, first in recoveries.items():
+                for second in range(len(path)):
+                    trial.run(first, second)
+        assert not trial.unreached, f"{handler} has statements that this test does not reach"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", sorted(PAGES.keys() | WITH_HANDLERS))
+def test_payment_examples_in_the_docs_charge_exactly_once_under_injected_failures(
+    page: str,
+) -> None:
+    """Under an exception, a cancellation or SIGTERM's exit, and a kill."""
+    handlers = find_handlers(page, PAGES[page])
+    assert handlers or page not in WITH_HANDLERS
+    for handler in handlers:
+        for failure in FAILURES:
+            check(handler, failure)
+
+
+CONTROL = """
+```python
+async def collect(payment: str, amount: int) -> str:
+    try:
+        async with hf.lock(f"payments/{payment}/collect") as grant:
+            noted = grant.previous_checkpoint
+            if noted is None:
+                reference = (await provider.charge(payment, amount))["id"]
+                await grant.checkpoint(reference)
+            else:
+                reference = noted.value
+            await grant.complete(reference, retain=24 * 3600)
+            return reference
+    except holdfast.AlreadyDone as done:
+        return done.result
+```
+"""
+"""The handler that docs/guide/testing_workers.md showed before `once`, with this test's provider."""
+
+
+@pytest.mark.parametrize("failure", FAILURES)
+def test_payment_example_without_the_once_decorator_charges_twice_after_a_failure(
+    failure: str,
+) -> None:
+    """A lock, a checkpoint after the charge and a done record are not enough."""
+    (handler,) = find_handlers("control", CONTROL)
+    with pytest.raises(AssertionError, match="paid twice"):
+        check(handler, failure)
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "finding"),
+    [
+        (
+            "provider.find(payment)",
+            "ledger.payment(payment) and provider.find(payment)",
+            "paid twice",
+        ),
+        ("return None if charge is None", "return Paid('x') if charge is None", "never paid"),
+        ("if isinstance(outcome, Paid):", "if isinstance(outcome, Processing):", "not booked"),
+        ("ledger.reverse_capture(grant, payment=payment, exist_ok=True)", "pass", "not reversed"),
+    ],
+)
+def test_checker_detects_a_bug_planted_in_a_payment_example_from_the_docs(
+    right: str, wrong: str, finding: str
+) -> None:
+    handler = find_handlers("edited", PAGES["docs/guide/ledger.md"].replace(right, wrong))[0]
+    with pytest.raises(AssertionError, match=finding):
+        check(handler, "exception")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("right", "wrong", "finding"),
+    [
+        ("amount).reversed:", "amount) is None:", "paid although refused"),
+        (
+            "elif ledger.payment(payment, REFUND",
+            "elif isinstance(outcome, Reversed) and ledger.payment(payment, REFUND",
+            "not booked as paid: .*refused once",
+        ),
+    ],
+)
+def test_checker_detects_a_refund_example_that_mishandles_a_refusal(
+    right: str, wrong: str, finding: str
+) -> None:
+    """One pays a reversed refund, and the other leaves a refused refund booked."""
+    handler = find_handlers("edited", PAGES["docs/guide/ledger.md"].replace(right, wrong))[1]
+    with pytest.raises(AssertionError, match=finding):
+        check(handler, "exception")
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "with hf.lock('k'): provider.payout('p', 1)",
+        "await asyncio.to_thread(shop.charge, 'p', 1)",
+        "class Command:\n    def handle(self): self.provider.charge('p', 1)",
+    ],
+)
+def test_docs_check_fails_on_a_payment_example_that_it_cannot_run(code: str) -> None:
+    """A page cannot gain a handler that is silently left out."""
+    with pytest.raises(AssertionError, match=r"new\.md:2 calls a provider"):
+        find_handlers("new.md", f"```python\n{code}\n```\n")

@@ -1,0 +1,39 @@
+"""docs/guide/ledger.md runs as one program."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+from page_provider import Provider
+
+PAGE = Path(__file__).parents[3] / "docs" / "guide" / "ledger.md"
+
+
+def joined(language: str) -> str:
+    return "".join(
+        re.findall(
+            rf"^```{language}\n(.*?)^```$",
+            PAGE.read_text(encoding="utf-8"),
+            re.MULTILINE | re.DOTALL,
+        )
+    )
+
+
+def test_ledger_guide_code_prints_documented_output(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Neither the duplicate nor the excessive refund reaches the provider."""
+    monkeypatch.chdir(tmp_path)
+    provider = Provider()
+    names: dict[str, Any] = {"__name__": "page", "provider": provider}
+    code = compile(joined("python"), PAGE.name, "exec", dont_inherit=True)
+    try:
+        exec(code, names)  # noqa: S102 - our own page
+    finally:
+        for name in names.keys() & {"hf", "ledger"}:
+            names[name].close()
+    assert capsys.readouterr().out == joined("text")
+    assert [each["amount"] for each in provider.transfers] == [5000, 2000, 2000]

@@ -1,0 +1,172 @@
+"""The README is followed as a newcomer would: its first program, each address of its table, and its commands in their order."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from holdfast_coordinator.local_cluster import find_free_ports
+from kit.waiting import WITHIN_SECONDS
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+ROOT = Path(__file__).parents[3]
+README = (ROOT / "README.md").read_text()
+PROGRAM = re.findall(r"^```python\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)[0]
+COMMANDS = [
+    line.partition("  #")[0].strip()
+    for block in re.findall(r"^```sh\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)
+    for line in block.splitlines()
+]
+ROWS = re.findall(r"^\| ([\w ]+) \| `(\w+://.*?)` \| .* \| `?(\w+)`? \|$", README, re.MULTILINE)
+ADDRESSES = {store: address for store, address, _ in ROWS}
+CHARGED = "charging the customer\n"
+REFUSED = "another worker has the lock; try again later\n"
+
+CHARGE = 'print("charging the customer")'
+PAUSING_PROGRAM = PROGRAM.replace(CHARGE, f"{CHARGE}; input()")
+"""Waits for a line of input between the charge and the receipt, where only the lock prevents a second charge."""
+
+
+def run_in_this_process(program: str) -> None:
+    names: dict = {}
+    try:
+        exec(compile(program, "pay.py", "exec", dont_inherit=True), names)  # noqa: S102 - our own page
+    finally:
+        if "hf" in names:
+            names["hf"].close()
+
+
+@contextlib.contextmanager
+def start_worker(program: str, folder: Path) -> Iterator[subprocess.Popen[str]]:
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    command = [sys.executable, "-u", "-W", "error", "-c", program]
+    with subprocess.Popen(command, cwd=folder, text=True, **pipes) as worker:  # noqa: S603 - our own page
+        try:
+            yield worker
+        finally:
+            worker.kill()
+
+
+@pytest.mark.slow
+def test_first_program_charges_once_when_two_processes_compete(tmp_path: Path) -> None:
+    with start_worker(PAUSING_PROGRAM, tmp_path) as first:
+        assert first.stdout.readline() == CHARGED
+        with start_worker(PROGRAM, tmp_path) as second:
+            assert (second.communicate()[0], second.returncode) == (REFUSED, 0)
+        assert (first.communicate("\n")[0], first.returncode) == ("", 0)
+    assert len(list(tmp_path.glob("payment-*"))) == 1
+
+
+@pytest.mark.parametrize(
+    ("store", "fixture"),
+    [
+        ("memory", None),
+        ("SQLite", None),
+        pytest.param("PostgreSQL", "postgres_url", marks=pytest.mark.needs("postgres_server")),
+        pytest.param("Redis", "redis_url", marks=pytest.mark.needs("redis_server")),
+        pytest.param("a cluster", "cluster_endpoints", marks=pytest.mark.needs("node_processes")),
+    ],
+)
+def test_first_program_charges_once_with_each_address_of_the_table(
+    store: str,
+    fixture: str | None,
+    request: pytest.FixtureRequest,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """A second worker runs between the first one's charge and its receipt, and a third afterwards."""
+    address = ADDRESSES[store]
+    if fixture:  # the table's scheme, with the place of the test's server
+        place = request.getfixturevalue(fixture).partition("://")[2]
+        address = f"{address.partition('://')[0]}://{place}"
+    assert ADDRESSES["SQLite"] in PROGRAM
+    program = PROGRAM.replace(ADDRESSES["SQLite"], address)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("builtins.input", lambda: run_in_this_process(program))
+    run_in_this_process(PAUSING_PROGRAM.replace(ADDRESSES["SQLite"], address))
+    run_in_this_process(program)
+    assert capsys.readouterr().out == CHARGED + REFUSED
+
+
+def test_install_commands_bring_the_extra_of_each_address() -> None:
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"][
+        "optional-dependencies"
+    ]
+    commands = (ROOT / "Makefile").read_text() + README
+    named = ",".join(re.findall(r"--editable '\.\[(.*?)\]'", commands)).split(",")
+    installed = {requirement for name in named for requirement in extras[name]}
+    needed = {store: set(extras[extra]) for store, _, extra in ROWS if extra != "none"}
+    assert list(ADDRESSES) == ["memory", "SQLite", "PostgreSQL", "Redis", "a cluster"]
+    assert [store for store, requirements in needed.items() if requirements - installed] == []
+
+
+STAND_INS = {
+    # The environment of the tests has all of this. `tools/first_minute.sh clone` runs the real installation.
+    "make install": 'ln -s "$TEST_VENV" .venv',
+    "pip install --editable '.[postgres,redis]'": "python -c 'import psycopg, redis'",
+    # The first terminal.
+    "holdfast up": "mkfifo up; holdfast up > up & exec 3< up; grep -m 1 ^ready <&3",
+}
+PRELUDE = """
+set -e
+trap 'kill $(jobs -p) 2> /dev/null || true; wait' EXIT
+sudo() { DESTDIR=$PWD/machine "$@"; }
+holdfast() {
+  case $1 in
+    up) exec holdfast "$@" ;;
+    doctor | found) command holdfast "$1" --help > /dev/null && echo "$1 asks $HOLDFAST_ENDPOINTS" ;;
+    *) command holdfast "$@" ;;
+  esac
+}
+"""
+"""install.sh only writes its files, below a folder. tests/coordinator/bundles/test_cluster.py starts such nodes, and runs `doctor` on them."""
+
+
+@pytest.mark.usefixtures("node_processes", "external_programs")
+def test_commands_work_in_the_order_given(tmp_path: Path) -> None:
+    """In one shell, in a folder with the clone's sources, and with free ports in place of the default ones."""
+    for name in ("client", "coordinator", "pyproject.toml", "README.md", "LICENSE"):
+        (tmp_path / name).symlink_to(ROOT / name)
+    (tmp_path / "pay.py").write_text(PROGRAM)
+    defaults = [str(base + node) for base in (7600, 7700, 7800) for node in (1, 2, 3)]
+    ports = dict(zip(defaults, find_free_ports(len(defaults)), strict=True))
+
+    def move_ports(text: str) -> str:
+        return re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda port: str(ports[port[0]]), text)
+
+    (tmp_path / "cluster.yml").write_text(move_ports((ROOT / "cluster.yml").read_text()))
+    environ = {
+        "PATH": os.defpath,
+        "HOME": str(tmp_path),
+        "TEST_VENV": sys.prefix,
+        "HOLDFAST_ENDPOINTS": move_ports(ADDRESSES["a cluster"]),
+        "PIP_NO_INDEX": "1",
+        "PIP_NO_BUILD_ISOLATION": "0",  # to pip, 0 means that the option is given
+    }
+    script = PRELUDE + "\n".join(STAND_INS.get(each, each) for each in COMMANDS)
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    with subprocess.Popen(  # noqa: S603 - our own page
+        ["/bin/bash", "-c", script], cwd=tmp_path, env=environ, text=True, process_group=0, **pipes
+    ) as shell:
+        try:
+            output, _ = shell.communicate(timeout=2 * WITHIN_SECONDS)
+        except subprocess.TimeoutExpired:
+            os.killpg(shell.pid, signal.SIGKILL)
+            raise
+    assert shell.returncode == 0, output
+    for printed in (CHARGED, "I hold the lock\n", "doctor asks https://a.example:7601,"):
+        assert printed in output
+    assert list((tmp_path / "holdfast-cluster" / "n1").glob("holdfast_locks-*.whl"))
+    assert (tmp_path / "machine" / "etc" / "holdfast" / "cluster.yml").exists()

@@ -1,0 +1,93 @@
+"""Pages, docstrings and comments mention only names and paths that exist."""
+
+from pathlib import Path
+
+import pytest
+from stale_names import SOURCE_ROOTS, StaleName, find_stale_names
+
+ROOT = Path(__file__).parents[3]
+THIS_FILE = Path(__file__).relative_to(ROOT).as_posix()
+
+ALLOWED = {
+    "Python": "MetaPathFinder SourceLoader set_default_executor",
+    "frameworks": "ATOMIC_REQUESTS FieldInfo LoopExit async_to_sync preload_app task_routes",
+    "systems": "HTTP_PROXY HTTPS_PROXY MemoryMax ReadWritePaths dirty_expire_centisecs protocol_version",
+    "PostgreSQL": "csearch_path pg_control_checkpoint synchronous_standby_names",
+    "PgBouncer": "connect_query",
+    "Alembic": "env.py include_schemas",
+    "other lock services": "ETCD_LOCK_REV NewMutex add_listener max_leases",
+    "Redis clients": "DisableCache LockNotOwnedError PUB_SUB_LOCK",
+    "Redisson": "RFairLock RFencedLock RReadWriteLock RSemaphore",
+    "placeholders": "CONTROL_FILE GATE_FD LINK_FD OLDER_CHECKOUT cli/commands/NAME.py pay.py",
+}
+"""Names that belong to other software, or stand for a value of the reader's."""
+
+
+@pytest.fixture(scope="module")
+def stale_names():
+    allowed = " ".join(ALLOWED.values()).split()
+    found = find_stale_names(ROOT, ignored=frozenset({THIS_FILE}))
+    return [each for each in found if each.name not in allowed]
+
+
+def assert_none(stale):
+    listing = "".join(f"\n{each.file}: {each.name}" for each in stale)
+    assert not stale, f"correct these names, or add those of other software to ALLOWED:{listing}"
+
+
+@pytest.mark.parametrize("source_root", SOURCE_ROOTS)
+def test_docstrings_and_comments_mention_only_existing_names(stale_names, source_root):
+    in_source = [each for each in stale_names if not each.file.endswith(".md")]
+    assert_none([each for each in in_source if each.file.startswith(source_root)])
+
+
+def test_pages_mention_only_existing_names(stale_names):
+    assert_none([each for each in stale_names if each.file.endswith(".md")])
+
+
+MODULE = '''"""Raises `OldError` or `NewError`; see docs/page.md and docs/gone.md."""
+
+SIZE_MAX = "#1"  # was `OLD_MAX`, in gone.py
+
+
+class NewError(Exception):
+    """An error with `SIZE_MAX`.
+
+    Attributes:
+        size: Exists.
+        count: Is no attribute.
+    """
+
+    size: int
+
+    def retry_later(self, delay):
+        """Replace `self.retry_now()`.
+
+        Args:
+            delay: Exists.
+            size: Is no parameter.
+        """
+'''
+PAGE = """`retry_later` and `from_example` exist, unlike `OldError`. See client/module.py and `tests/gone/`.
+
+```python
+from_example = 1
+```
+"""
+
+
+def test_stale_name_scanner_flags_references_to_missing_names_but_not_to_existing_ones(tmp_path):
+    for file, text in {"client/module.py": MODULE, "docs/page.md": PAGE}.items():
+        (tmp_path / file).parent.mkdir()
+        (tmp_path / file).write_text(text)
+    assert find_stale_names(tmp_path) == [
+        StaleName("client/module.py", "NewError, Attributes: count"),
+        StaleName("client/module.py", "OLD_MAX"),
+        StaleName("client/module.py", "OldError"),
+        StaleName("client/module.py", "docs/gone.md"),
+        StaleName("client/module.py", "gone.py"),
+        StaleName("client/module.py", "retry_later, Args: size"),
+        StaleName("client/module.py", "retry_now"),
+        StaleName("docs/page.md", "OldError"),
+        StaleName("docs/page.md", "tests/gone/"),
+    ]
