@@ -343,9 +343,9 @@ def _section(kind: Any, path: str) -> Iterator[tuple[str, dict[str, Need]]]:
 def _redis_commands() -> Part:
     """The commands in the port's tables, and those that the dispatcher handles itself."""
     from holdfast_coordinator.redis import connection, handshake
-    from holdfast_coordinator.redis.commands import commands
+    from holdfast_coordinator.redis.commands import command_table
 
-    names = {name.decode() for name in (*commands.COMMANDS, *handshake.HANDSHAKE_COMMANDS)}
+    names = {name.decode() for name in (*command_table.COMMANDS, *handshake.HANDSHAKE_COMMANDS)}
     names.update(re.findall(r'b"([A-Z]+)"', inspect.getsource(connection)))
     return {name: {} for name in names}
 

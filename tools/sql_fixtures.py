@@ -25,8 +25,8 @@ from sqlalchemy.engine import make_url
 
 import holdfast
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
-from holdfast.stores.sql.calls import endings, session_calls, transactions
-from holdfast.stores.sql.schema import migration, schema
+from holdfast.stores.sql.calls import acquires, endings, session_calls
+from holdfast.stores.sql.schema import migration, tables
 from holdfast.stores.waiting import QueuedAcquireState
 from holdfast.table.operations import Attempt
 from holdfast_jepsen.servers.postgres import PostgresServer
@@ -49,7 +49,7 @@ def fill_store(url: str) -> None:
     if engine.dialect.name == "sqlite":
         _as_the_client_does(engine)
     with engine.begin() as connection:
-        schema.prepare_database(connection)
+        tables.prepare_database(connection)
         migration.create_records_table(connection)
         session_calls.open_session(connection, HOLDER, FOR_EVER_MS, "keeper")
         session_calls.open_session(connection, OTHER, FOR_EVER_MS, None)
@@ -59,9 +59,9 @@ def fill_store(url: str) -> None:
         _acquire(connection, HOLDER, 10, "held")
         _acquire(connection, HOLDER, 11, "held/a", "held/b")
         refused = StoreAcquireRequest(OTHER, 1, ("held",), 0, -1, None, None)
-        transactions.acquire(connection, refused, True)
+        acquires.acquire(connection, refused, True)
         waits = StoreAcquireRequest(OTHER, 2, ("held/a",), FOR_EVER_MS, -1, "waiter", None)
-        transactions.acquire(connection, waits, True)
+        acquires.acquire(connection, waits, True)
         done = _acquire(connection, HOLDER, 12, "done")
         endings.complete_hold(connection, HOLDER, done, DoneResult('"receipt"', FOR_EVER_MS), None)
         failed = _acquire(
@@ -70,12 +70,12 @@ def fill_store(url: str) -> None:
         endings.release_hold(connection, HOLDER, failed, "failed")
         session_calls.open_session(connection, CRASHED, FOR_EVER_MS, "crashed")
         _acquire(connection, CRASHED, 1, "crashed", attempt=Attempt("crashed", "digest", False))
-        crashed = schema.sessions.c.id == CRASHED
-        connection.execute(update(schema.sessions).where(crashed).values(deadline_ms=1))
+        crashed = tables.sessions.c.id == CRASHED
+        connection.execute(update(tables.sessions).where(crashed).values(deadline_ms=1))
     _call_once(url)
     with engine.begin() as connection:
-        is_done = schema.records.c.expires_ms.isnot(None)
-        connection.execute(update(schema.records).where(is_done).values(expires_ms=FOR_EVER_MS))
+        is_done = tables.records.c.expires_ms.isnot(None)
+        connection.execute(update(tables.records).where(is_done).values(expires_ms=FOR_EVER_MS))
     engine.dispose()
 
 
@@ -97,7 +97,7 @@ def _call_once(url: str) -> None:
 def _acquire(
     connection: Connection, session: str, number: int, *keys: str, attempt: Attempt | None = None
 ) -> int:
-    granted = transactions.acquire(
+    granted = acquires.acquire(
         connection, StoreAcquireRequest(session, number, keys, 0, -1, None, None, attempt), True
     )
     if isinstance(granted, QueuedAcquireState | Refusal):

@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from holdfast.payments.outcomes import Declined, Outcome, Paid, Processing, Reversed
     from holdfast.portable import PortableRecord
     from holdfast.results.closed import Blocked, Checkpoint, ClosedPage, Closure, Doubt, Forced
+    from holdfast.results.events import HistoryGap, HistoryPage, LateWrite, Record, Restarted
     from holdfast.results.explanation import Blocker, Explanation
     from holdfast.results.locks import (
         ClusterInfo,
@@ -79,9 +80,8 @@ if TYPE_CHECKING:
         Waiter,
     )
     from holdfast.results.reconciliation import ReconciledKey, Reconciliation
-    from holdfast.results.records import HistoryGap, HistoryPage, LateWrite, Record, Restarted
+    from holdfast.results.record_pages import ImportResult, RecordPage, VerificationPeriod
     from holdfast.results.reports import NodeReport
-    from holdfast.results.transfer import ImportResult, RecordPage, VerificationPeriod
 
 __all__ = [
     "DAY",
@@ -198,9 +198,9 @@ _LAZY_NAMES = {
         "Waiter",
     ),
     "results.reconciliation": ("ReconciledKey", "Reconciliation"),
-    "results.records": ("HistoryGap", "HistoryPage", "LateWrite", "Record", "Restarted"),
+    "results.events": ("HistoryGap", "HistoryPage", "LateWrite", "Record", "Restarted"),
     "results.reports": ("NodeReport",),
-    "results.transfer": ("ImportResult", "RecordPage", "VerificationPeriod"),
+    "results.record_pages": ("ImportResult", "RecordPage", "VerificationPeriod"),
     "locking.watch": ("Watch",),
 }
 """The public names that are imported at first use, by submodule."""

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, cast, overload
 from holdfast.connection.http import Encoding
 from holdfast.errors import NotAcquired
 from holdfast.keys.key_templates import KeyTemplates
-from holdfast.keys.keys import to_key_tuple
+from holdfast.keys.key_validation import to_key_tuple
 from holdfast.locking.async_grant import new_grant
 from holdfast.locking.cluster_calls import ClusterCalls
 from holdfast.locking.core import ClientCore

@@ -41,8 +41,8 @@ from holdfast_demo.messages.message_queue import (
     ReconcileJob,
 )
 from holdfast_demo.messages.message_store import Message, Order
-from holdfast_demo.provider.provider import FAILING_CUSTOMERS, TEST_CUSTOMERS, Webhook
 from holdfast_demo.provider.provider_client import NoResponse, ProviderClient
+from holdfast_demo.provider.provider_rules import FAILING_CUSTOMERS, TEST_CUSTOMERS, Webhook
 from holdfast_demo.state import DemoState, FrozenWorker, NodeRow, WorkerRow
 from holdfast_demo.worker_process import WorkerProcess
 

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from holdfast_demo.messages.message_store import Order
-    from holdfast_demo.provider.provider import Webhook
+    from holdfast_demo.provider.provider_rules import Webhook
 
 LAST_DUE_SHARE: Final = 0.5
 """Fraction of the orders by which every fault is due, leaving the remaining orders to trigger it."""

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from holdfast_demo.faults import LossSchedule
     from holdfast_demo.link import DeliveryReport
     from holdfast_demo.messages.message_queue import Delivery, MessageQueue
-    from holdfast_demo.provider.provider import Webhook
     from holdfast_demo.provider.provider_client import ProviderClient
+    from holdfast_demo.provider.provider_rules import Webhook
     from holdfast_demo.state import WebhookCounts
 
 RECONCILE_PAUSE_SECONDS: Final = 0.5

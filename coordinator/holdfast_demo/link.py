@@ -24,7 +24,7 @@ import msgspec
 from holdfast_demo.faults import Fault, Step
 from holdfast_demo.messages.message_queue import ReconcileJob, Task
 from holdfast_demo.messages.message_store import Message
-from holdfast_demo.provider.provider import Webhook
+from holdfast_demo.provider.provider_rules import Webhook
 
 if TYPE_CHECKING:
     import asyncio

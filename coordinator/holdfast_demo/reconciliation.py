@@ -12,7 +12,7 @@ from holdfast_demo.messages.message_store import Entry, Message, Order
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
-    from holdfast_demo.provider.provider import ProviderStatement
+    from holdfast_demo.provider.provider_rules import ProviderStatement
 
 
 class Status(StrEnum):

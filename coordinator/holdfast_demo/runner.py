@@ -26,7 +26,7 @@ from holdfast_demo import handler
 from holdfast_demo.books import FencedBooks, NaiveBooks
 from holdfast_demo.director import DemoDirector, DemoError, DemoPlan
 from holdfast_demo.follow_up import list_open_keys
-from holdfast_demo.messages.messages import (
+from holdfast_demo.messages.message_file import (
     MESSAGES_MAX,
     MessageFileError,
     ParsedMessageFile,
@@ -35,8 +35,8 @@ from holdfast_demo.messages.messages import (
 from holdfast_demo.output.display import ProgressDisplay, print_malformed_lines
 from holdfast_demo.output.report import show_summary
 from holdfast_demo.output.summary import Summary
-from holdfast_demo.provider.provider import TEST_CUSTOMERS
 from holdfast_demo.provider.provider_client import NoResponse, ProviderClient
+from holdfast_demo.provider.provider_rules import TEST_CUSTOMERS
 from holdfast_demo.provider.provider_server import run_provider_subprocess
 from holdfast_demo.reconciliation import reconcile
 from holdfast_demo.sample import SAMPLE_FILE

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from holdfast_demo.provider.provider import (
+from holdfast_demo.provider.provider_rules import (
     BOUNCED_CUSTOMER,
     DECLINED_CUSTOMER,
     IN_DOUBT_CUSTOMER,

@@ -19,8 +19,8 @@ from holdfast_demo.faults import Step
 from holdfast_demo.link import DeliveryOutcome, DeliveryReport
 from holdfast_demo.messages.message_queue import ReconcileJob, Task
 from holdfast_demo.messages.message_store import Message
-from holdfast_demo.provider.provider import LookupFailed
 from holdfast_demo.provider.provider_client import NoResponse
+from holdfast_demo.provider.provider_rules import LookupFailed
 
 if TYPE_CHECKING:
     from holdfast_demo.books import Books

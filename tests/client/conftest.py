@@ -31,7 +31,7 @@ from kit.waiting import WITHIN_SECONDS
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator
 
-    from holdfast.table.records import Waiter
+    from holdfast.table.entities import Waiter
 
 NODE = web.AppKey("node", int)
 

@@ -17,8 +17,8 @@ from sqlalchemy import NullPool, create_engine, make_url
 
 import holdfast
 from holdfast.portable import PortableDoubt, PortableRecord
-from holdfast.stores.sql.losses import losses
-from holdfast.stores.sql.schema import schema
+from holdfast.stores.sql.losses import detection
+from holdfast.stores.sql.schema import tables
 from holdfast_jepsen.servers.postgres import PostgresServer
 from kit.pgbouncer import PgBouncer
 from kit.postgres import Standby
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.timeout(120)
 
 OPERATOR = {"operator": "on-call", "reason": "checked"}
 FAST = ("fsync=off",)
-TABLES = [each.name for each in schema.TABLES]
+TABLES = [each.name for each in tables.TABLES]
 DROP_ALL = [f"DROP TABLE {name}" for name in TABLES]
 
 
@@ -140,8 +140,8 @@ def replace_by_another_store(backup, file):
 
 def drop_and_create_records(_backup, file):
     engine = create_engine(f"sqlite:///{file}", poolclass=NullPool)
-    schema.records.drop(engine)
-    schema.records.create(engine)
+    tables.records.drop(engine)
+    tables.records.create(engine)
 
 
 SQLITE_HARMS = {
@@ -287,14 +287,14 @@ def test_clients_that_notice_a_loss_together_start_one_period(postgres_url, shop
 def test_grant_of_another_thread_during_a_check_starts_no_period(postgres_url, shop, monkeypatch):
     shop.assert_no_period(client := shop.connect(postgres_url))
     store = client._ensure_loop_thread().client._transport._store
-    database, inspect = store._database, losses._inspect
+    database, inspect = store._database, detection._inspect
 
     def inspect_then_grant(*arguments, **named):
         found = inspect(*arguments, **named)
         shop.pay(client)
         return found
 
-    monkeypatch.setattr(losses, "_inspect", inspect_then_grant)
+    monkeypatch.setattr(detection, "_inspect", inspect_then_grant)
     with database.engine.begin() as connection:
         database._prepare_database(connection)
     shop.assert_no_period(client)
@@ -339,7 +339,7 @@ def test_role_that_may_not_set_the_sequence_gets_a_period_and_higher_fences_and_
 def test_tables_made_by_hand_and_rewritten_by_vacuum_full_start_no_period(postgres_url, shop):
     url = as_worker(postgres_url)
     engine = create_engine(url, poolclass=NullPool)
-    for each in (schema.metadata, schema.records.metadata, schema.generations.metadata):
+    for each in (tables.metadata, tables.records.metadata, tables.generations.metadata):
         each.create_all(engine)
     client = shop.connect(url)
     assert client.verification_periods() == []

@@ -13,7 +13,7 @@ from sqlalchemy import create_engine, event, update
 
 import holdfast
 from holdfast.stores.sql.connections import files
-from holdfast.stores.sql.schema import schema
+from holdfast.stores.sql.schema import tables
 from kit.mounts import run_where_mounted
 
 if TYPE_CHECKING:
@@ -117,8 +117,8 @@ async def test_file_of_an_older_version_continues_its_tokens_and_honors_the_fenc
     """Somebody may keep its fences in a column for small numbers. `?fence_floor=` lifts them, and sets none back."""
     engine = create_engine(f"sqlite:///{file}")
     with engine.begin() as connection:
-        schema.prepare_database(connection)
-        connection.execute(update(schema.store).values(token=41))
+        tables.prepare_database(connection)
+        connection.execute(update(tables.store).values(token=41))
     engine.dispose()
     assert await token_of(connect(), "k") == 42
     assert await token_of(connect(f"sqlite:///{file}?fence_floor=1000"), "k/2") == 1001

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from holdfast_demo.messages.message_file import Message
 from holdfast_demo.messages.message_queue import MessageQueue
-from holdfast_demo.messages.messages import Message
-from holdfast_demo.provider.provider import Webhook
+from holdfast_demo.provider.provider_rules import Webhook
 
 
 def message(number: int, customer: str = "c") -> Message:

@@ -10,8 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast_demo.messages import messages as module
-from holdfast_demo.messages.messages import MalformedLine, Message, MessageFileError, read_messages
+from holdfast_demo.messages import message_file as module
+from holdfast_demo.messages.message_file import (
+    MalformedLine,
+    Message,
+    MessageFileError,
+    read_messages,
+)
 from holdfast_demo.sample import SAMPLE_FILE, sample_as_json_lines
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from rich.console import Console
 from holdfast_demo.messages.message_store import Entry, Message
 from holdfast_demo.output.report import show_summary
 from holdfast_demo.output.summary import Summary
-from holdfast_demo.provider.provider import ProviderStatement
+from holdfast_demo.provider.provider_rules import ProviderStatement
 from holdfast_demo.reconciliation import Status, compute_totals, reconcile
 from holdfast_demo.state import DemoState, FrozenWorker
 

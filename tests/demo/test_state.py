@@ -6,7 +6,7 @@ import io
 
 from rich.console import Console
 
-from holdfast_demo.messages.messages import Message
+from holdfast_demo.messages.message_file import Message
 from holdfast_demo.output.display import ProgressDisplay, render
 from holdfast_demo.state import DemoState, FrozenWorker, GrantGapTracker, NodeRow, WorkerRow
 

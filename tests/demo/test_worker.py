@@ -17,7 +17,7 @@ from holdfast_demo.follow_up import list_open_keys
 from holdfast_demo.link import DeliveryOutcome
 from holdfast_demo.messages.message_queue import ReconcileJob
 from holdfast_demo.messages.message_store import Message
-from holdfast_demo.provider import provider, provider_server
+from holdfast_demo.provider import provider_rules, provider_server
 from holdfast_demo.worker import Worker
 
 COLLECT = Message("p-1", "1234", "collect", 500, "EUR")
@@ -61,9 +61,9 @@ class Shop:
 @pytest.fixture
 async def shop(request, tmp_path, monkeypatch):
     kind = getattr(request, "param", FencedBooks)
-    monkeypatch.setattr(provider, "DECISION_SECONDS", -1.0)  # a pending key is due at once
-    monkeypatch.setattr(provider, "IDEMPOTENCY_KEY_TTL_SECONDS", 0.0)
-    simulated = provider.Provider()
+    monkeypatch.setattr(provider_rules, "DECISION_SECONDS", -1.0)  # a pending key is due at once
+    monkeypatch.setattr(provider_rules, "IDEMPOTENCY_KEY_TTL_SECONDS", 0.0)
+    simulated = provider_rules.Provider()
     listener, url = provider_server.open_loopback_listener()
     with listener, closing(kind(tmp_path / "books.db")) as books:
         async with (
@@ -100,7 +100,7 @@ async def test_retry_without_deduplication_charges_twice_although_the_ledger_bal
 async def test_provider_idempotency_keys_prevent_double_charges_when_worker_deduplication_is_off(
     shop, monkeypatch
 ):
-    monkeypatch.setattr(provider, "IDEMPOTENCY_KEY_TTL_SECONDS", 3600.0)
+    monkeypatch.setattr(provider_rules, "IDEMPOTENCY_KEY_TTL_SECONDS", 3600.0)
     for message in ORDERS:
         await shop.deliver(message, Step.AFTER_PROVIDER, without_once=True)
         await shop.deliver(message, without_once=True)
@@ -109,7 +109,7 @@ async def test_provider_idempotency_keys_prevent_double_charges_when_worker_dedu
 
 
 async def test_refused_orders_move_no_money_and_leave_no_payment_with_an_unknown_outcome(shop):
-    declined = replace(COLLECT, payment="p-2", customer=provider.DECLINED_CUSTOMER)
+    declined = replace(COLLECT, payment="p-2", customer=provider_rules.DECLINED_CUSTOMER)
     for message, outcome in (
         (declined, DeliveryOutcome.DECLINED),
         (declined, DeliveryOutcome.DECLINED),
@@ -160,7 +160,9 @@ async def test_reconcile_finishes_orders_whose_message_never_returns(shop, step)
 async def test_refund_that_overtakes_a_pending_charge_is_paid_once_the_charge_succeeds(
     shop, has_webhook
 ):
-    charge, refund = (replace(each, customer=provider.PENDING_CUSTOMER) for each in ORDERS[:2])
+    charge, refund = (
+        replace(each, customer=provider_rules.PENDING_CUSTOMER) for each in ORDERS[:2]
+    )
     for _ in range(2):
         assert await shop.deliver(charge) is DeliveryOutcome.PENDING
         assert await shop.deliver(refund) is DeliveryOutcome.NOT_COLLECTED
@@ -173,7 +175,7 @@ async def test_refund_that_overtakes_a_pending_charge_is_paid_once_the_charge_su
 
 
 async def test_pending_charge_that_fails_is_declined_and_never_booked(shop):
-    charge = replace(COLLECT, customer=provider.PENDING_FAILS_CUSTOMER)
+    charge = replace(COLLECT, customer=provider_rules.PENDING_FAILS_CUSTOMER)
     assert await shop.deliver(charge) is DeliveryOutcome.PENDING
     assert await shop.deliver(shop.decide()) is DeliveryOutcome.DONE
     assert (shop.agreed(), await shop.in_doubt()) == ([], [])
@@ -182,14 +184,16 @@ async def test_pending_charge_that_fails_is_declined_and_never_booked(shop):
 
 
 async def test_webhook_about_an_unknown_charge_moves_no_money(shop):
-    await shop.deliver(provider.Webhook("succeeded", COLLECT, "psp-1"))
+    await shop.deliver(provider_rules.Webhook("succeeded", COLLECT, "psp-1"))
     assert (shop.agreed(), await shop.in_doubt()) == ([], [])
 
 
 @pytest.mark.parametrize("has_webhook", [True, False])
 @pytest.mark.parametrize("crash", [None, Step.AFTER_WRITE])
 async def test_bounce_is_reversed_once_even_if_its_webhook_is_lost(shop, crash, has_webhook):
-    charge, refund = (replace(each, customer=provider.BOUNCED_CUSTOMER) for each in ORDERS[:2])
+    charge, refund = (
+        replace(each, customer=provider_rules.BOUNCED_CUSTOMER) for each in ORDERS[:2]
+    )
     await shop.deliver(charge, crash)
     webhook = shop.decide()
     for _ in range(2):
@@ -201,7 +205,7 @@ async def test_bounce_is_reversed_once_even_if_its_webhook_is_lost(shop, crash, 
 
 @pytest.mark.parametrize("has_webhook", [True, False])
 async def test_charge_that_bounces_before_its_booking_is_never_booked(shop, has_webhook):
-    charge = replace(COLLECT, customer=provider.BOUNCED_CUSTOMER)
+    charge = replace(COLLECT, customer=provider_rules.BOUNCED_CUSTOMER)
     await shop.deliver(charge, Step.AFTER_PROVIDER)
     webhook = shop.decide()
     await shop.deliver(webhook if has_webhook else RECONCILE)
@@ -212,7 +216,9 @@ async def test_charge_that_bounces_before_its_booking_is_never_booked(shop, has_
 
 @pytest.mark.parametrize("shop", [FencedBooks, NaiveBooks], indirect=True)
 async def test_booked_refund_is_reversed_if_the_provider_declines_it_after_a_bounce(shop):
-    charge, paid, late = (replace(each, customer=provider.BOUNCED_CUSTOMER) for each in ORDERS)
+    charge, paid, late = (
+        replace(each, customer=provider_rules.BOUNCED_CUSTOMER) for each in ORDERS
+    )
     await shop.deliver(charge)
     await shop.deliver(paid, Step.AFTER_PROVIDER)
     shop.decide()

@@ -19,7 +19,7 @@ from holdfast_jepsen.mutation.operators import compiles, find_mutations
 from holdfast_jepsen.mutation.results import SEEDS, TESTS, DetectorResult, MutantResult, ResultLog
 from holdfast_jepsen.mutation.switches import SWITCHES_GLOBAL, Switches, instrument
 
-LIMITS = "client/holdfast/table/limits/limits.py"
+LIMITS = "client/holdfast/table/limits/definitions.py"
 FORKS = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 
 
@@ -168,9 +168,9 @@ def traces(say: Callable[[str], None]) -> None:
 
 def what_it_sees(say: Callable[[int], None]) -> None:
     """In the child."""
-    from holdfast.table.limits import limits
+    from holdfast.table.limits import definitions
 
-    say(limits.INCARNATION_BITS)
+    say(definitions.INCARNATION_BITS)
 
 
 def breaks(say: Callable[[int], None]) -> None:

@@ -23,7 +23,7 @@ from holdfast.table import (
     encode_operation,
 )
 from holdfast.table.formats.levels import BOUNDED_REFUSALS_LEVEL, HIGHEST_LEVEL
-from holdfast.table.limits.limits import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
+from holdfast.table.limits.definitions import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
 
 ALICE, BOB = "a" * 32, "b" * 32
 SHARED = Terms("shared")

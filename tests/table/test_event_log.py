@@ -29,7 +29,7 @@ from holdfast.table import (
     check_invariants,
 )
 from holdfast.table.event_log import GENESIS_HASH, compute_block_hash, decode_block
-from holdfast.table.limits.limits import EVENT_BLOCK_KEYS, EVENT_BLOCK_RECORDS
+from holdfast.table.limits.definitions import EVENT_BLOCK_KEYS, EVENT_BLOCK_RECORDS
 
 KEYS = ("a", "b", "key-with-a-longer-name", "é")
 

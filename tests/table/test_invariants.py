@@ -28,9 +28,9 @@ from holdfast.table import (
     check_invariants,
 )
 from holdfast.table.containers.swept_heap import LazyDeletionHeap
+from holdfast.table.entities import Closure, DoubtDetails, Hold, SharedHoldGroup, VerificationPeriod
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.operations import MarkAttempt
-from holdfast.table.records import Closure, DoubtDetails, Hold, SharedHoldGroup, VerificationPeriod
 from holdfast.table.state import State
 
 LIMITS = Limits(quotas=(Quota(prefix="", holds=100, waiters=100), Quota(owner="o", sessions=9)))

@@ -17,7 +17,7 @@ from holdfast.table import (
     Terms,
 )
 from holdfast.table.containers.swept_heap import SWEEP_BATCH_SIZE, LazyDeletionHeap
-from holdfast.table.limits.limits import EVENT_BLOCK_RECORDS
+from holdfast.table.limits.definitions import EVENT_BLOCK_RECORDS
 from holdfast.table.rules.validation import (
     check_acquire,
     check_cancel,

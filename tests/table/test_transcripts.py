@@ -29,7 +29,7 @@ from msgspec.structs import asdict
 
 from holdfast import wire
 from holdfast.portable import PortableDoubt, PortableRecord
-from holdfast.protocol.transfer import build_periods_view
+from holdfast.protocol.record_calls import build_periods_view
 from holdfast.table import (
     Acquire,
     Attempt,

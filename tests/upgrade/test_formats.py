@@ -33,7 +33,7 @@ from holdfast.table.formats.levels import (
     PAYMENTS_LEVEL,
     STORED_RECORDS_LEVEL,
 )
-from holdfast.table.limits.limits import LIMITS_ADDED_LATER, hash_limits, with_former_defaults
+from holdfast.table.limits.definitions import LIMITS_ADDED_LATER, hash_limits, with_former_defaults
 from holdfast.table.operations import Malformed
 from holdfast.table.outcomes import DoubtView
 from holdfast_coordinator import config

@@ -17,7 +17,7 @@ from version_record import VersionError, Versions, read_present_surface
 import holdfast
 from holdfast.cli.app import command
 from holdfast.table.formats import levels
-from holdfast_coordinator.redis.commands.commands import COMMANDS
+from holdfast_coordinator.redis.commands.command_table import COMMANDS
 
 ROOT = Path(__file__).parents[2]
 SURFACE = {"python": {"connect()": {"ttl": "optional"}}, "format": {"level 1": {}}}

@@ -29,7 +29,7 @@ from holdfast.blocking.loop_thread import LoopThread
 from holdfast.client import AsyncClient, connect
 from holdfast.errors import ClientClosed, NotAcquired
 from holdfast.keys.key_templates import KeyTemplates
-from holdfast.keys.keys import to_key_tuple
+from holdfast.keys.key_validation import to_key_tuple
 from holdfast.locking.decorator import OnHeld, P, R, call_locked, locked_options, warn_if_in_doubt
 from holdfast.locking.exits import is_work_failure
 from holdfast.locking.flows import Call

@@ -18,7 +18,7 @@ from typing import IO, Final
 
 from holdfast.cli import exit_codes
 from holdfast.cli.output import fail, redirect_to_devnull
-from holdfast.cli.output_file import create_whole_file, name_partial_file
+from holdfast.runtime.whole_file import create_whole_file, name_partial_file
 
 STANDARD_INPUT: Final = Path("/dev/stdin")
 STANDARD_OUTPUT: Final = Path("/dev/stdout")

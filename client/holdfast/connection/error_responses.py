@@ -8,7 +8,7 @@ from holdfast import errors, wire
 from holdfast.connection.transport import (
     Response,
 )
-from holdfast.keys.keys import describe_keys
+from holdfast.keys.key_validation import describe_keys
 from holdfast.results.locks import MS_PER_SECOND
 from holdfast.results.refusals import build_acquire_error
 

@@ -68,7 +68,7 @@ class Stale(HoldfastError):
         self.key = key
         self.fence = fence
         self.highest = highest
-        from holdfast.table.limits.limits import (
+        from holdfast.table.limits.definitions import (
             INCARNATION_BITS,  # lazy: imports the whole lock table
         )
 

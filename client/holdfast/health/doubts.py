@@ -15,7 +15,7 @@ from holdfast.cli.formatting import format_duration
 from holdfast.errors import HoldfastError, NotAllowed, Unsuitable
 from holdfast.health.cluster_poll import has_leader
 from holdfast.health.finding import Finding
-from holdfast.results.records import ms_to_seconds
+from holdfast.results.events import ms_to_seconds
 
 if TYPE_CHECKING:
     from holdfast.client import AsyncClient

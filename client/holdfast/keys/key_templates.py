@@ -15,8 +15,8 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.keys.key_validation import invalid_key_reason
 from holdfast.keys.key_values import unstable_text_reason
-from holdfast.keys.keys import invalid_key_reason
 from holdfast.runtime.functions import function_name, signature_of
 
 if TYPE_CHECKING:

@@ -24,7 +24,7 @@ from holdfast.errors import (
     UnknownOutcome,
     Unreachable,
 )
-from holdfast.keys.keys import describe_keys, invalid_key_reason
+from holdfast.keys.key_validation import describe_keys, invalid_key_reason
 from holdfast.locking.async_grant import SharedGrant
 from holdfast.locking.grant import wrap_hold
 from holdfast.options import DEFAULTS, AttemptOptions, SkippableOptions

@@ -26,17 +26,17 @@ from holdfast.errors import (
     UnknownOutcome,
     Unreachable,
 )
-from holdfast.keys.keys import check_key
+from holdfast.keys.key_validation import check_key
 from holdfast.locking.async_grant import require_string, retention_to_ms
 from holdfast.locking.watch import EventSource, Watch
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import ListPeriodsBody, NodeReportBody, Request, StatusBody
 from holdfast.results.closed import Forced, parse_closed_page
+from holdfast.results.events import HistoryGap, parse_history_page, to_unix_ms
 from holdfast.results.explanation import parse_explanation
 from holdfast.results.locks import parse_cluster_info, parse_lock_info, parse_lock_page
-from holdfast.results.records import HistoryGap, parse_history_page, to_unix_ms
+from holdfast.results.record_pages import ImportResult, parse_periods, parse_record_page
 from holdfast.results.reports import parse_node_report
-from holdfast.results.transfer import ImportResult, parse_periods, parse_record_page
 from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
 from holdfast.runtime.forks import count_forks
 from holdfast.runtime.mistakes import guard_unawaited_calls
@@ -50,11 +50,11 @@ if TYPE_CHECKING:
     from holdfast.locking.core import ClientCore
     from holdfast.portable import PortableRecord
     from holdfast.results.closed import ClosedBy, ClosedPage, Closure
+    from holdfast.results.events import HistoryPage, Record
     from holdfast.results.explanation import Explanation
     from holdfast.results.locks import ClusterInfo, LockInfo, LockPage
-    from holdfast.results.records import HistoryPage, Record
+    from holdfast.results.record_pages import RecordPage, VerificationPeriod
     from holdfast.results.reports import NodeReport
-    from holdfast.results.transfer import RecordPage, VerificationPeriod
     from holdfast.settings import Ports, Settings
 
 log: logging.Logger = logging.getLogger("holdfast")

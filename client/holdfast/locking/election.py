@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol, Unpack
 
 from holdfast.locking.grant import hold_of
-from holdfast.results.records import Restarted
+from holdfast.results.events import Restarted
 from holdfast.runtime.mistakes import AlwaysTrue, guard_unawaited_calls, refuse_plain_with
 
 if TYPE_CHECKING:
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from holdfast.locking.lock import Lock
     from holdfast.locking.watch import Watch
     from holdfast.options import HoldKeywords
+    from holdfast.results.events import Record
     from holdfast.results.locks import LockInfo
-    from holdfast.results.records import Record
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from holdfast.protocol import bodies, operations, transfer, views
+from holdfast.protocol import bodies, operations, record_calls, views
 from holdfast.protocol.problems import Problem, problem_from_refusal
 from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
 from holdfast.protocol.routes import PATHS
@@ -124,15 +124,15 @@ CALLS_BY_TYPE: Final[Mapping[type[Request], WriteCallDefinition]] = {
         ),
         WriteCallDefinition(
             bodies.SetVerificationBody,
-            _adapt_body_only_builder(transfer.parse_verification_request),
+            _adapt_body_only_builder(record_calls.parse_verification_request),
             outcomes.VerificationChanged,
-            lambda _: transfer.VerificationChangedView(changed=True),
+            lambda _: record_calls.VerificationChangedView(changed=True),
         ),
         WriteCallDefinition(
             bodies.ImportRecordsBody,
-            _adapt_body_only_builder(transfer.parse_import_request),
+            _adapt_body_only_builder(record_calls.parse_import_request),
             outcomes.Imported,
-            lambda outcome: transfer.ImportedView(list(outcome.outcomes), outcome.floor),
+            lambda outcome: record_calls.ImportedView(list(outcome.outcomes), outcome.floor),
         ),
     )
 }

@@ -9,9 +9,9 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.keys.keys import invalid_key_reason
+from holdfast.keys.key_validation import invalid_key_reason
 from holdfast.protocol.problems import bad_request
-from holdfast.table.limits.limits import KEY_CHARS_WITHIN_BYTE_LIMIT
+from holdfast.table.limits.definitions import KEY_CHARS_WITHIN_BYTE_LIMIT
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -13,7 +13,7 @@ import msgspec
 
 from holdfast import wire
 from holdfast.protocol import views
-from holdfast.table.limits.limits import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
+from holdfast.table.limits.definitions import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
 from holdfast.table.outcomes import Overloaded
 from holdfast.wire import Code
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from holdfast.errors import AlreadyDone, Deadlock, InDoubt, KeyClosed, NotAcquired
-from holdfast.keys.keys import describe_keys
+from holdfast.keys.key_validation import describe_keys
 from holdfast.results.closed import Closure, parse_closed_key, parse_deadlock_cycle
 from holdfast.results.locks import Holder, parse_holders
 from holdfast.wire import Code

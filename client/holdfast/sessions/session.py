@@ -35,7 +35,7 @@ from holdfast.connection.stream.stream_frames import (
 )
 from holdfast.connection.transport import PushTransport, Response
 from holdfast.errors import HoldfastError, LossCode, UnknownOutcome, Unreachable
-from holdfast.keys.keys import describe_keys
+from holdfast.keys.key_validation import describe_keys
 from holdfast.options import DEFAULTS
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import CloseSessionBody, Request

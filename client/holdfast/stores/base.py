@@ -24,7 +24,7 @@ from holdfast.wire import Code
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from holdfast.protocol.transfer import PeriodsView, RecordPageView, RecordsQuery
+    from holdfast.protocol.record_calls import PeriodsView, RecordPageView, RecordsQuery
     from holdfast.protocol.views import LockState
     from holdfast.table.operations import (
         Attempt,

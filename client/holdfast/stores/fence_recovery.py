@@ -10,7 +10,7 @@ After such a loss the store has nothing else that has certainly risen, and it en
 `capabilities.py`). Fences can fall only if data was lost AND the clock was set back; `fence_floor` in the address is for that
 case. A counter of an earlier version, which began at 1, continues by one until a floor raises it, because columns with such
 fences may be small. A PostgreSQL sequence cannot follow the clock at each grant, so it is moved there when its server restarts or
-may have lost data (`sql/losses/losses.py`).
+may have lost data (`sql/losses/detection.py`).
 """
 
 from __future__ import annotations

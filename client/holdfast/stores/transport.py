@@ -14,7 +14,7 @@ import msgspec
 from holdfast import table, wire
 from holdfast.connection.transport import DirectExchange, NoResponse, Response
 from holdfast.errors import ClientClosed, Unsuitable
-from holdfast.protocol import bodies, operations, transfer
+from holdfast.protocol import bodies, operations, record_calls
 from holdfast.protocol.calls import CALLS_BY_TYPE, WriteCallDefinition, check_field_types
 from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem, bad_request
@@ -104,7 +104,7 @@ class StoreTransport:
             case bodies.ListClosedKeysBody():
                 return await self._list_closed_keys(request)
             case bodies.ReadRecordsBody():
-                query = transfer.parse_records_request(request)
+                query = record_calls.parse_records_request(request)
                 return await self._require_transfer_store().read_records(query)
             case ListPeriodsBody():
                 return await self._require_transfer_store().list_periods()

@@ -1,10 +1,8 @@
 """The lock table: a deterministic state machine that turns log entries into outcomes.
 
-Start with `machine.py` (the order of work within an entry), then `table.py` (granting a waiter), `rules.py` (sessions, acquire,
-release), `holder_rules.py` (checkpoint, complete), `lease_rules.py` (changing a lease or holder), `operator_rules.py` (force,
-resolve), `repeats.py` (retried requests), `limit_rules.py` (changing limits), `redis_rules.py` (the Redis port's keys) and
-`stored_records.py` (done records and unclean ends). `operations.py` and `outcomes.py` define inputs and outputs, and `codec.py`
-encodes them. Nothing in this package uses a clock, a socket or a disk.
+Start with `machine.py` (the order of work within an entry), then read `table.py` (granting a waiter) and `rules/lock_rules.py`
+(sessions, acquire and release). `operations.py` and `outcomes.py` define the inputs and outputs of the machine, and `entities.py`
+and `state.py` define its state. Nothing in this package uses a clock, a socket or a disk.
 """
 
 from holdfast.table.event_log import EventLog, EventRecord, NoLongerKept, SealedEventBlock
@@ -19,7 +17,7 @@ from holdfast.table.formats.levels import FormatLevelRange
 from holdfast.table.formats.snapshot import SnapshotUnreadable
 from holdfast.table.incarnations import INCARNATION_MAX, begin_incarnation, incarnation_of
 from holdfast.table.invariants import InvariantViolation, check_invariants
-from holdfast.table.limits.limits import Limits, Quota
+from holdfast.table.limits.definitions import Limits, Quota
 from holdfast.table.machine import LockTableStatistics, Machine
 from holdfast.table.operations import (
     DEFAULT_TERMS,

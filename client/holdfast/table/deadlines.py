@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from holdfast.table.containers.swept_heap import STALE_ITEMS_SLACK, LazyDeletionHeap
-from holdfast.table.records import Closure, Occupant, RedisKey, Session, Waiter
+from holdfast.table.entities import Closure, Occupant, RedisKey, Session, Waiter
 from holdfast.table.redis.redis_keys import RedisKeyspace
 
 SESSION: Final = 0

@@ -6,10 +6,10 @@ A failed hold is recorded as `released` with a flag, because clients of earlier 
 from __future__ import annotations
 
 from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
+from holdfast.table.entities import Hold
 from holdfast.table.once.doubts import leaves_key_as_found
 from holdfast.table.operations import ReleaseOutcome
 from holdfast.table.outcomes import UNCLEAN, Ended, Previous
-from holdfast.table.records import Hold
 from holdfast.table.state import State
 
 

@@ -22,7 +22,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol
 import msgspec
 
 from holdfast.table.formats.packing import pack, unpack
-from holdfast.table.limits.limits import EVENT_BLOCK_KEYS, EVENT_BLOCK_RECORDS
+from holdfast.table.limits.definitions import EVENT_BLOCK_KEYS, EVENT_BLOCK_RECORDS
 
 Kind = Literal["granted", "ended", "resolved", "forgotten"]
 

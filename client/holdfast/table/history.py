@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from holdfast.table.containers.swept_heap import STALE_ITEMS_SLACK, LazyDeletionHeap
 from holdfast.table.formats.record_store import UNCLEAN_END
 from holdfast.table.formats.stored_records import StoredRecords
-from holdfast.table.limits.limits import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast.table.outcomes import UNCLEAN, Ended, Previous
 
 SWEEP_ITEMS_PER_KEY: Final = 4

@@ -16,14 +16,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast.table.containers.steps import run_all_steps
+from holdfast.table.entities import SharedHoldGroup
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
-from holdfast.table.limits.limits import INCARNATION_BITS
+from holdfast.table.limits.definitions import INCARNATION_BITS
 from holdfast.table.once.doubts import restart_age
+from holdfast.table.once.import_rules import start_period_after_restore
 from holdfast.table.once.succession import retire_cluster_id
-from holdfast.table.once.transfer_rules import start_period_after_restore
-from holdfast.table.records import SharedHoldGroup
 from holdfast.table.redis.redis_rules import end_key
-from holdfast.table.rules.rules import end_session, withdraw_all_waiters
+from holdfast.table.rules.lock_rules import end_session, withdraw_all_waiters
 from holdfast.table.state import OutcomeList, State
 
 if TYPE_CHECKING:

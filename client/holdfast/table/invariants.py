@@ -9,14 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from holdfast.table.deadlines import CLOSURE, REDIS_KEY, SESSION, WAIT
-from holdfast.table.event_log import compute_block_hash
-from holdfast.table.formats import record_store
-from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, PAYMENTS_LEVEL
-from holdfast.table.formats.record_store import RecordSummary
-from holdfast.table.limits import quotas
-from holdfast.table.limits.limits import INCARNATION_TOKENS_MAX
-from holdfast.table.once import attempts, verification
-from holdfast.table.records import (
+from holdfast.table.entities import (
     Closure,
     Hold,
     RedisKey,
@@ -24,6 +17,13 @@ from holdfast.table.records import (
     SharedHoldGroup,
     StoredAcquireOutcome,
 )
+from holdfast.table.event_log import compute_block_hash
+from holdfast.table.formats import record_store
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, PAYMENTS_LEVEL
+from holdfast.table.formats.record_store import RecordSummary
+from holdfast.table.limits import quotas
+from holdfast.table.limits.definitions import INCARNATION_TOKENS_MAX
+from holdfast.table.once import attempts, verification
 from holdfast.table.redis.redis_keys import RedisKeyspace
 from holdfast.table.state import State, UsageCounts
 from holdfast.table.table import can_share_or_recover_key

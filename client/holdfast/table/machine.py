@@ -39,27 +39,27 @@ from holdfast.table.event_log import EventLog
 from holdfast.table.formats import levels, snapshot
 from holdfast.table.formats.record_store import DONE, UNCLEAN_END, RecordStore
 from holdfast.table.limits import limit_rules, quotas
-from holdfast.table.limits.limits import ELAPSED_MS_MAX, Limits
-from holdfast.table.once import done_records, doubts, generations, transfer_rules
+from holdfast.table.limits.definitions import ELAPSED_MS_MAX, Limits
+from holdfast.table.once import done_records, doubts, generations, import_rules
 from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.operations import Entry, Malformed, Operation, Origin, RenewSession
 from holdfast.table.outcomes import ClosedBy, ClosedView, Explanation, LockView, Outcome
 from holdfast.table.queries import views
 from holdfast.table.queries.scanning import IN_USE, KeyFilter, KeyPageScan, closed_key_filter
 from holdfast.table.redis import lease_rules, redis_migration, redis_rules
-from holdfast.table.rules import holder_rules, operator_rules, rules
+from holdfast.table.rules import holder_rules, lock_rules, operator_rules
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.table import migrate_to_stored_records, visible_holds_on
 
 HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | None]]] = {
-    operations.OpenSession: rules.open_session,
-    operations.ReopenSession: rules.open_session,
-    RenewSession: rules.renew_session,
-    operations.CloseSession: rules.close_session,
-    operations.Acquire: rules.acquire,
-    operations.Release: rules.release,
-    operations.ReleaseWithOutcome: rules.release,
-    operations.ReleaseWithError: rules.release,
+    operations.OpenSession: lock_rules.open_session,
+    operations.ReopenSession: lock_rules.open_session,
+    RenewSession: lock_rules.renew_session,
+    operations.CloseSession: lock_rules.close_session,
+    operations.Acquire: lock_rules.acquire,
+    operations.Release: lock_rules.release,
+    operations.ReleaseWithOutcome: lock_rules.release,
+    operations.ReleaseWithError: lock_rules.release,
     operations.MarkAttempt: holder_rules.mark_attempt,
     operations.MarkWithNote: holder_rules.mark_attempt,
     operations.Complete: holder_rules.complete,
@@ -70,8 +70,8 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | N
     operations.Resolve: operator_rules.resolve,
     operations.ResolveDone: operator_rules.resolve_done,
     operations.ResolveWithNewGeneration: operator_rules.resolve,
-    operations.SetVerification: transfer_rules.set_verification,
-    operations.ImportRecords: transfer_rules.import_records,
+    operations.SetVerification: import_rules.set_verification,
+    operations.ImportRecords: import_rules.import_records,
     operations.SetLease: lease_rules.set_lease,
     operations.ReplaceHold: lease_rules.replace_hold,
     operations.RedisTransaction: redis_rules.apply_transaction,
@@ -79,10 +79,10 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | N
     operations.FlushRedisScripts: redis_rules.flush_scripts,
     operations.SetRedisDatabases: redis_rules.set_database_mode,
     operations.SetLimits: limit_rules.set_limits,
-    operations.Cancel: rules.cancel,
-    operations.Withdraw: rules.withdraw,
-    operations.Barrier: rules.acknowledge_read_barrier,
-    Malformed: rules.refuse_malformed,
+    operations.Cancel: lock_rules.cancel,
+    operations.Withdraw: lock_rules.withdraw,
+    operations.Barrier: lock_rules.acknowledge_read_barrier,
+    Malformed: lock_rules.refuse_malformed,
 }
 
 
@@ -148,17 +148,17 @@ class Machine:
                 yield from migrate_to_stored_records(state)
             if state.level < levels.DOUBT_DETAILS_LEVEL <= entry.level:
                 yield from doubts.add_details_to_closed_keys(state)
-                transfer_rules.start_period_after_restore(state)
+                import_rules.start_period_after_restore(state)
             state.level = entry.level
             yield from quotas.rebuild_usage(state)  # which keys a quota counts depends on the level
         before_ms = state.cluster_time_ms
         self._advance_time(entry)
         rest, newer_boots = self._deduplicate_and_renew_sessions(entry, out)
         if newer_boots and state.waiters:
-            yield from rules.withdraw_waiters_of_restarted_nodes(state, newer_boots, out)
+            yield from lock_rules.withdraw_waiters_of_restarted_nodes(state, newer_boots, out)
         deadlines = state.deadlines
         while (record := deadlines.pop_due(state.cluster_time_ms)) is not None:
-            yield from rules.expire_due_record(state, record, out) or ()
+            yield from lock_rules.expire_due_record(state, record, out) or ()
             yield
         if state.records.counts[DONE]:
             elapsed_ms = state.cluster_time_ms - before_ms
@@ -171,7 +171,7 @@ class Machine:
                 and levels.required_level(operation) > state.level
             ):
                 # Refuse the operation exactly as an older version would.
-                rules.refuse_malformed(state, origin, Malformed("unknown operation"), out)
+                lock_rules.refuse_malformed(state, origin, Malformed("unknown operation"), out)
                 continue
             steps = HANDLERS[type(operation)](state, origin, operation, out)
             if steps is not None:
@@ -214,7 +214,7 @@ class Machine:
                     continue
                 newer_boots.append(origin)
             if type(operation) is RenewSession and operation.session in state.sessions:
-                rules.renew_session(state, origin, operation, out)
+                lock_rules.renew_session(state, origin, operation, out)
             else:
                 rest.append(addressed)
         return rest, newer_boots

@@ -7,7 +7,7 @@ After a gap nothing acts, because the missing operation could then never act, al
 
 from __future__ import annotations
 
-from holdfast.table.limits.limits import NODE_CHARS_MAX, ORIGINS_MAX
+from holdfast.table.limits.definitions import NODE_CHARS_MAX, ORIGINS_MAX
 from holdfast.table.operations import Origin
 
 

@@ -12,16 +12,7 @@ from dataclasses import dataclass, field
 from holdfast import wire
 from holdfast.table.containers import sharded_dict
 from holdfast.table.deadlines import DeadlineHeap
-from holdfast.table.event_log import EventLog
-from holdfast.table.formats.levels import LOWEST_LEVEL
-from holdfast.table.formats.record_store import DONE
-from holdfast.table.formats.stored_records import StoredRecords
-from holdfast.table.history import HoldAndSessionEndHistory
-from holdfast.table.limits.limits import Limits
-from holdfast.table.operations import Origin
-from holdfast.table.origins import OriginDeduplicator
-from holdfast.table.outcomes import Outcome, StoredCheckpoint, StoredClosedBy
-from holdfast.table.records import (
+from holdfast.table.entities import (
     Closure,
     Hold,
     Occupant,
@@ -30,6 +21,15 @@ from holdfast.table.records import (
     VerificationPeriod,
     Waiter,
 )
+from holdfast.table.event_log import EventLog
+from holdfast.table.formats.levels import LOWEST_LEVEL
+from holdfast.table.formats.record_store import DONE
+from holdfast.table.formats.stored_records import StoredRecords
+from holdfast.table.history import HoldAndSessionEndHistory
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.operations import Origin
+from holdfast.table.origins import OriginDeduplicator
+from holdfast.table.outcomes import Outcome, StoredCheckpoint, StoredClosedBy
 from holdfast.table.redis.redis_keys import RedisKeyspace
 
 OutcomeList = list[tuple[Origin, Outcome]]

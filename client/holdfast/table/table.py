@@ -20,9 +20,19 @@ from holdfast import wire
 from holdfast.table.checkpoints import keep_checkpoint_for_next_holder
 from holdfast.table.containers.steps import STEPS_BEFORE_PAUSE, Steps, run_first_steps
 from holdfast.table.endings import has_holder_abandoned_work, record_hold_end
+from holdfast.table.entities import (
+    Closure,
+    Hold,
+    Occupant,
+    RedisKey,
+    Session,
+    SharedHoldGroup,
+    Waiter,
+    build_stored_grant,
+)
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.limits import quotas
-from holdfast.table.limits.limits import INCARNATION_TOKENS_MAX
+from holdfast.table.limits.definitions import INCARNATION_TOKENS_MAX
 from holdfast.table.once import attempts, done_records, verification
 from holdfast.table.once.closed_views import in_doubt_view_of_unclean_key
 from holdfast.table.once.doubts import describe_attempt_end, inherit_closed_key
@@ -35,16 +45,6 @@ from holdfast.table.outcomes import (
     Previous,
     Refused,
     StoredCheckpoint,
-)
-from holdfast.table.records import (
-    Closure,
-    Hold,
-    Occupant,
-    RedisKey,
-    Session,
-    SharedHoldGroup,
-    Waiter,
-    build_stored_grant,
 )
 from holdfast.table.redis.redis_keys import describe_as_hold
 from holdfast.table.rules.refusals import closed_key_refusal, limit_reached, tokens_exhausted

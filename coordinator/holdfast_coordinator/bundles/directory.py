@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from holdfast import __version__
-from holdfast.cli.output_file import PRIVATE_MODE, create_whole_file
+from holdfast.runtime.whole_file import PRIVATE_MODE, create_whole_file
 from holdfast_coordinator import config
 from holdfast_coordinator.bundles import BundleError, cluster_file, contents, hosts
 from holdfast_coordinator.bundles.authority import Authority

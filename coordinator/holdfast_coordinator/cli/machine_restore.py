@@ -30,7 +30,7 @@ import holdfast
 from holdfast.cli.arguments import INPUT_FILE
 from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.output import print_notice
-from holdfast.cli.output_file import create_whole_file
+from holdfast.runtime.whole_file import create_whole_file
 from holdfast.table import INCARNATION_MAX
 from holdfast_coordinator.cli import config_loading
 from holdfast_coordinator.cli.commands.restore import PERIOD_NOTICE, open_backup

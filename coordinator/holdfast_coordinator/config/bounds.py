@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast import wire
 from holdfast.table import Limits
 from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_LEVEL
-from holdfast.table.limits.limits import KEYS_PER_ACQUIRE_CEILING
+from holdfast.table.limits.definitions import KEYS_PER_ACQUIRE_CEILING
 from holdfast_coordinator.config import values
 from holdfast_coordinator.config.types import (
     ConfigError,

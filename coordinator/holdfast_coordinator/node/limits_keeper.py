@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 import structlog
 
 from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
+from holdfast.table.limits.definitions import FORMER_DEFAULTS, LIMIT_NAMES
 from holdfast.table.limits.limit_rules import build_set_limits
-from holdfast.table.limits.limits import FORMER_DEFAULTS, LIMIT_NAMES
 from holdfast.table.outcomes import Applied
 
 if TYPE_CHECKING:

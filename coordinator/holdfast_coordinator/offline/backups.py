@@ -22,7 +22,7 @@ from holdfast import table, wire
 from holdfast.table.containers.steps import run_all_steps
 from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
 from holdfast.table.limits import limit_rules
-from holdfast.table.limits.limits import LIMIT_NAMES
+from holdfast.table.limits.definitions import LIMIT_NAMES
 from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.node.compaction import serialize_history_settings
 from holdfast_coordinator.raft.errors import EngineFailure

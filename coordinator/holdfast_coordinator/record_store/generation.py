@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from holdfast.results.records import parse_history_gap
+from holdfast.results.events import parse_history_gap
 from holdfast_coordinator.raft.snapshot import attachments
 from holdfast_coordinator.record_store import history_salvage
 from holdfast_coordinator.record_store.database import Database, DatabaseKind, StoreDamaged
 from holdfast_coordinator.record_store.history import HistoryArchive, archive_events
-from holdfast_coordinator.record_store.records import RocksRecordStore
+from holdfast_coordinator.record_store.rocksdb_records import RocksRecordStore
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -10,9 +10,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from holdfast.table.formats.levels import HIGHEST_LEVEL
-from holdfast.table.limits.limits import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast.table.state import State
-from holdfast_coordinator.redis.commands import commands
+from holdfast_coordinator.redis.commands import command_table
 from holdfast_coordinator.redis.commands.arguments import (
     quote_argument,
     wrong_argument_count,
@@ -169,8 +169,8 @@ class CommandDispatcher:
         run_command(command, KeyspaceView(_EMPTY_TABLE, self.handshake.caller, services.unix_ms()))
 
     def _parse_command(self, name: bytes, request: list[bytes]) -> Command:
-        if name in commands.COMMANDS and name != b"SELECT":
-            handler, arguments = commands.find_handler(request), request[1:]
+        if name in command_table.COMMANDS and name != b"SELECT":
+            handler, arguments = command_table.find_handler(request), request[1:]
             return lambda view: handler(view, arguments)
         if name in (b"EVAL", b"EVALSHA") and len(request) >= 3:
             return partial(self._services.scripts.evaluate, request=request)
@@ -182,7 +182,7 @@ class CommandDispatcher:
             raise RequestRefused(
                 f"REFUSED '{quote_argument(name)}' cannot be used in a transaction here"
             )
-        raise commands.unknown_command_error(name)
+        raise command_table.unknown_command_error(name)
 
     def _watch(self, request: list[bytes]) -> None:
         names = _require_arguments(request)
@@ -213,7 +213,7 @@ class CommandDispatcher:
         self._respond([OK])
 
     def _ping(self, request: list[bytes]) -> None:
-        reply = commands.answer_ping(request[1:])
+        reply = command_table.answer_ping(request[1:])
         if self._subscriptions and self.handshake.version == 2:
             reply = [b"pong", *(request[1:] or [b""])]
         self._check_quorum(lambda error: error or reply)

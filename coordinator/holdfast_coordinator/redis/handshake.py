@@ -17,7 +17,7 @@ from holdfast_coordinator.access import (
     hash_token,
 )
 from holdfast_coordinator.http.auth.authentication import find_identity
-from holdfast_coordinator.redis.commands import commands
+from holdfast_coordinator.redis.commands import command_table
 from holdfast_coordinator.redis.commands.arguments import (
     parse_database,
     quote_argument,
@@ -180,7 +180,7 @@ class ClientConnectionState:
     def _describe_commands(self, arguments: list[bytes]) -> Reply:
         option = arguments[0].upper() if arguments else b""
         if option == b"COUNT":
-            return len(commands.COMMANDS) + len(HANDSHAKE_COMMANDS)
+            return len(command_table.COMMANDS) + len(HANDSHAKE_COMMANDS)
         return {} if option == b"DOCS" else []
 
     def _handle_config(self, arguments: list[bytes]) -> Reply:

@@ -16,8 +16,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from holdfast import wire
+from holdfast.table.entities import Hold
 from holdfast.table.operations import KEEP_TTL, Acquire, CloseSession, ReplaceHold, SetLease
-from holdfast.table.records import Hold
 from holdfast.table.redis.redis_keys import (
     BASE64_PREFIX,
     SESSION_PREFIX,

@@ -15,7 +15,7 @@ from holdfast.table.operations import FlushRedisScripts, LoadRedisScript
 from holdfast.table.redis.redis_keys import SCRIPT_BYTES_MAX
 from holdfast.table.redis.redis_rules import hash_script
 from holdfast_coordinator.redis.commands.arguments import parse_integer, quote_argument
-from holdfast_coordinator.redis.commands.commands import execute_command
+from holdfast_coordinator.redis.commands.command_table import execute_command
 from holdfast_coordinator.redis.errors import CommandError, RequestRefused
 from holdfast_coordinator.redis.lua.runtime import LuaSandbox, ScriptUsage
 from holdfast_coordinator.redis.protocol import OK, Reply

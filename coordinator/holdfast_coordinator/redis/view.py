@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from holdfast.protocol import fields
 from holdfast.protocol.problems import Problem
 from holdfast.table.containers.values import ImmutableRecord
+from holdfast.table.entities import Hold, RedisKey
 from holdfast.table.operations import (
     KEEP_TTL,
     Operation,
@@ -23,7 +24,6 @@ from holdfast.table.operations import (
     RedisTransaction,
     RedisWrite,
 )
-from holdfast.table.records import Hold, RedisKey
 from holdfast.table.redis import redis_keys, redis_reads
 from holdfast.table.redis.redis_migration import convert_legacy_hold, is_legacy_hold
 from holdfast_coordinator.access import Right

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from holdfast_demo.messages.message_store import Message, Order
-from holdfast_demo.provider.provider import Webhook
+from holdfast_demo.provider.provider_rules import Webhook
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -17,7 +17,7 @@ from rich.text import Text
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
 
-    from holdfast_demo.messages.messages import ParsedMessageFile
+    from holdfast_demo.messages.message_file import ParsedMessageFile
     from holdfast_demo.state import DemoState
 
 STYLES: Final = {

@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from holdfast_demo.faults import Fault, Step
-from holdfast_demo.provider.provider import IDEMPOTENCY_KEY_TTL_SECONDS
+from holdfast_demo.provider.provider_rules import IDEMPOTENCY_KEY_TTL_SECONDS
 from holdfast_demo.reconciliation import Status, compute_totals
 
 if TYPE_CHECKING:

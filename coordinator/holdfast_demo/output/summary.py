@@ -10,7 +10,7 @@ from holdfast_demo.faults import Step
 from holdfast_demo.reconciliation import Status, compute_totals
 
 if TYPE_CHECKING:
-    from holdfast_demo.provider.provider import ProviderStatement
+    from holdfast_demo.provider.provider_rules import ProviderStatement
     from holdfast_demo.reconciliation import ReconciledOrder
     from holdfast_demo.state import DemoState
 

@@ -9,9 +9,9 @@ import aiohttp
 import msgspec
 
 from holdfast_demo.messages.message_store import Message, Order
-from holdfast_demo.provider.provider import LookupFailed, ProviderStatement, WebhookPage
-from holdfast_demo.provider.provider import Transfer as Transfer
-from holdfast_demo.provider.provider import Webhook as Webhook
+from holdfast_demo.provider.provider_rules import LookupFailed, ProviderStatement, WebhookPage
+from holdfast_demo.provider.provider_rules import Transfer as Transfer
+from holdfast_demo.provider.provider_rules import Webhook as Webhook
 
 STATEMENT_TIMEOUT_SECONDS: Final = 60.0
 """Timeout for fetching the provider's statement: covers process startup, or listing a million movements."""

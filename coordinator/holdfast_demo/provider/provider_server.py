@@ -22,7 +22,7 @@ from aiohttp import web
 
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_demo.messages.message_store import Message, Order
-from holdfast_demo.provider.provider import LookupFailed, Provider, WebhookPage
+from holdfast_demo.provider.provider_rules import LookupFailed, Provider, WebhookPage
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -15,8 +15,8 @@ from holdfast.table.redis.redis_keys import describe_as_hold
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from holdfast.table.entities import Hold
     from holdfast.table.queries.scanning import KeyPageScan
-    from holdfast.table.records import Hold
     from holdfast.table.state import State
 
 

@@ -15,10 +15,10 @@ from unittest import mock
 from holdfast import verifying
 from holdfast.protocol.history.export import export_event_log
 from holdfast.table import Machine, check_invariants
+from holdfast.table.entities import Closure, RedisKey, SharedHoldGroup
 from holdfast.table.formats.record_store import UNCLEAN_END, decode_record
-from holdfast.table.limits.limits import INCARNATION_BITS
+from holdfast.table.limits.definitions import INCARNATION_BITS
 from holdfast.table.outcomes import UNCLEAN
-from holdfast.table.records import Closure, RedisKey, SharedHoldGroup
 from holdfast_coordinator.offline import backups
 from holdfast_coordinator.raft.snapshot import snapshots
 from holdfast_coordinator.raft.storage import seeding

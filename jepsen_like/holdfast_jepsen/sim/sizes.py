@@ -19,7 +19,7 @@ from holdfast.table import deadlines, event_log, history
 from holdfast.table.containers import steps, swept_heap
 from holdfast.table.formats import snapshot as table_snapshot
 from holdfast.table.formats import stored_records
-from holdfast.table.limits.limits import DEADLOCK_STEPS_MAX, ELAPSED_MS_MAX, Quota
+from holdfast.table.limits.definitions import DEADLOCK_STEPS_MAX, ELAPSED_MS_MAX, Quota
 from holdfast.table.once import attempts, done_records, generations
 from holdfast.table.queries import scanning
 from holdfast.table.rules import deadlocks as blocking
@@ -35,7 +35,7 @@ from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from holdfast.table.limits.limits import Limits
+    from holdfast.table.limits.definitions import Limits
     from holdfast_jepsen.rng import Rng
 
 SHIPPED: Final = -1

@@ -9,7 +9,7 @@ import pytest
 
 import holdfast
 from holdfast.keys.key_templates import KeyTemplates
-from holdfast.keys.keys import invalid_key_reason
+from holdfast.keys.key_validation import invalid_key_reason
 from holdfast.protocol import bodies
 from holdfast.protocol import operations as requests
 from holdfast.protocol.problems import Problem

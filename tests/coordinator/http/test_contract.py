@@ -19,7 +19,7 @@ from schemathesis.pytest.lazy import get_all_tests
 from schemathesis.specs.openapi.checks import positive_data_acceptance
 
 from holdfast import portable, wire
-from holdfast.protocol import bodies, transfer
+from holdfast.protocol import bodies, record_calls
 from holdfast.reading.spelling import find_invisible_character
 from holdfast.table import ClosedBy, Ended, EventRecord, Limits
 from holdfast.table.event_log import Kind
@@ -124,7 +124,7 @@ def test_openapi_bounds_match_default_limits():
     assert imported["records"]["maxItems"] == portable.RECORDS_PER_IMPORT_MAX
     assert imported["floor"]["maximum"] == wire.IMPORTED_FLOOR_MAX
     page_size = SCHEMAS["ReadRecordsRequest"]["properties"]["limit"]
-    assert page_size["maximum"] == transfer.RECORDS_PER_PAGE_MAX
+    assert page_size["maximum"] == record_calls.RECORDS_PER_PAGE_MAX
     for name in ("CompleteRequest", "ResolveRequest"):
         retain = SCHEMAS[name]["properties"]["retain_ms"]
         assert (retain["minimum"], retain["maximum"]) == (wire.RETAIN_MS_MIN, wire.RETAIN_MS_MAX)

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
 from holdfast import wire
-from holdfast.protocol import bodies, queries, transfer
+from holdfast.protocol import bodies, queries, record_calls
 from holdfast.protocol import operations as requests
 from holdfast.protocol.calls import CALLS
 from holdfast.protocol.problems import Problem
@@ -47,7 +47,7 @@ READS: dict[type[msgspec.Struct], Callable[[Any], Any]] = {
     bodies.HistoryBody: lambda body: requests.parse_history_request(body, 1_000),
     bodies.TopLocksBody: lambda body: requests.parse_top_locks_request(body, 1_000),
     bodies.ListSessionsBody: lambda body: requests.parse_sessions_request(body, 1_000),
-    bodies.ReadRecordsBody: transfer.parse_records_request,
+    bodies.ReadRecordsBody: record_calls.parse_records_request,
     bodies.StepDownBody: requests.parse_step_down_request,
 }
 """What becomes of a body that changes no lock. The others stand in `CALLS`."""

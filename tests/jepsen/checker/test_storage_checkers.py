@@ -13,7 +13,7 @@ from holdfast_coordinator.raft.membership.evidence import Evidence, EvidenceFile
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
 from holdfast_coordinator.raft.membership.rollback import RollbackGuard
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
-from holdfast_coordinator.record_store import records
+from holdfast_coordinator.record_store import rocksdb_records
 from holdfast_coordinator.record_store.database import Database, StoreDamaged
 from holdfast_coordinator.record_store.history import HistoryArchive
 from holdfast_jepsen.doubles.memory_disk import MemoryDisk
@@ -95,7 +95,13 @@ _save_evidence = EvidenceFile.save
         ("store-crashes", HistoryArchive, "probe_blocks", lambda *_: (), "finds revisions"),
         ("store-crashes", EventLog, "keep_unarchived", lambda _: None, "within its retention"),
         ("store-crashes", SnapshotStore, "remove_older_snapshots", lambda _: None, "still has"),
-        ("store-crashes", records.RocksRecordStore, "get", lambda *_: None, "lookup misses"),
+        (
+            "store-crashes",
+            rocksdb_records.RocksRecordStore,
+            "get",
+            lambda *_: None,
+            "lookup misses",
+        ),
         ("rollbacks", RollbackGuard, "check_self", lambda *_: None, "older copy of its disk"),
         ("rollbacks", RollbackGuard, "observe_messages", lambda *_: None, "but has heard"),
         ("rollbacks", Evidence, "find_loss", lambda *_: None, "would accept a node"),

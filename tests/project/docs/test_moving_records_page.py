@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 import holdfast
-from holdfast.table.limits.limits import INCARNATION_BITS
+from holdfast.table.limits.definitions import INCARNATION_BITS
 from holdfast_ledger import Ledger
 from kit.waiting import block_until
 

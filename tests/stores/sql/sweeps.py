@@ -6,7 +6,7 @@ from sqlalchemy import update
 
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.sql import sweeping
-from holdfast.stores.sql.schema import schema
+from holdfast.stores.sql.schema import tables
 from holdfast.stores.threads import StoreThreadPool
 
 
@@ -22,7 +22,7 @@ def create_sweeper(connection, clock=None):
 
 
 def make_due(connection):
-    connection.execute(update(schema.store).values(swept_ms=1))
+    connection.execute(update(tables.store).values(swept_ms=1))
 
 
 def run_batch(connection):

@@ -12,7 +12,7 @@ import sqlalchemy as sa
 import holdfast
 from holdfast.connection.hedging import HedgePolicy
 from holdfast.stores import threads
-from holdfast.stores.sql.calls import transactions
+from holdfast.stores.sql.calls import acquires
 from holdfast.stores.sql.connections import direct_calls
 from holdfast.stores.threads import StoreThreadPool
 from kit.waiting import block_until
@@ -154,7 +154,7 @@ def test_slow_transaction_is_repeated_on_the_event_loop_without_a_second_effect(
 
 @pytest.mark.parametrize("is_granted_first", [True, False])
 def test_interrupted_acquire_strands_no_lock_and_loses_no_other(hf, monkeypatch, is_granted_first):
-    run_blocking, cancel = StoreThreadPool.run_blocking, transactions.cancel_acquire
+    run_blocking, cancel = StoreThreadPool.run_blocking, acquires.cancel_acquire
     is_cancelled, late = threading.Event(), []
 
     def interrupt(self, work, seconds):
@@ -172,7 +172,7 @@ def test_interrupted_acquire_strands_no_lock_and_loses_no_other(hf, monkeypatch,
     with hf.lock("other") as other:
         with monkeypatch.context() as patch:
             patch.setattr(StoreThreadPool, "run_blocking", interrupt)
-            patch.setattr(transactions, "cancel_acquire", cancel_and_tell)
+            patch.setattr(acquires, "cancel_acquire", cancel_and_tell)
             with pytest.raises(KeyboardInterrupt), hf.lock("k"):
                 pass
             assert is_cancelled.wait(60)

@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 import holdfast
 from holdfast.cli.app import command
 from holdfast.contrib.prometheus import ReconcilerMetrics
-from holdfast.stores.sql.schema.schema import sessions
+from holdfast.stores.sql.schema.tables import sessions
 
 AGE, UNCOVERED = "holdfast_reconciler_age_seconds", "holdfast_keys_without_reconciler"
 

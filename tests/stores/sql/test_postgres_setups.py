@@ -29,8 +29,8 @@ from holdfast.stores.address import parse_store_address
 from holdfast.stores.sql.connections import poolers
 from holdfast.stores.sql.connections.database import Database
 from holdfast.stores.sql.losses import inspection
-from holdfast.stores.sql.losses.losses import LossDetector
-from holdfast.stores.sql.schema import namespaces, schema
+from holdfast.stores.sql.losses.detection import LossDetector
+from holdfast.stores.sql.schema import namespaces, tables
 from holdfast_jepsen.servers.postgres import PostgresServer
 from holdfast_ledger import AsyncLedger, Duplicate, Ledger
 from holdfast_ledger import schema as ledger_schema
@@ -42,7 +42,7 @@ PAGE = Path(__file__).parents[3] / "docs" / "operations" / "postgresql.md"
 ORDER = {"payment": "p-1", "customer": "c", "amount": 100, "currency": "EUR"}
 AWKWARD = """My "s'; 100% :a.b+é"""
 DRIVERS = pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-ALL_TABLES = [table.name for table in schema.TABLES]
+ALL_TABLES = [table.name for table in tables.TABLES]
 
 
 def execute(url, sql):
@@ -262,13 +262,13 @@ def test_client_starts_on_prepared_tables_while_another_holds_the_creation_lock(
 def test_clients_that_wait_for_the_creator_of_the_tables_take_no_turns_at_its_lock(
     postgres_url, checks, monkeypatch
 ):
-    prepare, waiters = schema.prepare_database, "SELECT count(*) FROM pg_locks WHERE NOT granted"
+    prepare, waiters = tables.prepare_database, "SELECT count(*) FROM pg_locks WHERE NOT granted"
 
     def prepare_once_others_wait(connection):
         block_until(lambda: checks or execute(postgres_url, waiters) == [3])
         return prepare(connection)
 
-    monkeypatch.setattr(schema, "prepare_database", prepare_once_others_wait)
+    monkeypatch.setattr(tables, "prepare_database", prepare_once_others_wait)
     with ThreadPoolExecutor(4) as pool:
         assert sum(pool.map(pay, [postgres_url] * 4)) == 1
     assert len(checks) == 1

@@ -7,9 +7,9 @@ from sqlalchemy import create_engine, event, update
 
 import holdfast
 from holdfast.stores.base import DoneResult, StoreAcquireRequest
-from holdfast.stores.sql.calls import endings, reads, session_calls, transactions
-from holdfast.stores.sql.rows import records
-from holdfast.stores.sql.schema import schema
+from holdfast.stores.sql.calls import acquires, endings, reads, session_calls
+from holdfast.stores.sql.rows import once_rows
+from holdfast.stores.sql.schema import tables
 from holdfast.table.operations import Attempt
 from stores.sql.sweeps import run_batch
 
@@ -37,11 +37,11 @@ async def store(request, tmp_path):
 def begin_attempt(connection, *, lookup):
     attempt = Attempt("k", "digest", False, lookup=lookup)
     request = StoreAcquireRequest(SESSION, 1, ("k",), 0, -1, None, None, attempt)
-    return transactions.acquire(connection, request, True).token
+    return acquires.acquire(connection, request, True).token
 
 
 def end_lease(connection):
-    connection.execute(update(schema.sessions).values(deadline_ms=1))
+    connection.execute(update(tables.sessions).values(deadline_ms=1))
 
 
 def commit_before_records_are_read(store, change):
@@ -65,7 +65,7 @@ async def test_read_during_the_sweep_of_an_abandoned_lookup_shows_no_expired_hol
     pending = commit_before_records_are_read(store, run_batch)
     assert (await store.read_lock("k")).previous is None
     assert not pending
-    assert store._transact(records.read_records, ["k"]) == {}
+    assert store._transact(once_rows.read_records, ["k"]) == {}
 
 
 async def test_listing_during_a_completion_shows_no_key_as_both_held_and_done(store):
@@ -83,13 +83,13 @@ async def test_read_at_the_end_of_a_lease_shows_no_key_as_both_held_and_in_doubt
     store, monkeypatch
 ):
     """No snapshot stops the clock. The reader's own write stands for the time that passes."""
-    read_records = records.read_records
+    read_records = once_rows.read_records
 
     def read_later(connection, *arguments):
         end_lease(connection)
         return read_records(connection, *arguments)
 
     store._transact(lambda connection: begin_attempt(connection, lookup=False))
-    monkeypatch.setattr(records, "read_records", read_later)
+    monkeypatch.setattr(once_rows, "read_records", read_later)
     (state,) = store._transact(reads.read_lock_views, ["k"])
     assert (len(state.holders), state.closed) == (1, None)

@@ -14,9 +14,10 @@ from sqlalchemy.exc import OperationalError
 import holdfast
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.sql import obsolete_rows, sweeping
-from holdfast.stores.sql.calls import endings, session_calls, transactions
-from holdfast.stores.sql.rows import generations, records
-from holdfast.stores.sql.schema import migration, schema
+from holdfast.stores.sql.calls import acquires, endings, session_calls
+from holdfast.stores.sql.rows import generations, once_rows
+from holdfast.stores.sql.schema import migration
+from holdfast.stores.sql.schema import tables as schema
 from holdfast.table import Granted
 from holdfast.table.operations import Attempt
 from kit.waiting import until
@@ -56,7 +57,7 @@ def attempt(connection: Connection, number: int, **options: Any) -> int:
     ask = StoreAcquireRequest(
         SESSION, number, (key,), 0, -1, None, None, Attempt(key, "digest", False, **options)
     )
-    granted = transactions.acquire(connection, ask, True)
+    granted = acquires.acquire(connection, ask, True)
     assert isinstance(granted, Granted)
     return granted.token
 
@@ -125,8 +126,8 @@ def test_cleanup_deletes_expired_results_in_bounded_batches_and_keeps_unresolved
         attempt(connection, 1)
         endings.release_hold(connection, SESSION, attempt(connection, 2), "failed")
         old = [f"old{number}" for number in range(7)]
-        records.replace_records(connection, old, token=1, result=b"", expires_ms=1)
-        assert not records.read_records(connection, old)
+        once_rows.replace_records(connection, old, token=1, result=b"", expires_ms=1)
+        assert not once_rows.read_records(connection, old)
         endings.complete_hold(
             connection, SESSION, attempt(connection, 3), DoneResult("r", 600_000), None
         )
@@ -135,7 +136,7 @@ def test_cleanup_deletes_expired_results_in_bounded_batches_and_keeps_unresolved
         for left in (2, 0):
             run_batch(connection)
             assert connection.execute(expired).scalar() == left
-        closed = records.list_closed_keys(connection, "", None, None, 10)
+        closed = once_rows.list_closed_keys(connection, "", None, None, 10)
         assert [(each.key, each.by, each.ended) for each in closed] == [
             ("k1", "in_doubt", "expired"),
             ("k2", "in_doubt", "released"),
@@ -206,13 +207,13 @@ def test_filtered_listing_reads_on_until_its_page_is_full(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Running attempts are not listed, and must not make a page look like the last."""
-    monkeypatch.setattr(records, "SCANNED_ROWS_MIN", 1)
+    monkeypatch.setattr(once_rows, "SCANNED_ROWS_MIN", 1)
     with engine.begin() as connection:
         for number in range(1, 10):
             token = attempt(connection, number)
             if number % 3 == 0:
                 endings.release_hold(connection, SESSION, token, "failed")
-        closed = records.list_closed_keys(connection, "k", "in_doubt", None, 2)
+        closed = once_rows.list_closed_keys(connection, "k", "in_doubt", None, 2)
         assert [each.key for each in closed] == ["k3", "k6"]
 
 
@@ -221,10 +222,10 @@ def test_listing_of_unsettled_keys_skips_done_records_by_an_index(engine: Engine
     queries: list[tuple[str, Any]] = []
     with engine.begin() as connection:
         done = [f"k{number}" for number in range(2_000)]
-        records.replace_records(connection, done, token=1, result=b"", expires_ms=2**60)
+        once_rows.replace_records(connection, done, token=1, result=b"", expires_ms=2**60)
         connection.exec_driver_sql("ANALYZE holdfast_records")
         event.listen(connection, "before_cursor_execute", lambda *args: queries.append(args[2:4]))
-        assert not records.list_closed_keys(connection, "k", by, None, 10)
+        assert not once_rows.list_closed_keys(connection, "k", by, None, 10)
         explain = "EXPLAIN QUERY PLAN" if engine.name == "sqlite" else "EXPLAIN"
         query, parameters = queries[-1]
         plan = connection.exec_driver_sql(f"{explain} {query}", parameters).all()
@@ -267,7 +268,7 @@ async def test_storing_a_result_is_refused_if_the_session_expires_during_a_row_l
         connection.execute(update(schema.sessions).values(deadline_ms=1))
         session_calls.open_session(connection, "the-other-session", 60_000, None)
         ask = StoreAcquireRequest("the-other-session", 1, ("k1",), 0, -1, None, None)
-        assert isinstance(transactions.acquire(connection, ask, True), Refusal)
+        assert isinstance(acquires.acquire(connection, ask, True), Refusal)
         late = asyncio.create_task(asyncio.to_thread(complete))
         await until(
             lambda: asyncio.to_thread(

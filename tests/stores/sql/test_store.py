@@ -14,10 +14,10 @@ import holdfast
 from holdfast.stores import waiting as waits
 from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.sql import sweeping
-from holdfast.stores.sql.calls import endings, session_calls, transactions
+from holdfast.stores.sql.calls import acquires, endings, session_calls
 from holdfast.stores.sql.calls import reads as looking
 from holdfast.stores.sql.rows import outcomes
-from holdfast.stores.sql.schema import migration, schema
+from holdfast.stores.sql.schema import migration, tables
 from holdfast.stores.sql.store import SqlStore
 from holdfast.table import Granted, Previous
 from kit.waiting import block_until, until
@@ -46,7 +46,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 def postgres(postgres_url: str) -> Iterator[Engine]:
     engine = create_engine(postgres_url, isolation_level="READ COMMITTED")
     with engine.begin() as connection:
-        schema.prepare_database(connection)
+        tables.prepare_database(connection)
         migration.create_records_table(connection)
     yield engine
     engine.dispose()
@@ -70,15 +70,15 @@ def test_competing_acquire_waits_for_an_uncommitted_lease_renewal_and_is_then_re
     with postgres.begin() as connection:
         session_calls.open_session(connection, HOLDER, 60_000, None)
         session_calls.open_session(connection, OTHER, 60_000, None)
-        assert isinstance(transactions.acquire(connection, ask(HOLDER), True), Granted)
+        assert isinstance(acquires.acquire(connection, ask(HOLDER), True), Granted)
         ends = looking.read_clock_ms(connection) + 1_500
-        holder = schema.sessions.c.id == HOLDER
-        connection.execute(update(schema.sessions).where(holder).values(deadline_ms=ends))
+        holder = tables.sessions.c.id == HOLDER
+        connection.execute(update(tables.sessions).where(holder).values(deadline_ms=ends))
     outcomes: list[object] = []
 
     def take() -> None:
         with postgres.begin() as other:
-            outcomes.append(transactions.acquire(other, ask(OTHER), True))
+            outcomes.append(acquires.acquire(other, ask(OTHER), True))
 
     autocommit = postgres.execution_options(isolation_level="AUTOCOMMIT")
     with postgres.connect() as renewing, autocommit.connect() as watching:
@@ -102,13 +102,13 @@ def test_renewal_fails_as_expired_after_another_session_has_taken_the_lock(
     with postgres.begin() as connection:
         session_calls.open_session(connection, HOLDER, 1_000, None)
         session_calls.open_session(connection, OTHER, 60_000, None)
-        first = transactions.acquire(connection, ask(HOLDER), True)
+        first = acquires.acquire(connection, ask(HOLDER), True)
         assert isinstance(first, Granted)
     with postgres.begin() as connection:
         ends = looking.read_clock_ms(connection) + 1_000
         block_until(lambda: looking.read_clock_ms(connection) > ends)
     with postgres.begin() as connection:
-        granted = transactions.acquire(connection, ask(OTHER), True)
+        granted = acquires.acquire(connection, ask(OTHER), True)
         assert isinstance(granted, Granted)
         assert granted.previous == (Previous(first.token, "expired"),)
     with postgres.begin() as connection, pytest.raises(Refusal, match="has expired"):
@@ -129,7 +129,7 @@ async def test_unsupported_schema_version_is_refused(url: str) -> None:
         assert await client.acquire_lock("k")
     engine = create_engine(url)
     with engine.begin() as connection:
-        connection.execute(update(schema.store).values(version=99))
+        connection.execute(update(tables.store).values(version=99))
     engine.dispose()
     async with holdfast.connect(url) as client:
         with pytest.raises(
@@ -210,32 +210,32 @@ def test_row_count_stays_bounded_after_many_locks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Ended locks, ended sessions and their requests are swept; what is held stays, however old."""
-    for module in (sweeping, transactions):
+    for module in (sweeping, acquires):
         monkeypatch.setattr(module, "PREVIOUS_HOLDS_RETAINED", 3)
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:
-        schema.prepare_database(connection)
+        tables.prepare_database(connection)
         migration.create_records_table(connection)
         session_calls.open_session(connection, HOLDER, 3_600_000, None)
         session_calls.open_session(connection, OTHER, 3_600_000, None)
-        assert isinstance(transactions.acquire(connection, ask(HOLDER, 1, "held"), True), Granted)
+        assert isinstance(acquires.acquire(connection, ask(HOLDER, 1, "held"), True), Granted)
         for number in range(1, 21):
-            granted = transactions.acquire(connection, ask(OTHER, number, f"k{number}"), True)
+            granted = acquires.acquire(connection, ask(OTHER, number, f"k{number}"), True)
             assert isinstance(granted, Granted)
             endings.release_hold(connection, OTHER, granted.token)
-        long_ago = schema.now_ms() - 2 * 3_600_000
+        long_ago = tables.now_ms() - 2 * 3_600_000
         connection.execute(
-            update(schema.sessions)
-            .where(schema.sessions.c.id == OTHER)
+            update(tables.sessions)
+            .where(tables.sessions.c.id == OTHER)
             .values(deadline_ms=long_ago)
         )
         run_round(connection)
         left = connection.execute(
-            select(schema.locks.c.key).order_by(schema.locks.c.token)
+            select(tables.locks.c.key).order_by(tables.locks.c.token)
         ).scalars()
         assert list(left) == ["held", "k18", "k19", "k20"]
-        assert connection.execute(select(schema.sessions.c.id)).all() == [(HOLDER,)]
-        asked = connection.execute(select(schema.requests.c.session)).scalars()
+        assert connection.execute(select(tables.sessions.c.id)).all() == [(HOLDER,)]
+        asked = connection.execute(select(tables.requests.c.session)).scalars()
         assert sorted(asked) == [sweeping.PROGRESS_SESSION, HOLDER]
     engine.dispose()
 
@@ -244,15 +244,15 @@ def test_number_of_responses_stored_for_retries_stays_bounded_per_session(tmp_pa
     """However many locks one client takes and releases, settled outcomes go."""
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:
-        schema.prepare_database(connection)
+        tables.prepare_database(connection)
         migration.create_records_table(connection)
         session_calls.open_session(connection, HOLDER, 3_600_000, None)
         for number in range(1, 400):
             one = StoreAcquireRequest(HOLDER, number, ("k",), 0, number - 1, None, None)
-            granted = transactions.acquire(connection, one, True)
+            granted = acquires.acquire(connection, one, True)
             assert isinstance(granted, Granted)
             endings.release_hold(connection, HOLDER, granted.token)
-        kept = connection.execute(select(func.count()).select_from(schema.requests)).scalar()
+        kept = connection.execute(select(func.count()).select_from(tables.requests)).scalar()
         assert kept is not None
         assert kept <= outcomes.SETTLED_KEPT + outcomes.SETTLE_BATCH_SIZE + 1
     engine.dispose()

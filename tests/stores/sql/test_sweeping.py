@@ -13,8 +13,8 @@ from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import StoreAcquireRequest
 from holdfast.stores.sql import obsolete_rows, sweeping
 from holdfast.stores.sql.calls import session_calls
-from holdfast.stores.sql.schema import migration, schema
-from holdfast.stores.sql.schema.schema import locks, queue, records, requests, sessions
+from holdfast.stores.sql.schema import migration, tables
+from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
 from holdfast.stores.sql.store import SqlStore
 from holdfast.testing.clock import VirtualClock, VirtualTime
 from kit.waiting import until
@@ -43,7 +43,7 @@ def connection(url, monkeypatch):
     engine = create_engine(url)
     monkeypatch.setitem(obsolete_rows.ROWS_PER_BATCH, engine.name, ROWS)
     with engine.connect() as connection:
-        schema.prepare_database(connection)
+        tables.prepare_database(connection)
         migration.create_records_table(connection)
         session_calls.open_session(connection, LIVE, 3_600_000, None)
         yield connection
@@ -116,7 +116,7 @@ def test_sweep_passes_over_held_keys_and_doubts_and_keeps_their_sessions(connect
     doubts = [{"key": f"a-doubt-{number}"} for number in range(15)]
     add_rows(connection, locks, doubts, token=1, ended="released")
     add_rows(connection, records, doubts, token=1)
-    deadlines = {"late": schema.now_ms() - 1, "crashed": 1, "forgotten": 1}
+    deadlines = {"late": tables.now_ms() - 1, "crashed": 1, "forgotten": 1}
     for name, deadline in deadlines.items():
         row = {"id": name, "ttl_ms": 1, "deadline_ms": deadline, "settled": 0}
         connection.execute(insert(sessions).values(row))
@@ -164,12 +164,12 @@ def test_no_statement_of_a_batch_scans_a_table(connection):
 @only_sqlite
 def test_finished_round_holds_off_other_clients_and_earlier_releases(connection):
     run_round(connection)
-    is_due_for_earlier_release = schema.store.c.swept_ms < schema.now_ms() + 1_800_000
+    is_due_for_earlier_release = tables.store.c.swept_ms < tables.now_ms() + 1_800_000
     assert not connection.execute(select(is_due_for_earlier_release)).scalar()
     add_ended_holds(connection, range(1, 41))
     assert create_sweeper(connection).run_batch() > sweeping.PAUSE_MS
     assert count_rows(connection, locks) == 40
-    connection.execute(update(schema.store).values(swept_ms=2**60))  # the clock was set back
+    connection.execute(update(tables.store).values(swept_ms=2**60))  # the clock was set back
     create_sweeper(connection).run_batch()
     assert count_rows(connection, locks) < 40
 
@@ -177,7 +177,7 @@ def test_finished_round_holds_off_other_clients_and_earlier_releases(connection)
 @only_sqlite
 def test_failing_pass_warns_once_per_interval_and_does_not_stop_the_others(connection, caplog):
     add_ended_holds(connection, range(1, 41))
-    schema.generations.drop(connection)
+    tables.generations.drop(connection)
     time = VirtualTime()
     sweeper = create_sweeper(connection, VirtualClock(time))
     for seconds, warnings in [(0, 1), *[(1, 1)] * 15, (sweeping.WARN_EVERY_SECONDS, 2)]:

@@ -38,7 +38,7 @@ from holdfast.table import (
     check_invariants,
 )
 from holdfast.table.formats.packing import pack
-from holdfast.table.limits.limits import REPORTED_FORCED_TOKENS_MAX
+from holdfast.table.limits.definitions import REPORTED_FORCED_TOKENS_MAX
 
 SMALL = Limits(
     ttl_ms_min=10,

@@ -28,7 +28,7 @@ from holdfast.table import (
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.formats.packing import pack
 from holdfast.table.once import verification
-from holdfast.table.once.transfer_rules import WITH_RECORD
+from holdfast.table.once.import_rules import WITH_RECORD
 from holdfast.table.operations import ImportRecords, SetVerification
 from holdfast.table.queries import scanning
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore

@@ -14,7 +14,7 @@ from holdfast.cli.arguments import DurationType
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import owner_option
 from holdfast.cli.run import lock_runner, once_runner
-from holdfast.keys.keys import invalid_key_reason
+from holdfast.keys.key_validation import invalid_key_reason
 
 _VERIFY_CHOICES: Final[dict[str, bool | Literal["always"]]] = {
     "period": True,

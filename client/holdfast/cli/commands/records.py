@@ -25,7 +25,6 @@ from holdfast.cli.errors import print_error_and_get_exit_code
 from holdfast.cli.formatting import format_count, format_duration, format_time
 from holdfast.cli.options import json_option, operator_option, prefix_option
 from holdfast.cli.output import Progress, fail, print_json, print_line, print_notice
-from holdfast.cli.output_file import create_whole_file
 from holdfast.cli.records import periods
 from holdfast.cli.records.record_file import (
     FORMAT,
@@ -41,8 +40,9 @@ from holdfast.cli.records.record_transfer import (
     read_pages,
 )
 from holdfast.portable import IMPORT_CONFLICTS, ImportOutcome, PortableRecord
+from holdfast.runtime.whole_file import create_whole_file
 from holdfast.stores.address import mask_passwords
-from holdfast.table.limits.limits import INCARNATION_BITS
+from holdfast.table.limits.definitions import INCARNATION_BITS
 
 CONFLICTS_SHOWN_MAX: Final = 20
 

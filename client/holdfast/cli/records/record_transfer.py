@@ -17,7 +17,7 @@ from holdfast import wire
 from holdfast.cli.output import print_notice
 from holdfast.cli.records.record_file import Block
 from holdfast.portable import RECORDS_PER_IMPORT_MAX, PortableRecord
-from holdfast.protocol.transfer import RECORDS_PER_PAGE_MAX
+from holdfast.protocol.record_calls import RECORDS_PER_PAGE_MAX
 
 T = TypeVar("T")
 

@@ -22,7 +22,7 @@ import msgspec
 from holdfast.keys.key_templates import ConvertedArgument, KeyTemplates
 from holdfast.once.serialization.annotations import evaluate_function_hint
 from holdfast.once.serialization.digest import NOT_RENAMED, check_renamed, data_parameter_names
-from holdfast.once.serialization.records import field_values_by_name, record_field_names
+from holdfast.once.serialization.record_classes import field_values_by_name, record_field_names
 from holdfast.once.serialization.result_types import SecretRequired
 from holdfast.once.serialization.results import CONVERSION_ERRORS, TAGGED_PREFIX, ResultCodec
 from holdfast.once.serialization.standard_types import LITERALS

@@ -22,7 +22,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from holdfast.keys.key_templates import ConvertedArgument
-from holdfast.once.serialization.records import field_values_by_name
+from holdfast.once.serialization.record_classes import field_values_by_name
 from holdfast.runtime.functions import signature_of
 from holdfast.runtime.masking import is_secret
 

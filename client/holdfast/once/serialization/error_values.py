@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from typing import Any, Final
 
-from holdfast.once.serialization.records import build_record, field_values_by_name
+from holdfast.once.serialization.record_classes import build_record, field_values_by_name
 from holdfast.once.serialization.redaction import is_raw_name, is_secret_name, redact
 from holdfast.once.serialization.result_types import ResultTypes, exclusions_of
 from holdfast.once.serialization.standard_types import FORMS, FORMS_BY_NAME, to_standard_type

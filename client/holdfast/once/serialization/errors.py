@@ -20,7 +20,7 @@ from typing import Any, Final
 from holdfast.once.serialization.annotations import evaluate_field_hints, evaluate_function_hint
 from holdfast.once.serialization.error_values import ValueWriter, read_value
 from holdfast.once.serialization.pydantic_models import cache_by_class
-from holdfast.once.serialization.records import default_factories
+from holdfast.once.serialization.record_classes import default_factories
 from holdfast.once.serialization.result_types import ResultTypes
 from holdfast.runtime.functions import signature_of
 from holdfast.wire import ERROR_RESULT_PREFIX, RESULT_BYTES_MAX

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from holdfast.once.serialization import pydantic_models
 from holdfast.once.serialization.annotations import evaluate_class_hint, evaluate_field_hints
-from holdfast.once.serialization.records import (
+from holdfast.once.serialization.record_classes import (
     RecordMismatch,
     default_factories,
     record_field_names,

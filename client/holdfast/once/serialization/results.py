@@ -17,7 +17,7 @@ import msgspec
 
 from holdfast import wire
 from holdfast.once.serialization.pydantic_models import dump_model
-from holdfast.once.serialization.records import RecordMismatch
+from holdfast.once.serialization.record_classes import RecordMismatch
 from holdfast.once.serialization.result_types import ResultTypes
 from holdfast.once.serialization.standard_types import LITERALS
 from holdfast.once.serialization.tagged import TaggedValue, from_tagged

@@ -13,7 +13,7 @@ from enum import Enum
 from typing import Any, Final
 
 from holdfast.once.serialization import pydantic_models
-from holdfast.once.serialization.records import (
+from holdfast.once.serialization.record_classes import (
     EXTRA_PREFIX,
     build_record,
     default_factories,

@@ -34,7 +34,7 @@ import msgspec
 from holdfast.protocol.history.history_views import build_stored_event_view
 from holdfast.protocol.problems import Problem
 from holdfast.table.event_log import ArchiveDamaged, NoLongerKept, decode_block
-from holdfast.table.limits.limits import INCARNATION_BITS
+from holdfast.table.limits.definitions import INCARNATION_BITS
 from holdfast.wire import Code
 
 if TYPE_CHECKING:

@@ -33,7 +33,7 @@ from holdfast.table import (
     Withdraw,
 )
 from holdfast.table.formats.levels import HIGHEST_LEVEL
-from holdfast.table.limits.limits import with_former_defaults
+from holdfast.table.limits.definitions import with_former_defaults
 from holdfast.table.outcomes import Imported
 from holdfast.wire import INTEGER_MAX, MS_PER_SECOND
 

@@ -17,7 +17,7 @@ from holdfast import wire
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.transport import NoResponse, Response
 from holdfast.errors import ClientClosed
-from holdfast.protocol import bodies, operations, transfer, views
+from holdfast.protocol import bodies, operations, record_calls, views
 from holdfast.protocol.calls import (
     CALLS_BY_TYPE,
     WriteCallDefinition,
@@ -51,7 +51,7 @@ from holdfast.stores.transport import (
     single_node_status,
     success_response,
 )
-from holdfast.table.once.transfer_rules import WITH_RECORD, read_portable_record
+from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -200,12 +200,14 @@ def _query_table(request: Request, machine: Machine) -> msgspec.Struct | dict[st
             )
         case bodies.ReadRecordsBody():
             keys, following = machine.list_keys(
-                WITH_RECORD, *transfer.parse_records_request(request)
+                WITH_RECORD, *record_calls.parse_records_request(request)
             )
             found = [read_portable_record(machine.state, key) for key in keys]
-            return transfer.RecordPageView(list(filter(None, found)), following, machine.last_token)
+            return record_calls.RecordPageView(
+                list(filter(None, found)), following, machine.last_token
+            )
         case ListPeriodsBody():
-            return transfer.build_periods_view(machine.state.periods, machine.cluster_time_ms)
+            return record_calls.build_periods_view(machine.state.periods, machine.cluster_time_ms)
         case StatusBody():
             return single_node_status(NODE_NAME, machine.cluster_time_ms)
     raise Problem(Code.NOT_FOUND, "this call needs the nodes of a cluster; memory:// has none")

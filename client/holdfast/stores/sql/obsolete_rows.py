@@ -15,10 +15,10 @@ from sqlalchemy import and_, case, delete, func, or_, select, tuple_, update
 from holdfast.stores.base import ENDED_SESSION_SECONDS
 from holdfast.stores.sql.calls import attempts
 from holdfast.stores.sql.calls.reads import read_clock_ms
-from holdfast.stores.sql.rows import generations, key_rows, record_rows
+from holdfast.stores.sql.rows import generations, key_rows, once_codec
 from holdfast.stores.sql.rows.statements import session_is_alive
 from holdfast.stores.sql.schema.migration import can_use_records_table
-from holdfast.stores.sql.schema.schema import locks, queue, records, requests, sessions
+from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -237,7 +237,7 @@ def date_first_doubts(connection: Connection) -> None:
 def date_doubts(connection: Connection, keys: list[str]) -> None:
     """Let the doubts of earlier releases among the keys, which have no details, age from now on."""
     undated = _select_unlocked(records.c.key, keys, _IS_UNDATED)
-    details = record_rows.encode_age(read_clock_ms(connection))
+    details = once_codec.encode_age(read_clock_ms(connection))
     connection.execute(update(records).where(undated).values(result=details))
 
 

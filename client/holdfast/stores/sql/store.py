@@ -21,10 +21,10 @@ from holdfast.stores import base
 from holdfast.stores.base import DoneResult, Refusal, Resolution, StoreAcquireRequest
 from holdfast.stores.granted_holds import GrantedHolds, RunningAttempts
 from holdfast.stores.sql import obsolete_rows, sweeping
-from holdfast.stores.sql.calls import endings, reads, session_calls, transactions, transfer
+from holdfast.stores.sql.calls import acquires, endings, export_import, reads, session_calls
 from holdfast.stores.sql.connections.database import Database, DiskFull
 from holdfast.stores.sql.connections.direct_calls import DirectCalls
-from holdfast.stores.sql.rows import periods, records
+from holdfast.stores.sql.rows import once_rows, periods
 from holdfast.stores.threads import StoreThreadPool
 from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
 from holdfast.wire import Code
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
-    from holdfast.protocol.transfer import PeriodsView, RecordPageView, RecordsQuery
+    from holdfast.protocol.record_calls import PeriodsView, RecordPageView, RecordsQuery
     from holdfast.protocol.views import LockState
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
@@ -126,11 +126,11 @@ class SqlStore:
 
         async def poll(first: bool) -> Granted | QueuedAcquireState:
             if not first:
-                waits = await self._read_txn(transactions.queue_state_if_still_blocked, request)
+                waits = await self._read_txn(acquires.queue_state_if_still_blocked, request)
                 if waits is not None:
                     return waits
             try:
-                outcome = await self._write_txn(transactions.acquire, request, first)
+                outcome = await self._write_txn(acquires.acquire, request, first)
             except DiskFull as full:
                 if request.attempt is None:
                     raise
@@ -183,7 +183,7 @@ class SqlStore:
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> list[ClosedView]:
         """Return up to `limit` closed keys, sorted by key. A new doubt of an earlier release begins to age when it is listed."""
-        page = await self._read_txn(records.list_closed_keys, prefix, by, after, limit)
+        page = await self._read_txn(once_rows.list_closed_keys, prefix, by, after, limit)
         ageless = [each for each in page if each.doubt and not each.doubt.age_ms]
         if undated := [each.key for each in ageless if not each.ended_wall_ms]:
             try:
@@ -206,16 +206,16 @@ class SqlStore:
 
     async def read_records(self, query: RecordsQuery) -> RecordPageView:
         """Return one page of an export."""
-        return await self._read_txn(transfer.export_records, query)
+        return await self._read_txn(export_import.export_records, query)
 
     async def import_records(self, operation: ImportRecords) -> Imported:
         """Import one batch of records."""
-        return await self._write_txn(transfer.import_records, operation)
+        return await self._write_txn(export_import.import_records, operation)
 
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:
         """Cancel an acquire, and return the token if a hold was released."""
         self._granted.forget_request(session, request_id)
-        return await self._write_txn(transactions.cancel_acquire, session, request_id)
+        return await self._write_txn(acquires.cancel_acquire, session, request_id)
 
     async def read_lock(self, key: str) -> LockState:
         """Return the holder, waiters and closure of one key."""

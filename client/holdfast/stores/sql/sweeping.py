@@ -28,7 +28,7 @@ from holdfast.stores.sql import obsolete_rows
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.obsolete_rows import Batch
 from holdfast.stores.sql.rows.statements import insert_into
-from holdfast.stores.sql.schema.schema import locks, now_ms, requests, store
+from holdfast.stores.sql.schema.tables import locks, now_ms, requests, store
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ also in their snapshots; and a version that does not know a level never reads da
     7      done records and unclean ends are in a store (`stored_records.py`); the limits are state and change in the log
     8      a doubt has details and outlives later attempts (`doubts.py`); kept arguments, lookups, pending and declined keys,
            new idempotency keys (`generations.py`); the history has the results that an operator changes; verification periods
-           (`verification.py`) and imports (`transfer.py`); a quota counts every lock in a Redis database (`quotas.py`);
+           (`verification.py`) and imports (`portable_records.py`); a quota counts every lock in a Redis database (`quotas.py`);
            Redis values of up to 256 KiB
     9      attempts of payments: a doubt has a note and the time of its first grant, and a lookup can reopen a done key;
            the cluster has an id, and notices clients of another cluster (`succession.py`)

@@ -11,9 +11,9 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
+from holdfast.table.entities import Closure
 from holdfast.table.formats.packing import pack
 from holdfast.table.outcomes import Previous
-from holdfast.table.records import Closure
 
 DONE: Final = 0
 UNCLEAN_END: Final = 1

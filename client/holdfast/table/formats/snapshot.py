@@ -21,7 +21,7 @@ import msgpack
 import msgspec
 from msgspec.structs import astuple
 
-from holdfast.table import outcomes, records
+from holdfast.table import entities, outcomes
 from holdfast.table.event_log import SealedEventBlock
 from holdfast.table.formats.codec import decode_lock_options, encode_lock_options
 from holdfast.table.formats.levels import (
@@ -35,8 +35,8 @@ from holdfast.table.formats.packing import open_unpacker, pack
 from holdfast.table.formats.stored_records import StoredRecords
 from holdfast.table.history import HoldAndSessionEndHistory
 from holdfast.table.limits import quotas
+from holdfast.table.limits.definitions import Limits
 from holdfast.table.limits.limit_rules import build_set_limits, read_new_limits
-from holdfast.table.limits.limits import Limits
 from holdfast.table.operations import DEFAULT_TERMS, Origin, RedisKind, SetLimits, Terms
 from holdfast.table.redis import redis_rules
 from holdfast.table.redis.redis_keys import share_number, share_text
@@ -230,7 +230,7 @@ def _restore_session(
     deadline_ms: int | None,
     forced: list[int] | None,
 ) -> None:
-    session = state.sessions[name] = records.Session(name, ttl_ms, owner, implicit, deadline_ms)
+    session = state.sessions[name] = entities.Session(name, ttl_ms, owner, implicit, deadline_ms)
     session.forced = forced
     state.deadlines.schedule_session_expiry(session)
     if state.limits.quotas:
@@ -246,7 +246,7 @@ def _restore_hold(state: State, fences: list[int], *fields: Any) -> None:
     index_hold(state, state.sessions[hold.session], hold)
     for key, fence in zip(hold.keys, fences, strict=False):
         phase = state.occupants[key]
-        if isinstance(phase, records.SharedHoldGroup):
+        if isinstance(phase, entities.SharedHoldGroup):
             phase.fence = fence
 
 
@@ -267,7 +267,7 @@ def _restore_waiter(
     owner: str | None,
     terms: Any,
     context: str | None,
-    request_id: records.RequestId | None,
+    request_id: entities.RequestId | None,
     attachment: list[Any],
     since_ms: int,
     deadline_ms: int,
@@ -280,7 +280,7 @@ def _restore_waiter(
         request_id,
         Origin(*attachment),
     )
-    waiter = records.Waiter(number, session, *fields, since_ms, deadline_ms)
+    waiter = entities.Waiter(number, session, *fields, since_ms, deadline_ms)
     index_waiter(state, state.sessions[session], waiter)
 
 
@@ -381,7 +381,7 @@ def _restore_redis_script(state: State, digest: str, source: bytes) -> None:
 
 
 def _restore_redis_key(state: State, *fields: Any) -> None:
-    record = records.RedisKey(*fields)
+    record = entities.RedisKey(*fields)
     record.owner, record.kind = share_text(record.owner), cast("RedisKind", share_text(record.kind))
     record.ttl_ms = record.ttl_ms and share_number(record.ttl_ms)
     redis_rules.index_key(state, record)
@@ -435,7 +435,7 @@ def _encode_periods(state: State) -> list[Any]:
 
 
 def _restore_period(state: State, prefix: str, *fields: Any) -> None:
-    state.periods = {**state.periods, prefix: records.VerificationPeriod(*fields)}
+    state.periods = {**state.periods, prefix: entities.VerificationPeriod(*fields)}
 
 
 def _encode_hold_end_records(history: HoldAndSessionEndHistory) -> list[tuple[Any, ...]]:
@@ -446,7 +446,7 @@ def _encode_hold_end_records(history: HoldAndSessionEndHistory) -> list[tuple[An
     ]
 
 
-def _encode_session(session: records.Session) -> list[Any]:
+def _encode_session(session: entities.Session) -> list[Any]:
     return [
         session.id,
         session.ttl_ms,
@@ -457,7 +457,7 @@ def _encode_session(session: records.Session) -> list[Any]:
     ]
 
 
-def _encode_hold(hold: records.Hold) -> list[Any]:
+def _encode_hold(hold: entities.Hold) -> list[Any]:
     later: list[Any] = [hold.doubt and _encode_closed_key(hold.doubt), hold.stage, hold.check_at_ms]
     later += (hold.verification, hold.note, hold.granted_wall_ms)
     later.append(hold.reopened and _encode_closed_key(hold.reopened))
@@ -475,7 +475,7 @@ def _encode_hold(hold: records.Hold) -> list[Any]:
     ]
 
 
-def _encode_hold_with_fences(state: State, hold: records.Hold) -> list[Any]:
+def _encode_hold_with_fences(state: State, hold: entities.Hold) -> list[Any]:
     fences = () if hold.terms.mode == "exclusive" else shared_hold_fences_per_key(state, hold)
     return [fences, *_encode_hold(hold)]
 
@@ -495,8 +495,8 @@ def _decode_hold(
     note: str | None = None,
     granted_wall_ms: int | None = None,
     reopened: list[Any] | None = None,
-) -> records.Hold:
-    hold = records.Hold(
+) -> entities.Hold:
+    hold = entities.Hold(
         token, session, tuple(keys), owner, decode_lock_options(terms), context, granted_ms
     )
     hold.doubt = None if doubt is None else _decode_closed_key(*doubt)
@@ -506,7 +506,7 @@ def _decode_hold(
     return hold
 
 
-def _encode_closed_key(closure: records.Closure) -> list[Any]:
+def _encode_closed_key(closure: entities.Closure) -> list[Any]:
     fields: list[Any] = [closure.key, closure.by, closure.token, closure.ended]
     fields += (closure.deadline_ms, closure.result)
     if (details := closure.details) is not None:
@@ -516,10 +516,10 @@ def _encode_closed_key(closure: records.Closure) -> list[Any]:
     return fields if closure.digest is None else [*fields, closure.digest]
 
 
-def _decode_closed_key(*fields: Any) -> records.Closure:
-    closure = records.Closure(*fields[:_CLOSURE_FIELDS])
+def _decode_closed_key(*fields: Any) -> entities.Closure:
+    closure = entities.Closure(*fields[:_CLOSURE_FIELDS])
     for details in fields[_CLOSURE_FIELDS:]:
-        closure.details = records.DoubtDetails(*details)
+        closure.details = entities.DoubtDetails(*details)
     return closure
 
 
@@ -527,7 +527,7 @@ def _encode_nondefault_lock_options(terms: Terms) -> list[Any] | None:
     return None if terms == DEFAULT_TERMS else encode_lock_options(terms)
 
 
-def _encode_waiter(waiter: records.Waiter) -> list[Any]:
+def _encode_waiter(waiter: entities.Waiter) -> list[Any]:
     return [
         waiter.number,
         waiter.session,
@@ -554,8 +554,8 @@ def _encode_keyed_checkpoint(state: State, key: str) -> list[Any]:
     return [*fields, True] if key in state.evictable else fields
 
 
-def _encode_request_cache(session: records.Session) -> list[Any]:
-    cache = session.requests or records.AcquireOutcomeCache()
+def _encode_request_cache(session: entities.Session) -> list[Any]:
+    cache = session.requests or entities.AcquireOutcomeCache()
     return [
         session.id,
         cache.settled,
@@ -566,7 +566,7 @@ def _encode_request_cache(session: records.Session) -> list[Any]:
     ]
 
 
-def _encode_stored_outcome(request: records.StoredAcquireOutcome) -> list[Any]:
+def _encode_stored_outcome(request: entities.StoredAcquireOutcome) -> list[Any]:
     """Encode a stored request for a snapshot, including its hold, which exists nowhere else once it has ended."""
     hold, refused = request.hold, request.refused
     return [
@@ -587,7 +587,7 @@ def _encode_checkpoint_fields(note: outcomes.StoredCheckpoint) -> list[Any]:
     return [note.token, note.value, note.number]
 
 
-def _encode_fingerprint(fingerprint: records.Fingerprint) -> list[Any]:
+def _encode_fingerprint(fingerprint: entities.Fingerprint) -> list[Any]:
     keys, ttl_ms, owner, context, terms = fingerprint
     return [keys, ttl_ms, owner, context, _encode_nondefault_lock_options(terms)]
 
@@ -610,10 +610,10 @@ def _encode_refused(refused: outcomes.Refused) -> list[Any]:
 
 def _decode_request_cache(
     state: State, settled: int, by_id: list[Any]
-) -> records.AcquireOutcomeCache:
-    cache = records.AcquireOutcomeCache(settled=settled)
+) -> entities.AcquireOutcomeCache:
+    cache = entities.AcquireOutcomeCache(settled=settled)
     for request_id, fingerprint, number, hold, refused, previous, horizon, notes in by_id:
-        request = records.StoredAcquireOutcome(None, previous_horizon=horizon)
+        request = entities.StoredAcquireOutcome(None, previous_horizon=horizon)
         if fingerprint is not None:
             keys, ttl_ms, owner, context, terms = fingerprint
             request.fingerprint = (tuple(keys), ttl_ms, owner, context, decode_lock_options(terms))

@@ -13,10 +13,10 @@ from heapq import heapify, heappop, heappush, merge
 from typing import Final, NoReturn
 
 from holdfast.table.containers.swept_heap import STALE_ITEMS_SLACK
+from holdfast.table.entities import Closure
 from holdfast.table.formats import record_store
 from holdfast.table.formats.record_store import DONE, UNCLEAN_END, RecordStore, RecordSummary
 from holdfast.table.outcomes import Previous
-from holdfast.table.records import Closure
 
 READ_AHEAD_RECORDS: Final = 256
 """The number of index entries or records that are read from the store at once."""

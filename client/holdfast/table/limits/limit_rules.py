@@ -1,6 +1,6 @@
 """The handler that changes the limits and quotas through the log, and the usage of each limit.
 
-The contract of `rules.py` applies. Lowering a limit drops nothing: what exceeds it stays, and only growth is refused.
+The contract of `lock_rules.py` applies. Lowering a limit drops nothing: what exceeds it stays, and only growth is refused.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final
 from holdfast.table.containers.steps import Steps, run_first_steps
 from holdfast.table.formats.record_store import UNCLEAN_END
 from holdfast.table.limits import quotas
-from holdfast.table.limits.limits import LIMIT_NAMES, Limits, Quota
+from holdfast.table.limits.definitions import LIMIT_NAMES, Limits, Quota
 from holdfast.table.operations import Origin, QuotaValues, SetLimits
 from holdfast.table.outcomes import Applied, Refused
 from holdfast.table.rules.refusals import bad_request, field_conflict_refusal

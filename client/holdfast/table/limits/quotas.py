@@ -10,11 +10,11 @@ counts under its name within its database, and every other lock under its whole 
 from __future__ import annotations
 
 from holdfast.table.containers.steps import Steps
+from holdfast.table.entities import Hold, RedisKey, Session, Waiter
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
-from holdfast.table.limits.limits import Quota
+from holdfast.table.limits.definitions import Quota
 from holdfast.table.limits.prefixes import covers_key
 from holdfast.table.outcomes import Refused
-from holdfast.table.records import Hold, RedisKey, Session, Waiter
 from holdfast.table.redis.redis_keys import DATABASE_PREFIX, strip_database_prefix
 from holdfast.table.rules.refusals import limit_reached
 from holdfast.table.state import State

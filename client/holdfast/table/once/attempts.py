@@ -11,13 +11,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from holdfast import wire
+from holdfast.table.entities import Closure, Hold
 from holdfast.table.once.closed_views import build_doubt_view, build_refusal_view
 from holdfast.table.once.doubts import claims_digest, measure_first_age, read_attempt_digest
 from holdfast.table.once.generations import find_generation
 from holdfast.table.once.moment import Moment
 from holdfast.table.operations import Attempt, Terms
 from holdfast.table.outcomes import Granted, Refused
-from holdfast.table.records import Closure, Hold
 from holdfast.table.rules.refusals import closed_key_refusal, limit_reached, payload_mismatch
 from holdfast.table.state import State
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from msgspec import UNSET
 
 from holdfast import wire
+from holdfast.table.entities import Closure, DoubtDetails
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.once.moment import Moment
 from holdfast.table.outcomes import ClosedBy, ClosedView, DoubtView
-from holdfast.table.records import Closure, DoubtDetails
 from holdfast.table.state import State
 
 

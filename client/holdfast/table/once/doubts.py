@@ -22,11 +22,11 @@ from msgspec.structs import replace
 
 from holdfast import wire
 from holdfast.table.containers.steps import Steps
+from holdfast.table.entities import Closure, DoubtDetails, Hold
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.once.moment import Moment
 from holdfast.table.operations import Attempt, MarkAttempt, MarkWithNote, ReleaseOutcome, Terms
 from holdfast.table.outcomes import Ended
-from holdfast.table.records import Closure, DoubtDetails, Hold
 from holdfast.table.state import State
 
 REOPENED_CHECK_AFTER_MS: Final = 60_000

@@ -20,12 +20,12 @@ import hashlib
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
+from holdfast.table.entities import VerificationPeriod
 from holdfast.table.formats.levels import CLUSTER_ID_LEVEL
-from holdfast.table.limits.limits import INCARNATION_BITS
+from holdfast.table.limits.definitions import INCARNATION_BITS
 from holdfast.table.once import verification
 from holdfast.table.operations import OpenSession, ReopenSession
 from holdfast.table.outcomes import Refused
-from holdfast.table.records import VerificationPeriod
 
 if TYPE_CHECKING:
     from holdfast.table.state import State

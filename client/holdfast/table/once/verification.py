@@ -14,9 +14,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from holdfast import wire
+from holdfast.table.entities import Hold, VerificationPeriod
 from holdfast.table.operations import SetVerification
 from holdfast.table.outcomes import Refused
-from holdfast.table.records import Hold, VerificationPeriod
 from holdfast.table.rules.refusals import limit_reached
 
 Periods = Mapping[str, VerificationPeriod]

@@ -12,11 +12,11 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
+from holdfast.table.entities import Closure
 from holdfast.table.event_log import NoLongerKept
 from holdfast.table.formats.record_store import DONE, read_record_kind
 from holdfast.table.once.closed_views import classify_closed_key
 from holdfast.table.outcomes import ClosedBy
-from holdfast.table.records import Closure
 from holdfast.table.state import State
 
 KEYS_PER_STEP: Final = 8_000

@@ -11,8 +11,8 @@ from heapq import nlargest, nsmallest
 from itertools import chain, islice
 from typing import Final, Literal, NamedTuple
 
+from holdfast.table.entities import Hold, Queue, RedisKey, Session, Waiter
 from holdfast.table.queries.scanning import is_key_held_or_awaited
-from holdfast.table.records import Hold, Queue, RedisKey, Session, Waiter
 from holdfast.table.rules.deadlocks import blocking_holds
 from holdfast.table.state import State
 from holdfast.table.table import visible_holds_on

@@ -8,10 +8,10 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
+from holdfast.table.entities import Queue, Waiter
 from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.once.generations import find_generation
 from holdfast.table.outcomes import Blocker, Explanation, LockView, WaiterView
-from holdfast.table.records import Queue, Waiter
 from holdfast.table.rules.deadlocks import blocking_holds
 from holdfast.table.state import State
 from holdfast.table.table import list_holders

@@ -1,16 +1,16 @@
 """Handlers that change the lease or the holder of a hold with an implicit (single-hold) session.
 
-The contract of `rules.py` applies. Both operations name a token, so they affect only the hold that the caller has read. The
+The contract of `lock_rules.py` applies. Both operations name a token, so they affect only the hold that the caller has read. The
 Redis port uses them below format level 6.
 """
 
 from __future__ import annotations
 
+from holdfast.table.entities import Hold, Session
 from holdfast.table.operations import Acquire, Origin, ReplaceHold, SetLease
 from holdfast.table.outcomes import Refused, Renewed
-from holdfast.table.records import Hold, Session
+from holdfast.table.rules.lock_rules import remove_session
 from holdfast.table.rules.refusals import field_conflict_refusal, not_held
-from holdfast.table.rules.rules import remove_session
 from holdfast.table.rules.validation import check_acquire, check_new_session_id
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.table import check_tokens_not_exhausted, end_hold, grant, remaining_lease_ms

@@ -16,9 +16,9 @@ from functools import lru_cache
 from typing import Final
 
 from holdfast import wire
+from holdfast.table.entities import Hold, RedisKey
 from holdfast.table.formats.levels import LARGE_REDIS_VALUES_LEVEL
 from holdfast.table.operations import DEFAULT_TERMS
-from holdfast.table.records import Hold, RedisKey
 
 SESSION_PREFIX: Final = "redis:"
 """The prefix of the session ids that represented Redis keys below format level 6, and that views show for them."""

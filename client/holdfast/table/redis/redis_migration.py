@@ -10,9 +10,9 @@ import base64
 import binascii
 
 from holdfast.table.containers.steps import Steps
+from holdfast.table.entities import Hold, RedisKey
 from holdfast.table.limits import quotas
 from holdfast.table.operations import DEFAULT_TERMS
-from holdfast.table.records import Hold, RedisKey
 from holdfast.table.redis.redis_keys import BASE64_PREFIX, SESSION_PREFIX, share_text
 from holdfast.table.redis.redis_rules import index_key
 from holdfast.table.state import State

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from holdfast.table.entities import Closure, Hold, RedisKey, SharedHoldGroup
 from holdfast.table.event_log import NoLongerKept
 from holdfast.table.operations import RedisListing, RedisRead
-from holdfast.table.records import Closure, Hold, RedisKey, SharedHoldGroup
 from holdfast.table.redis.redis_keys import add_database_prefix, strip_database_prefix
 from holdfast.table.state import State
 

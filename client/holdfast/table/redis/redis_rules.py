@@ -1,6 +1,6 @@
 """Handlers for the operations of the Redis port: transactions, loaded scripts and the database mode.
 
-The contract of `rules.py` applies. The table knows nothing of Redis commands or Lua: a node evaluates them and sends their effect.
+The contract of `lock_rules.py` applies. The table knows nothing of Redis commands or Lua: a node evaluates them and sends their effect.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from holdfast import wire
 from holdfast.table import operations
 from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
 from holdfast.table.containers.steps import Steps, run_first_steps
+from holdfast.table.entities import RedisKey
 from holdfast.table.formats.record_store import DONE
 from holdfast.table.limits import quotas
-from holdfast.table.limits.limits import INCARNATION_TOKENS_MAX
+from holdfast.table.limits.definitions import INCARNATION_TOKENS_MAX
 from holdfast.table.once import done_records
 from holdfast.table.operations import KEEP_TTL, Origin, RedisTransaction, RedisWrite
 from holdfast.table.outcomes import UNCLEAN, Applied, Ended, Previous, Refused
-from holdfast.table.records import RedisKey
 from holdfast.table.redis import redis_keys
 from holdfast.table.redis.redis_reads import is_listing_current, is_read_current
 from holdfast.table.rules import refusals

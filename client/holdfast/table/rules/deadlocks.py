@@ -21,10 +21,10 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Final
 
-from holdfast.table.limits.limits import DEADLOCK_STEPS_MAX
+from holdfast.table.entities import Hold, RedisKey, Session, SharedHoldGroup, Waiter
+from holdfast.table.limits.definitions import DEADLOCK_STEPS_MAX
 from holdfast.table.operations import Acquire, Origin, Terms
 from holdfast.table.outcomes import DeadlockEdge
-from holdfast.table.records import Hold, RedisKey, Session, SharedHoldGroup, Waiter
 from holdfast.table.redis.redis_keys import describe_as_hold
 from holdfast.table.state import State
 from holdfast.table.table import holds_on

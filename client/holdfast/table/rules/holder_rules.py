@@ -1,6 +1,6 @@
 """Handlers for the operations of a lock holder: `checkpoint`, `complete`, and the marks of an attempt.
 
-The contract of `rules.py` applies. All need an exclusive hold: one of several holders cannot declare the work done.
+The contract of `lock_rules.py` applies. All need an exclusive hold: one of several holders cannot declare the work done.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from holdfast import wire
 from holdfast.table.checkpoints import store_checkpoint
 from holdfast.table.containers.steps import Steps, run_first_steps
 from holdfast.table.endings import keys_receiving_result
+from holdfast.table.entities import Closure, Hold
 from holdfast.table.once import doubts
 from holdfast.table.once.attempts import check_result_capacity
 from holdfast.table.operations import (
@@ -20,10 +21,9 @@ from holdfast.table.operations import (
     Origin,
 )
 from holdfast.table.outcomes import Checkpointed, Completed, Marked, Refused, StoredCheckpoint
-from holdfast.table.records import Closure, Hold
+from holdfast.table.rules.lock_rules import remove_session
 from holdfast.table.rules.operator_rules import record_reopening
 from holdfast.table.rules.refusals import field_conflict_refusal, not_held
-from holdfast.table.rules.rules import remove_session
 from holdfast.table.rules.validation import check_checkpoint, check_mark, check_result_and_retention
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.table import (

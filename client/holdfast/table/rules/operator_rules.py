@@ -1,6 +1,6 @@
 """Handlers for operator interventions: force-releasing a hold, and reopening a closed key or marking it as done.
 
-The contract of `rules.py` applies. The event log records the operator and the reason. Operations name the hold by its token
+The contract of `lock_rules.py` applies. The event log records the operator and the reason. Operations name the hold by its token
 (optional for a force-release), so that neither a retry nor an outdated request affects the next holder.
 """
 
@@ -11,8 +11,9 @@ import json
 from holdfast import wire
 from holdfast.table.checkpoints import drop_checkpoint, keep_checkpoint_for_next_holder
 from holdfast.table.containers.steps import Steps, run_first_steps
+from holdfast.table.entities import Closure, Hold, RedisKey, Session
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
-from holdfast.table.limits.limits import REPORTED_FORCED_TOKENS_MAX
+from holdfast.table.limits.definitions import REPORTED_FORCED_TOKENS_MAX
 from holdfast.table.once import done_records, doubts, generations
 from holdfast.table.once.attempts import check_result_capacity
 from holdfast.table.operations import (
@@ -24,10 +25,9 @@ from holdfast.table.operations import (
     ResolveWithNewGeneration,
 )
 from holdfast.table.outcomes import Ended, ForceReleased, Refused, Resolved
-from holdfast.table.records import Closure, Hold, RedisKey, Session
 from holdfast.table.redis.redis_rules import end_key
+from holdfast.table.rules.lock_rules import close_keys_after_hold, remove_session
 from holdfast.table.rules.refusals import forbidden_prefix_refusal, limit_reached, not_held
-from holdfast.table.rules.rules import close_keys_after_hold, remove_session
 from holdfast.table.rules.validation import check_operator_request, check_result_and_retention
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.table import (

@@ -6,7 +6,7 @@ level.
 
 from __future__ import annotations
 
-from holdfast.table.limits.limits import INCARNATION_TOKENS_MAX
+from holdfast.table.limits.definitions import INCARNATION_TOKENS_MAX
 from holdfast.table.outcomes import ClosedView, DeadlockEdge, Ended, Holder, Refused
 from holdfast.wire import Code
 

@@ -10,11 +10,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 
 from holdfast.table.containers.steps import Steps, run_first_steps
-from holdfast.table.once.attempts import add_attempt_fields
-from holdfast.table.once.doubts import without_kept_arguments
-from holdfast.table.operations import Acquire, Origin
-from holdfast.table.outcomes import Detached, Granted, Queued, Refused
-from holdfast.table.records import (
+from holdfast.table.entities import (
     AcquireOutcomeCache,
     Fingerprint,
     RequestId,
@@ -22,6 +18,10 @@ from holdfast.table.records import (
     StoredAcquireOutcome,
     Waiter,
 )
+from holdfast.table.once.attempts import add_attempt_fields
+from holdfast.table.once.doubts import without_kept_arguments
+from holdfast.table.operations import Acquire, Origin
+from holdfast.table.outcomes import Detached, Granted, Queued, Refused
 from holdfast.table.rules.refusals import (
     field_conflict_refusal,
     limit_reached,

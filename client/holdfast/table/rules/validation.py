@@ -12,7 +12,7 @@ from typing import Final
 from holdfast import wire
 from holdfast.portable import RECORDS_PER_IMPORT_MAX, PortableDoubt, PortableRecord
 from holdfast.table import operations
-from holdfast.table.limits.limits import (
+from holdfast.table.limits.definitions import (
     KEY_CHARS_WITHIN_BYTE_LIMIT,
     KEYS_PER_ACQUIRE_CEILING,
     Limits,

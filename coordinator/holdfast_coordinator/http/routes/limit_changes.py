@@ -11,7 +11,7 @@ import msgspec
 from holdfast import wire
 from holdfast.protocol.bodies import Decoder
 from holdfast.protocol.problems import bad_request
-from holdfast.table.limits.limits import LIMIT_NAMES
+from holdfast.table.limits.definitions import LIMIT_NAMES
 from holdfast_coordinator.config import ConfigError, HttpLimits
 from holdfast_coordinator.config.bounds import validate_limits
 from holdfast_coordinator.config.file import QuotaSection

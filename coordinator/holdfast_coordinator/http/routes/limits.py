@@ -14,8 +14,8 @@ from aiohttp import web
 from holdfast.protocol import queries
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
+from holdfast.table.limits.definitions import LIMIT_NAMES
 from holdfast.table.limits.limit_rules import build_set_limits
-from holdfast.table.limits.limits import LIMIT_NAMES
 from holdfast.table.outcomes import Applied
 from holdfast.wire import Code
 from holdfast_coordinator.http.auth.authentication import get_audit_fields, get_identity

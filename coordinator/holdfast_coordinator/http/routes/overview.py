@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from holdfast.table import Machine
-    from holdfast.table.records import Session
+    from holdfast.table.entities import Session
     from holdfast_coordinator.access import Identity
 
 SESSION_REF_CACHE_SIZE: Final = 2_048

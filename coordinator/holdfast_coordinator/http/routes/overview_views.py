@@ -19,8 +19,8 @@ from holdfast_coordinator.http.auth.visibility import filter_readable_keys
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from holdfast.table.entities import Hold, Session, Waiter
     from holdfast.table.queries.top import HolderWaitLink
-    from holdfast.table.records import Hold, Session, Waiter
     from holdfast.table.state import State
     from holdfast_coordinator.access import Identity
 

@@ -9,7 +9,7 @@ import msgspec
 from holdfast.once.heartbeat import ReconcilerSummary
 from holdfast.protocol.views import ClusterView, MemberView
 from holdfast.table.incarnations import incarnation_of
-from holdfast.table.limits.limits import hash_limits
+from holdfast.table.limits.definitions import hash_limits
 from holdfast.table.once.doubt_summary import DoubtSummary
 from holdfast_coordinator.http.server.backup_monitor import BackupSummary
 from holdfast_coordinator.node.diagnostics import usage

@@ -27,13 +27,13 @@ from holdfast_coordinator.http.auth.rights import ROUTE_ACCESS_RULES
 from holdfast_coordinator.http.routes.backups import BackupHandlers
 from holdfast_coordinator.http.routes.cluster import ClusterHandlers
 from holdfast_coordinator.http.routes.events import EventHandlers
+from holdfast_coordinator.http.routes.export_import import RecordHandlers
 from holdfast_coordinator.http.routes.handler_context import HandlerContext, read_body
 from holdfast_coordinator.http.routes.history import HistoryHandlers
 from holdfast_coordinator.http.routes.holds import SessionAndHoldHandlers
 from holdfast_coordinator.http.routes.locks import LockHandlers
 from holdfast_coordinator.http.routes.members import MembershipHandlers
 from holdfast_coordinator.http.routes.overview import OverviewHandlers
-from holdfast_coordinator.http.routes.records import RecordHandlers
 from holdfast_coordinator.http.server import connections, problem_responses
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
 from holdfast_coordinator.http.server.fast_path import (

@@ -16,7 +16,7 @@ from holdfast.wire import CLUSTER_REPLACED_DETAIL
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
-    from holdfast.table.records import VerificationPeriod
+    from holdfast.table.entities import VerificationPeriod
     from holdfast_coordinator.node.types import NodePort
 
 log = structlog.get_logger("holdfast.records")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
-from holdfast.table.limits.limits import LIMIT_NAMES
+from holdfast.table.limits.definitions import LIMIT_NAMES
 from holdfast.table.once.attempts import KEPT_BYTES_MIN, KEPT_BYTES_PER_KEY
 from holdfast_coordinator.node.diagnostics.report import HistoryUsage
 

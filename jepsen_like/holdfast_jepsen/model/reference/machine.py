@@ -43,6 +43,7 @@ from holdfast.table import (
     Withdraw,
     Withdrawn,
 )
+from holdfast.table.entities import VerificationPeriod
 from holdfast.table.operations import (
     ImportRecords,
     MarkAttempt,
@@ -55,7 +56,6 @@ from holdfast.table.operations import (
     SetVerification,
 )
 from holdfast.table.outcomes import Marked, VerificationChanged
-from holdfast.table.records import VerificationPeriod
 from holdfast_jepsen.model.reference import (
     attempts,
     doubts,

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from holdfast.table.records import VerificationPeriod
+from holdfast.table.entities import VerificationPeriod
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from holdfast.table.entities import VerificationPeriod
 from holdfast.table.operations import OpenSession, RenewSession, ReopenSession
 from holdfast.table.outcomes import Outcome, Renewed, SessionOpened
-from holdfast.table.records import VerificationPeriod
 from holdfast_jepsen.model.reference import periods
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ import msgspec
 
 from holdfast.portable import ImportOutcome, PortableDoubt, PortableRecord
 from holdfast.table import EventRecord
+from holdfast.table.entities import VerificationPeriod
 from holdfast.table.outcomes import Imported
-from holdfast.table.records import VerificationPeriod
 from holdfast_jepsen.model.reference import attempts, doubts, periods
 from holdfast_jepsen.model.reference.records import ModelClosure, ModelHoldEnd, refused
 

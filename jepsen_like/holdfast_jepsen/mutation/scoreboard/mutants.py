@@ -17,10 +17,10 @@ from holdfast.connection.failures import RetryState
 from holdfast.errors import Unreachable
 from holdfast.sessions.lease_keeper import LeaseKeeper
 from holdfast.table import origins, table
+from holdfast.table.entities import Closure, SharedHoldGroup
 from holdfast.table.event_log import EventLog
 from holdfast.table.machine import Machine
-from holdfast.table.records import Closure, SharedHoldGroup
-from holdfast.table.rules import holder_rules, rules
+from holdfast.table.rules import holder_rules, lock_rules
 from holdfast_coordinator.node.peer_levels import FormatLevelTracker
 from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.core.election import Election
@@ -232,9 +232,9 @@ def _treat_retry_as_new(
         out.append((origin, refusal))
 
 
-_repeat: Callable[..., Any] = getattr(rules, "replay_outcome")  # noqa: B009 - as `_patched` does
-_decide: Callable[..., Any] = getattr(rules, "_grant_or_enqueue")  # noqa: B009 - as `_patched` does
-_is_open: Callable[[Any, Any, Any], bool] = getattr(rules, "are_keys_available")  # noqa: B009 - as `_patched` does
+_repeat: Callable[..., Any] = getattr(lock_rules, "replay_outcome")  # noqa: B009 - as `_patched` does
+_decide: Callable[..., Any] = getattr(lock_rules, "_grant_or_enqueue")  # noqa: B009 - as `_patched` does
+_is_open: Callable[[Any, Any, Any], bool] = getattr(lock_rules, "are_keys_available")  # noqa: B009 - as `_patched` does
 
 
 _is_joinable = table.can_share_or_recover_key
@@ -345,13 +345,13 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("votes-counted", "D17", "duplicate votes of one node count",
            _patch(message_filter.VoteTally, "record_vote", _count_votes, size=5, kinds=ELECTIONS)),
     Mutant("grants-twice", "G1", "a held key is sometimes granted again",
-           _patch(rules, "are_keys_available", _steal_held_keys)),
+           _patch(lock_rules, "are_keys_available", _steal_held_keys)),
     Mutant("one-permit-too-many", "G1", "a semaphore grants one more than its limit",
            _patch(table, "can_share_or_recover_key", _allow_extra_permit, workload="semaphore")),
     Mutant("newest-fence", "G2", "a reader's fence is its own token",
            _patch(table, "fence_of", _newest_fence, workload="readers")),
     Mutant("half-granted", "G11", "only the first of several keys is checked",
-           _patch(rules, "are_keys_available", _looks_at_one_key, workload="several-keys")),
+           _patch(lock_rules, "are_keys_available", _looks_at_one_key, workload="several-keys")),
     Mutant("done-too-short", "done", "a result is forgotten 0.9 s early",
            _patch(holder_rules, "Closure", _short_closure, workload="done")),
     Mutant("forgetful-trail", "watch", "some events are missing from the event log",
@@ -369,7 +369,7 @@ MUTANTS: tuple[Mutant, ...] = (
            _patch(RetryState, "build_error", _report_unknown_as_failed, scenario="hedged-payments")),
     Mutant("fast-time", "G4", "the cluster's time runs a quarter too fast", _patch(Machine, "_advance_time", _fast_time)),
     Mutant("forgets-requests", "G6", "a retry of a granted acquire counts as a new request",
-           _patch(rules, "replay_outcome", _treat_retry_as_new)),
+           _patch(lock_rules, "replay_outcome", _treat_retry_as_new)),
     Mutant("repeats-origins", "G6", "an operation that is forwarded twice is applied twice",
            _patch(origins.OriginDeduplicator, "admit", lambda book, origin: True,
                   kinds=DEPOSED, workload="implicit")),

@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from holdfast import wire
 from holdfast.table.formats import snapshot
-from holdfast.table.once import attempts, doubts, transfer, transfer_rules
+from holdfast.table.once import attempts, doubts, import_rules, portable_records
 from holdfast.table.redis import redis_rules
-from holdfast.table.rules import holder_rules, rules
+from holdfast.table.rules import holder_rules, lock_rules
 from holdfast_coordinator.redis.view import KeyspaceView
 from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 
@@ -22,7 +22,7 @@ _begins_doubt = doubts.begins_doubt
 _find_doubt = doubts.find_doubt_after_attempt
 _may_take_over = attempts.may_take_over_in_doubt_key
 _check_mark_fits = holder_rules.check_mark_fits
-_decide_import = transfer.decide_import
+_decide_import = portable_records.decide_import
 _apply_write = redis_rules._apply_write
 _remaining_ms = KeyspaceView.remaining_ms
 
@@ -102,11 +102,11 @@ TABLE_MUTANTS: Final = (
     AttributeMutant("generation-not-saved", "a snapshot omits the new idempotency keys",
            snapshot, "_encode_generations", lambda _: [], "attempts"),
     AttributeMutant("import-overwrites", "an import replaces a different result",
-           transfer, "decide_import", _overwrite_other_result, "attempts"),
+           portable_records, "decide_import", _overwrite_other_result, "attempts"),
     AttributeMutant("import-ignores-floor", "an import leaves the tokens below the fences of the other store",
-           transfer_rules, "_find_token_above", lambda last_token, floor: last_token + 1, "attempts"),
+           import_rules, "_find_token_above", lambda last_token, floor: last_token + 1, "attempts"),
     AttributeMutant("retry-under-new-bounds", "a retry is refused because the bounds on its fields have changed",
-           rules, "relax_for_retry", lambda limits: limits, "live-limits"),
+           lock_rules, "relax_for_retry", lambda limits: limits, "live-limits"),
     AttributeMutant("version-kept", "a write that continues a Redis lock keeps its version",
            redis_rules, "_apply_write", _write_under_same_version, "redis-keys"),
     AttributeMutant("stale-ttl", "commands that write read a TTL from a replica that is behind",

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast.errors import NotAcquired
 from holdfast.locking.lock import Lock
-from holdfast.stores.sql.losses import losses
+from holdfast.stores.sql.losses import detection
 from holdfast_coordinator.node.forwarding import OperationForwarder
 from holdfast_coordinator.raft.core import message_filter, messages
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
@@ -340,7 +340,7 @@ UNIT_TESTED_MUTANTS = (
            ((Lock, "__aexit__", _leaves_anyway),)),
     UnitTestedMutant("drop-unnoticed", "once", "a SQL store takes its dropped tables for new ones",
            "tests/jepsen/workload/test_lost_records.py::test_dropped_tables_charge_nothing_twice_with_verify",
-           (losses, "_find_loss", lambda *_: None), ((losses, "_find_step_back", lambda *_: None),)),
+           (detection, "_find_loss", lambda *_: None), ((detection, "_find_step_back", lambda *_: None),)),
     *[UnitTestedMutant(each.name, "store", each.description, store_mutants.TEST, (each.owner, each.attribute, each.value))
       for each in store_mutants.TESTED],
 )  # fmt: skip

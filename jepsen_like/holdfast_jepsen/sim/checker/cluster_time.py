@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table.limits.limits import ELAPSED_MS_MAX
+from holdfast.table.limits.definitions import ELAPSED_MS_MAX
 from holdfast_coordinator.raft.core.message_filter import term_at
 from holdfast_jepsen.sim.nodes import CLOCK_DRIFT_MAX
 from holdfast_jepsen.units import MILLISECOND

@@ -18,7 +18,7 @@ from holdfast_jepsen.units import MILLISECOND, SECOND
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.table.records import Hold
+    from holdfast.table.entities import Hold
     from holdfast_jepsen.sim.client import SimClient
     from holdfast_jepsen.sim.node.server import Server
     from holdfast_jepsen.sim.nodes import Nodes

@@ -25,7 +25,7 @@ from holdfast.sessions import cleanup
 from holdfast.sessions.lease_keeper import LeaseKeeper
 from holdfast.sessions.session import Session
 from holdfast.table.once import doubts, succession
-from holdfast.table.rules import holder_rules, repeats, rules
+from holdfast.table.rules import holder_rules, lock_rules, repeats
 from holdfast.wire import Code
 from holdfast_jepsen.history.payments import PREFIX
 from holdfast_jepsen.nemesis.schedule import Fault
@@ -167,8 +167,8 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("a grant is given back before its delivery", cleanup, "build_cleanup_request",
           after=lambda request, hold: type(request) is bodies.ReleaseBody and request.outcome == "unused"),
     Probe("once calls recover", OnceFunction, "build_recover_call"),
-    Probe("a recovery of once ends unused", rules, "close_keys_after_hold", before=_is_unused_recovery),
-    Probe("a body of once has no effect after an attempt in doubt", rules, "close_keys_after_hold",
+    Probe("a recovery of once ends unused", lock_rules, "close_keys_after_hold", before=_is_unused_recovery),
+    Probe("a body of once has no effect after an attempt in doubt", lock_rules, "close_keys_after_hold",
           before=_is_no_effect_under_doubt),
     Probe("a duplicate of once gets a stored error", FinalErrorCodec, "decode"),
     Probe("a pending key gets its result", OnceCall, "store_result", before=lambda call, _: _was_pending(call)),

@@ -19,7 +19,7 @@ from holdfast_coordinator.raft.snapshot.received_parts import ReceivedParts
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
 from holdfast_coordinator.record_store.database import Database
 from holdfast_coordinator.record_store.history import HistoryArchive
-from holdfast_coordinator.record_store.records import RocksRecordStore
+from holdfast_coordinator.record_store.rocksdb_records import RocksRecordStore
 from holdfast_jepsen.nemesis import schedule
 from holdfast_jepsen.sim.checker.stores import StoreChecker
 from holdfast_jepsen.sim.nemesis.damage import STORE_READ_ERROR

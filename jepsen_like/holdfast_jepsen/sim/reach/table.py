@@ -15,7 +15,7 @@ from holdfast.table.once import attempts, done_records, doubts, generations
 from holdfast.table.outcomes import Refused
 from holdfast.table.redis import redis_rules
 from holdfast.table.redis.redis_reads import read_version
-from holdfast.table.rules import holder_rules, rules
+from holdfast.table.rules import holder_rules, lock_rules
 from holdfast_coordinator.node import limits_keeper
 from holdfast_coordinator.redis.requests import PendingCommands
 from holdfast_coordinator.redis.view import KeyspaceView
@@ -50,7 +50,7 @@ def _has_expired_generation(state: State, *, is_free: bool) -> bool:
 
 
 PROBES: Final[tuple[Probe, ...]] = (
-    Probe("a recovery ends without a result", rules, "close_keys_after_hold",
+    Probe("a recovery ends without a result", lock_rules, "close_keys_after_hold",
           before=lambda state, hold, *_: hold.doubt is not None),
     Probe("an attempt has other arguments than the running one", attempts, "check_holder_digest_matches",
           after=lambda refusal, *_: refusal is not None),
@@ -73,12 +73,12 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=partial(_has_expired_generation, is_free=False)),
     Probe("a request meets an expired done record", done_records, "forget_if_expired",
           before=lambda state, key: state.records.find_done(key) and not state.find_closure(key)),
-    Probe("something expires exactly at its deadline", rules, "expire_due_record",
+    Probe("something expires exactly at its deadline", lock_rules, "expire_due_record",
           before=lambda state, record, _: record.deadline_ms == state.cluster_time_ms),
     Probe("a limit is lowered below its usage", limit_rules, "replace_limits", before=_is_below_usage),
     Probe("quotas change while requests wait", limit_rules, "replace_limits",
           before=lambda state, limits: state.waiters and limits.quotas != state.limits.quotas),
-    Probe("a retry is outside the changed bounds", rules, "relax_for_retry"),
+    Probe("a retry is outside the changed bounds", lock_rules, "relax_for_retry"),
     Probe("a leader lifts the former default limits", limits_keeper, "build_set_limits"),
     Probe("a Redis lock has changed under the same token", redis_rules, "is_read_current", after=_is_stale_read_of_same_lock),
     Probe("a watched free key was held in between", redis_rules, "is_read_current",

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.table import Limits
 from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
-from holdfast.table.limits.limits import FORMER_DEFAULTS
+from holdfast.table.limits.definitions import FORMER_DEFAULTS
 from holdfast.table.operations import SetLimits
 from holdfast_coordinator.node.limits_keeper import LimitsKeeper
 from holdfast_jepsen.rng import Rng

@@ -27,10 +27,10 @@ from holdfast.table import (
     encode_entry,
     incarnation_of,
 )
+from holdfast.table.entities import VerificationPeriod
 from holdfast.table.once import attempts, done_records, generations, verification
-from holdfast.table.once.transfer_rules import WITH_RECORD, read_portable_record
+from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
 from holdfast.table.outcomes import Imported
-from holdfast.table.records import VerificationPeriod
 from holdfast_jepsen.checker.reference_model import find_unverifiable_listings
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 from holdfast_jepsen.model.reference import periods, restores, transfer

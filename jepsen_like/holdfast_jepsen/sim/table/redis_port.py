@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from unittest import mock
 
 from holdfast.table import Acquire, ForceRelease, Limits, Release, SetLease, check_invariants
+from holdfast.table.entities import Hold, RedisKey
 from holdfast.table.operations import RedisTransaction, RedisWrite, SetLimits, SetRedisDatabases
 from holdfast.table.outcomes import Applied
-from holdfast.table.records import Hold, RedisKey
 from holdfast_coordinator.redis import request_batcher
 from holdfast_jepsen.checker import redis_requests
 from holdfast_jepsen.history.redis_requests import Key, Observation, Request

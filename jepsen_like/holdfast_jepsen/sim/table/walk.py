@@ -18,7 +18,7 @@ from holdfast.table.formats.levels import (
     REDIS_KEYS_LEVEL,
     STORED_RECORDS_LEVEL,
 )
-from holdfast.table.limits.limits import ELAPSED_MS_MAX
+from holdfast.table.limits.definitions import ELAPSED_MS_MAX
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim import sizes
 from holdfast_jepsen.sim.table import boundaries, life_cycle, operations, transfers

@@ -25,7 +25,7 @@ from holdfast_jepsen.workload import redis_transactions
 from holdfast_jepsen.workload.once import orders
 
 if TYPE_CHECKING:
-    from holdfast.table.records import Closure, Hold
+    from holdfast.table.entities import Closure, Hold
     from holdfast_jepsen.history import History
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.cluster import Cluster

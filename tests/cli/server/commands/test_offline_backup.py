@@ -9,7 +9,7 @@ import pytest
 
 from holdfast.table import Acquire, Entry, Limits, OpenSession, Origin, encode_entry
 from holdfast.table.formats.levels import HIGHEST_LEVEL
-from holdfast.table.limits.limits import hash_limits
+from holdfast.table.limits.definitions import hash_limits
 from holdfast.table.operations import Complete
 from holdfast_coordinator.cli.progress import INTERVAL_SECONDS, begin_step
 from holdfast_coordinator.local_cluster import find_free_ports

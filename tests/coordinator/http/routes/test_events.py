@@ -16,7 +16,7 @@ from aiohttp.web import StreamResponse
 
 from holdfast.table import Acquire, Limits, Machine, OpenSession, Release
 from holdfast.table.event_log import EventLog
-from holdfast.table.limits.limits import EVENT_BLOCK_RECORDS
+from holdfast.table.limits.definitions import EVENT_BLOCK_RECORDS
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import Metrics, start_http
 from holdfast_coordinator.http.server.chunked_response import TCP_USER_TIMEOUT, StreamTimeouts

@@ -14,7 +14,7 @@ import holdfast
 from holdfast.protocol.history.export import export_event_log
 from holdfast.table import Limits, Refused
 from holdfast.table.event_log import GENESIS_HASH
-from holdfast.table.limits.limits import EVENT_BLOCK_RECORDS
+from holdfast.table.limits.definitions import EVENT_BLOCK_RECORDS
 from holdfast.table.operations import RedisTransaction, RedisWrite
 from holdfast.verifying import verify
 from holdfast_coordinator.http.routes import history

@@ -11,7 +11,7 @@ import structlog
 from prometheus_client.parser import text_string_to_metric_families
 
 from holdfast.table import Limits, Quota, Refused
-from holdfast.table.limits.limits import LIMIT_NAMES
+from holdfast.table.limits.definitions import LIMIT_NAMES
 from holdfast_coordinator.config import HttpLimits, TenantRateLimit
 from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.node.types import Unknown

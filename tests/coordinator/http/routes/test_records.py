@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from structlog.testing import capture_logs
 
-from holdfast.protocol import bodies, transfer
+from holdfast.protocol import bodies, record_calls
 from holdfast.protocol.problems import Problem
 from holdfast.table import Entry, Limits, Machine, Origin, check_invariants
 from holdfast.table.formats.levels import HIGHEST_LEVEL
@@ -224,7 +224,7 @@ def test_random_imports_are_refused_or_leave_a_table_that_survives_a_snapshot(re
         data = msgspec.json.encode(BATCH | {"records": [record], "floor": floor})
         try:
             body = bodies.Decoder(bodies.ImportRecordsBody).decode(data, msgpack=False)
-            operation = transfer.parse_import_request(body)
+            operation = record_calls.parse_import_request(body)
         except Problem:
             continue
         sequence = machine.last_sequence("n1", 1) + 1

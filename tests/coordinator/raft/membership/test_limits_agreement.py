@@ -10,7 +10,7 @@ import pytest
 from recording_host import RecordingHost
 
 from holdfast.table import Limits, Quota
-from holdfast.table.limits.limits import hash_limits
+from holdfast.table.limits.definitions import hash_limits
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.node.initial_limits import InitialLimitsHost, encode_limits
 from holdfast_coordinator.raft import Engine, EngineConfig

@@ -11,18 +11,18 @@ from msgspec.structs import replace
 
 from holdfast.stores.sql.connections.notify import notify_all_waiters
 from holdfast.stores.sql.connections.pipeline import Rows
-from holdfast.stores.sql.rows import generations, key_rows, records
-from holdfast.stores.sql.rows.record_rows import (
+from holdfast.stores.sql.rows import generations, key_rows, once_rows
+from holdfast.stores.sql.rows.once_codec import (
     DatabaseMoment,
     KeyRecord,
     encode_attempt,
     encode_closure,
 )
 from holdfast.stores.sql.rows.statements import FAILED_FLAG
+from holdfast.table.entities import Hold
 from holdfast.table.once import doubts, verification
 from holdfast.table.once.attempts import describe_inheritance
 from holdfast.table.operations import Terms
-from holdfast.table.records import Hold
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -31,10 +31,10 @@ if TYPE_CHECKING:
 
     from holdfast.protocol.views import HolderView
     from holdfast.stores.base import StoreAcquireRequest
+    from holdfast.table.entities import Closure
     from holdfast.table.once.verification import Periods
     from holdfast.table.operations import Attempt, MarkAttempt, ReleaseOutcome
     from holdfast.table.outcomes import Granted, Previous
-    from holdfast.table.records import Closure
 
 
 class HeldAttempt(NamedTuple):
@@ -56,8 +56,10 @@ def read_locked_keys(
     """
     holders, free = key_rows.read_holds_and_expire_sessions(connection, rows)
     if record_rows is None or not all(each.ended for each in rows.values()):
-        record_rows = records.send_records_query(connection, list(rows))  # after any end of a lease
-    found = records.decode_records(record_rows, [each.token for each in holders])
+        record_rows = once_rows.send_records_query(
+            connection, list(rows)
+        )  # after any end of a lease
+    found = once_rows.decode_records(record_rows, [each.token for each in holders])
     for key, record in list(found.items()):
         if record.is_outdated:
             _write_closure(connection, key, record.closure)
@@ -88,14 +90,14 @@ def begin_attempt(
     doubts.inherit_closed_key(moment, hold, attempt, record.closure)
     verification.set_first_stage(hold, periods, now_ms)
     columns = encode_attempt(hold, granted.previous[0], record.completed_by)
-    records.replace_records(connection, [attempt.key], **columns)
+    once_rows.replace_records(connection, [attempt.key], **columns)
     return describe_inheritance(moment, hold, generation, granted)
 
 
 def describe_repeated_grant(connection: Connection, granted: Granted) -> Granted:
     """Add the inherited doubt and the generation to the repeated grant of an attempt."""
     key = granted.keys[0]
-    attempt = find_attempt(records.send_attempt_query(connection, granted.token), [key])
+    attempt = find_attempt(once_rows.send_attempt_query(connection, granted.token), [key])
     if attempt is None:
         return granted
     generation = generations.read_generation(connection, key)
@@ -103,7 +105,7 @@ def describe_repeated_grant(connection: Connection, granted: Granted) -> Granted
 
 
 def find_attempt(rows: Rows, keys: Sequence[str]) -> HeldAttempt | None:
-    """Return a hold of the keys, which lasts, if it is an attempt. `rows` are those of `records.send_attempt_query`."""
+    """Return a hold of the keys, which lasts, if it is an attempt. `rows` are those of `once_rows.send_attempt_query`."""
     own = [each for each in rows if each.key in keys]
     return next(iter(_decode_held_attempts(own, [each.token for each in own])), None)
 
@@ -111,7 +113,7 @@ def find_attempt(rows: Rows, keys: Sequence[str]) -> HeldAttempt | None:
 def _decode_held_attempts(rows: Rows, tokens: Collection[int]) -> list[HeldAttempt]:
     return [
         HeldAttempt(key, each.hold, each.found, each.moment, each.completed_by)
-        for key, each in records.decode_records(rows, tokens).items()
+        for key, each in once_rows.decode_records(rows, tokens).items()
         if each.hold is not None
     ]
 
@@ -123,7 +125,7 @@ def write_mark(connection: Connection, attempt: HeldAttempt, operation: MarkAtte
         if found and found.token == doubt.token and key_rows.has_failed_or_expired(found):
             found = replace(found, resolved=True)
         generations.extend_generations(connection, [key])
-    records.replace_records(connection, [key], **encode_attempt(hold, found, completed_by))
+    once_rows.replace_records(connection, [key], **encode_attempt(hold, found, completed_by))
 
 
 def end_attempt(
@@ -144,7 +146,7 @@ def end_attempts_without_outcome(connection: Connection, freed: Sequence[Row[Any
     """End the attempts among the rows that a statement of `build_release_updates` has returned."""
     failed = {each.key: each.token for each in freed if each.session == FAILED_FLAG}
     if failed:
-        rows = records.send_records_query(connection, list(failed))
+        rows = once_rows.send_records_query(connection, list(failed))
         for attempt in _decode_held_attempts(rows, set(failed.values())):
             end_attempt(connection, attempt, None, None)
 
@@ -153,6 +155,6 @@ def _write_closure(
     connection: Connection, key: str, closure: Closure | None, completed_by: str | None = None
 ) -> None:
     if closure is None:
-        records.delete_record(connection, key)
+        once_rows.delete_record(connection, key)
     else:
-        records.replace_records(connection, [key], **encode_closure(closure, completed_by))
+        once_rows.replace_records(connection, [key], **encode_closure(closure, completed_by))

@@ -23,13 +23,13 @@ from holdfast.stores.sql.calls.session_calls import (
 )
 from holdfast.stores.sql.connections.notify import notify_all_waiters, notify_first_waiters
 from holdfast.stores.sql.connections.pipeline import first_row, send
-from holdfast.stores.sql.rows import generations, key_rows, outcomes, records
-from holdfast.stores.sql.rows.record_rows import DatabaseMoment, encode_closure
+from holdfast.stores.sql.rows import generations, key_rows, once_rows, outcomes
+from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
 from holdfast.stores.sql.rows.statements import LOCK_HOLD, NEXT_COUNTER_VALUE, RELEASE_ONE_HOLD
 from holdfast.stores.sql.schema.migration import can_use_records_table, require_records_table
+from holdfast.table.entities import Closure
 from holdfast.table.once import doubts
 from holdfast.table.outcomes import Previous
-from holdfast.table.records import Closure
 from holdfast.table.rules.holder_rules import check_mark_fits
 from holdfast.wire import Code
 
@@ -138,7 +138,7 @@ def complete_hold(
         connection,
         {key: Previous(token, "completed" if key in closed else "released") for key in keys},
     )
-    records.replace_records(
+    once_rows.replace_records(
         connection,
         closed,
         token=token,
@@ -178,7 +178,7 @@ def resolve_closed_key(
     if last is not None and has_unresolved_unclean_end:
         key_rows.free_keys(connection, {key: replace(last, resolved=True)})
     if done is None:
-        records.delete_record(connection, key)
+        once_rows.delete_record(connection, key)
         if is_renewed:
             generations.start_generation(connection, key, token)
         else:
@@ -194,7 +194,7 @@ def resolve_closed_key(
                 key, "done", new_token, "completed", now_ms + done.retain_ms, done.result
             )
             closure.digest = None if record is None else record.digest
-        records.replace_records(connection, [key], **encode_closure(closure))
+        once_rows.replace_records(connection, [key], **encode_closure(closure))
     notify_all_waiters(connection, [key])
     return Resolution(None if record is None else record.result)
 
@@ -202,7 +202,7 @@ def resolve_closed_key(
 def _lock_hold(connection: Connection, session: str, token: int) -> _LockedHold:
     locked = send(connection, LOCK_HOLD, {"a_session": session, "a_token": token})
     holder = send_session_query(connection, session)
-    written = records.send_attempt_query(connection, token)
+    written = once_rows.send_attempt_query(connection, token)
     keys = [each.key for each in locked]
     return _LockedHold(keys, first_row(holder), attempts.find_attempt(written, keys))
 
@@ -216,7 +216,7 @@ def _read_time_of_live_hold(holder: Row[Any] | None) -> int:
 
 def _replay_completion(connection: Connection, session: str, token: int, done: DoneResult) -> int:
     """Return the original response to a retried `complete`, even after its session ended; refuse any other caller."""
-    record = records.read_done_record_of_hold(connection, session, token)
+    record = once_rows.read_done_record_of_hold(connection, session, token)
     if record is not None:
         if record.result != done.result.encode():
             detail = "the work was already completed with a different result"

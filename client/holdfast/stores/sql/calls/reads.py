@@ -15,10 +15,10 @@ from holdfast.protocol.views import (
     build_previous_hold_view,
 )
 from holdfast.stores.base import WAITERS_SHOWN_MAX, build_holder_view, build_queued_view
-from holdfast.stores.sql.rows import key_rows, records
+from holdfast.stores.sql.rows import key_rows, once_rows
 from holdfast.stores.sql.rows.generations import read_generations
 from holdfast.stores.sql.rows.statements import session_is_alive
-from holdfast.stores.sql.schema.schema import locks, now_ms, queue, sessions
+from holdfast.stores.sql.schema.tables import locks, now_ms, queue, sessions
 from holdfast.table.once import closed_views
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ def read_lock_views(connection: Connection, keys: Sequence[str]) -> list[LockSta
         if each.left_ms is None
     }
     held = {each.token for each in rows if each.left_ms is not None}
-    found = records.read_records(connection, keys, held)
+    found = once_rows.read_records(connection, keys, held)
     previous |= {key: each.found for key, each in found.items() if each.restores_found}
     closed = {
         key: build_closed_key_view(closed_views.build_closed_key_view(each.moment, each.closure))

@@ -21,7 +21,7 @@ from holdfast.stores.sql.rows.statements import (
     session_is_alive,
 )
 from holdfast.stores.sql.schema.migration import can_use_records_table
-from holdfast.stores.sql.schema.schema import locks, now_ms, queue, requests, sessions
+from holdfast.stores.sql.schema.tables import locks, now_ms, queue, requests, sessions
 from holdfast.wire import Code
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ Invariants:
   conflict with another), refused as `overloaded` (locked, a deadlock), or `NotSent`. If the COMMIT fails, the outcome is unknown:
   `NoResponse`, except if the database reports a rollback.
 * The tables are checked whenever the store is at a new place: another file under the same path, a restarted server, or a server
-  after a failover. A new file has lost data, and the others may have (`losses.py`). They are also checked when one is missing,
+  after a failover. A new file has lost data, and the others may have (`detection.py`). They are also checked when one is missing,
   and after a connection to PostgreSQL was lost.
 * All statements of a read-only transaction see one snapshot, so a response never mixes the states before and after a commit.
 * On PostgreSQL, work gets a connection whose `schema_translate_map` names the schema of the tables (`namespaces.py`).
@@ -36,9 +36,9 @@ from holdfast.stores.base import Refusal
 from holdfast.stores.sql import obsolete_rows
 from holdfast.stores.sql.connections import borrowing, engines, pipeline, poolers
 from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION, describe_driver_error
-from holdfast.stores.sql.losses.losses import LossDetector
+from holdfast.stores.sql.losses.detection import LossDetector
 from holdfast.stores.sql.losses.markers import LossSuspected, read_marker
-from holdfast.stores.sql.schema import migration, namespaces, schema
+from holdfast.stores.sql.schema import migration, namespaces, tables
 from holdfast.stores.waiting import WaiterWakeups
 from holdfast.wire import Code
 
@@ -206,7 +206,7 @@ class Database:
     def has_postgres_store(self) -> bool:
         """Return whether the database has the tables of a store, or remains of them. This creates nothing."""
         return self._run_transaction_once(
-            lambda c: namespaces.has_any_object(c, schema.TABLE_SET, self._address.schema), None
+            lambda c: namespaces.has_any_object(c, tables.TABLE_SET, self._address.schema), None
         )
 
     def _prepare_once(self, outdated: _Prepared | None) -> _Prepared:
@@ -241,7 +241,7 @@ class Database:
         """Return what `_prepare_database` would if it would change nothing, or else None. This takes no lock."""
         database_id, lost = self._identify_database(connection), self._lost_connections
         placement = self._placement = namespaces.find_placement(
-            connection, schema.TABLE_SET, self._address.schema, self._get_earlier_placement()
+            connection, tables.TABLE_SET, self._address.schema, self._get_earlier_placement()
         )
         if not placement.exists:
             return None
@@ -262,7 +262,7 @@ class Database:
         placement = None
         if connection.dialect.name == "postgresql":
             placement = self._placement = namespaces.choose_schema(
-                connection, schema.TABLE_SET, self._address.schema, self._get_earlier_placement()
+                connection, tables.TABLE_SET, self._address.schema, self._get_earlier_placement()
             )
             namespaces.enter_schema(connection, placement)
             self._warn_if_not_flushing(connection)

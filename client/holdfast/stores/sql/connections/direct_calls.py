@@ -20,7 +20,7 @@ from holdfast.protocol import operations
 from holdfast.protocol import stream_entries as entries
 from holdfast.protocol.problems import Problem
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
-from holdfast.stores.sql.calls import endings, transactions
+from holdfast.stores.sql.calls import acquires, endings
 from holdfast.stores.sql.connections.database import DiskFull
 from holdfast.stores.transport import LIMITS, convert_acquire, raise_session_required
 from holdfast.table.outcomes import Granted
@@ -108,7 +108,7 @@ class DirectCalls:
         return partial(self._transact, work, entry.session, entry.token, *end)
 
     def _acquire(self, request: StoreAcquireRequest) -> object:
-        outcome = self._transact(transactions.acquire, request, True)
+        outcome = self._transact(acquires.acquire, request, True)
         if type(outcome) is Granted:
             self._attempts.add(outcome.token, request.attempt)
         return outcome

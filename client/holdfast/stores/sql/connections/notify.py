@@ -8,7 +8,7 @@ from sqlalchemy import bindparam, func, select
 
 from holdfast.stores.sql.connections.pipeline import send
 from holdfast.stores.sql.rows.statements import session_is_alive
-from holdfast.stores.sql.schema.schema import now_ms, queue, sessions
+from holdfast.stores.sql.schema.tables import now_ms, queue, sessions
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

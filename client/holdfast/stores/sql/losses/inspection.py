@@ -1,4 +1,4 @@
-"""The evidence of a loss that a database itself gives to an ordinary role. `losses.py` weighs it."""
+"""The evidence of a loss that a database itself gives to an ordinary role. `detection.py` weighs it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from holdfast.stores.sql.losses.markers import Server
 from holdfast.stores.sql.rows.statements import FLAG_SEPARATOR
 from holdfast.stores.sql.rows.token_counter import qualify_name
 from holdfast.stores.sql.schema.migration import can_use_records_table
-from holdfast.stores.sql.schema.schema import locks, records
+from holdfast.stores.sql.schema.tables import locks, records
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection

@@ -1,6 +1,6 @@
 """The marker of a SQL store: a reserved row that records the store's database, table file and server.
 
-A store that no longer matches its marker was restored, copied or emptied, and may have lost records; `losses.py` acts on that.
+A store that no longer matches its marker was restored, copied or emptied, and may have lost records; `detection.py` acts on that.
 
 Reserved rows are in `holdfast_requests`. That needs no DDL, and earlier releases reach the rows of that table only through a
 session, so they neither list nor sweep them.
@@ -20,7 +20,7 @@ from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
 
 from holdfast.stores.sql.rows.statements import insert_into
-from holdfast.stores.sql.schema.schema import requests
+from holdfast.stores.sql.schema.tables import requests
 
 if TYPE_CHECKING:
     from sqlalchemy import ColumnElement, Connection, FromClause, Insert

@@ -15,7 +15,7 @@ from sqlalchemy.exc import DBAPIError
 from holdfast.stores.sql.connections.engines import get_sqlstate
 from holdfast.stores.sql.rows.token_counter import qualify_name
 from holdfast.stores.sql.schema.namespaces import DDL_DENIED, quote
-from holdfast.stores.sql.schema.schema import ORIGIN, store
+from holdfast.stores.sql.schema.tables import ORIGIN, store
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection

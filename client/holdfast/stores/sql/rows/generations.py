@@ -13,7 +13,7 @@ from sqlalchemy import bindparam, delete, select, update
 from holdfast.stores.sql.connections.pipeline import Rows, first_value, send
 from holdfast.stores.sql.rows.statements import insert_into
 from holdfast.stores.sql.schema.migration import has_generations_table, require_generations_table
-from holdfast.stores.sql.schema.schema import generations, now_ms
+from holdfast.stores.sql.schema.tables import generations, now_ms
 from holdfast.table.once.generations import RETAIN_MS
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from holdfast.stores.sql.rows.statements import (
     SET_LAST_HOLD,
     build_lock_upsert,
 )
-from holdfast.stores.sql.schema.schema import now_ms, sessions
+from holdfast.stores.sql.schema.tables import now_ms, sessions
 from holdfast.table.outcomes import Previous
 
 if TYPE_CHECKING:

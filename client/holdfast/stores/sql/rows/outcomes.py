@@ -17,7 +17,7 @@ from holdfast.stores.sql.calls.attempts import describe_repeated_grant
 from holdfast.stores.sql.calls.session_calls import require_live_session
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
 from holdfast.stores.sql.rows.statements import SELECT_REQUEST_FOR_SHARE, bind_all_columns
-from holdfast.stores.sql.schema.schema import locks, requests, sessions
+from holdfast.stores.sql.schema.tables import locks, requests, sessions
 from holdfast.table.outcomes import Previous
 from holdfast.wire import Code
 

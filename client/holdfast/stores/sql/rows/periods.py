@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from sqlalchemy import Text, func, literal_column, select, update
 
-from holdfast.protocol.transfer import PeriodsView, build_periods_view
+from holdfast.protocol.record_calls import PeriodsView, build_periods_view
 from holdfast.stores.base import convert_table_refusal
 from holdfast.stores.sql.losses import markers
 from holdfast.stores.sql.losses.markers import MARKER, MARKER_ROW, PERIODS_ROW, is_reserved_row
 from holdfast.stores.sql.rows.statements import NEXT_COUNTER_VALUE
-from holdfast.stores.sql.schema.schema import now_ms, requests
+from holdfast.stores.sql.schema.tables import now_ms, requests
+from holdfast.table.entities import VerificationPeriod
 from holdfast.table.once import verification
-from holdfast.table.records import VerificationPeriod
 
 if TYPE_CHECKING:
     from collections.abc import Callable

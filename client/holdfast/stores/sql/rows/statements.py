@@ -9,7 +9,7 @@ from sqlalchemy import and_, bindparam, case, func, select, update
 from sqlalchemy.dialects import postgresql, sqlite
 
 from holdfast.stores.fence_recovery import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
-from holdfast.stores.sql.schema.schema import (
+from holdfast.stores.sql.schema.tables import (
     generations,
     locks,
     now_ms,

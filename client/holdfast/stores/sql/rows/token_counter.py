@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 import sqlalchemy as sa
 
 from holdfast.stores.sql.schema.namespaces import get_schema, quote
-from holdfast.stores.sql.schema.schema import locks, store, tokens
+from holdfast.stores.sql.schema.tables import locks, store, tokens
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

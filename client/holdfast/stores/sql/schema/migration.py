@@ -20,9 +20,10 @@ from sqlalchemy.exc import DBAPIError
 from holdfast.errors import Unsuitable
 from holdfast.stores.sql.connections.engines import get_sqlstate
 from holdfast.stores.sql.losses import origin
-from holdfast.stores.sql.schema import ddl, schema
+from holdfast.stores.sql.schema import ddl
+from holdfast.stores.sql.schema import tables as schema
 from holdfast.stores.sql.schema.namespaces import DDL_DENIED, get_schema, quote
-from holdfast.stores.sql.schema.schema import (
+from holdfast.stores.sql.schema.tables import (
     ADDED_TABLES,
     SEQUENCES,
     TABLES,
@@ -115,7 +116,7 @@ def _require_primary_keys(connection: Connection, where: str) -> None:
 def create_records_table(connection: Connection) -> None:
     """Create `holdfast_records` and the other added tables, if they are missing and the role is allowed to.
 
-    Call this after `schema.prepare_database` in the same transaction, whose lock keeps concurrent clients out.
+    Call this after `tables.prepare_database` in the same transaction, whose lock keeps concurrent clients out.
     """
     for table in ADDED_TABLES:
         if not inspect(connection).has_table(table.name, get_schema(connection)):

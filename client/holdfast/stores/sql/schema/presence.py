@@ -13,7 +13,7 @@ from holdfast.errors import Unsuitable
 from holdfast.stores.base import Refusal
 from holdfast.stores.sql.connections.database import LOCK_SECONDS, Database
 from holdfast.stores.sql.losses import witnesses
-from holdfast.stores.sql.schema import schema
+from holdfast.stores.sql.schema import tables
 
 if TYPE_CHECKING:
     from holdfast.stores.store_address import StoreAddress
@@ -46,4 +46,4 @@ def probe_sqlite(file: Path) -> bool | None:
     except sqlite3.Error as error:
         log.debug("could not look for a store in %s: %s", file, error)
         return None
-    return any(name in schema.TABLE_SET.markers for (name,) in names)
+    return any(name in tables.TABLE_SET.markers for (name,) in names)

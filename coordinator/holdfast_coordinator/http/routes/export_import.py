@@ -10,10 +10,10 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from holdfast import wire
-from holdfast.protocol import bodies, transfer
+from holdfast.protocol import bodies, record_calls
 from holdfast.protocol.problems import bad_request
 from holdfast.table import encode_operation
-from holdfast.table.once.transfer_rules import WITH_RECORD, read_portable_record
+from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
 from holdfast.table.outcomes import Imported, VerificationChanged
 from holdfast.table.queries.scanning import KeyPageScan
 from holdfast.table.redis.redis_keys import DATABASE_PREFIX
@@ -42,7 +42,7 @@ _decode_read: Final = bodies.Decoder(bodies.ReadRecordsBody).decode
 _decode_import: Final = bodies.Decoder(bodies.ImportRecordsBody).decode
 
 
-class _ReadPeriodsView(transfer.PeriodsView, frozen=True):
+class _ReadPeriodsView(record_calls.PeriodsView, frozen=True):
     """The verification periods, with the staleness of a local read."""
 
     consistency: str | msgspec.UnsetType = msgspec.UNSET
@@ -71,7 +71,7 @@ class RecordHandlers:
 
         def read_table(machine: Machine) -> _ReadPeriodsView:
             periods = _select_periods(machine.state.periods, identity)
-            view = transfer.build_periods_view(periods, machine.cluster_time_ms)
+            view = record_calls.build_periods_view(periods, machine.cluster_time_ms)
             return _ReadPeriodsView(view.periods)
 
         return await self._context.respond_with_table_read(request, consistency, read_table)
@@ -80,7 +80,7 @@ class RecordHandlers:
         """Start or end a verification period on behalf of an operator."""
         identity = get_identity(request)
         body = await read_body_rejecting_query(request, _decode_verification)
-        operation = transfer.parse_verification_request(body)
+        operation = record_calls.parse_verification_request(body)
         get_audit_fields(request).update(
             operator=operation.operator,
             reason=operation.reason,
@@ -91,23 +91,23 @@ class RecordHandlers:
         authorize(identity, "POST /v1/verification", (operation.prefix,))
         operation = replace(operation, operator=qualify_operator_name(identity, operation.operator))
         await self._context.submit(identity, operation, VerificationChanged)
-        return build_response(request, transfer.VerificationChangedView(changed=True))
+        return build_response(request, record_calls.VerificationChangedView(changed=True))
 
     async def read_records(self, request: web.Request) -> web.Response:
         """Return a page of an export."""
         body = await read_body_rejecting_query(request, _decode_read)
-        read = transfer.parse_records_request(body)
+        read = record_calls.parse_records_request(body)
         get_audit_fields(request).update(prefix=read.prefix)
         limit, list_limit_max = read.limit, self._context.limits.list_limit_max
         if list_limit_max < wire.LIST_LIMIT_MAX:
             limit = min(limit, list_limit_max)  # a short page is valid, so an export needs no retry
 
-        def page(machine: Machine, scan: KeyPageScan) -> transfer.RecordPageView:
+        def page(machine: Machine, scan: KeyPageScan) -> record_calls.RecordPageView:
             found = (read_portable_record(machine.state, key) for key in scan.keys)
             records = fit_page(each for each in found if each is not None)
             is_cut = 0 < len(records) < len(scan.keys)
             following = records[-1].key if is_cut else scan.following
-            return transfer.RecordPageView(records, following, machine.last_token)
+            return record_calls.RecordPageView(records, following, machine.last_token)
 
         scan = KeyPageScan(WITH_RECORD, (read.prefix,), read.after, limit)
         view = await self._context.scan_in_slices(scan, "linearizable", page)
@@ -118,7 +118,7 @@ class RecordHandlers:
         """Import one batch of records."""
         identity = get_identity(request)
         body = await read_body_rejecting_query(request, _decode_import)
-        operation = transfer.parse_import_request(body)
+        operation = record_calls.parse_import_request(body)
         get_audit_fields(request).update(
             operator=operation.operator,
             prefix=operation.prefix,
@@ -130,7 +130,7 @@ class RecordHandlers:
             raise bad_request("records", detail)
         operation = replace(operation, operator=qualify_operator_name(identity, operation.operator))
         imported = await self._context.submit(identity, operation, Imported)
-        view = transfer.ImportedView(list(imported.outcomes), imported.floor)
+        view = record_calls.ImportedView(list(imported.outcomes), imported.floor)
         return build_response(request, view)
 
 

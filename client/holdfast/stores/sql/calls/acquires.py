@@ -31,7 +31,7 @@ from holdfast.stores.sql.calls import attempts, endings
 from holdfast.stores.sql.calls.session_calls import require_live_session
 from holdfast.stores.sql.connections.notify import notify_first_waiters
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, first_value, send
-from holdfast.stores.sql.rows import generations, key_rows, outcomes, records
+from holdfast.stores.sql.rows import generations, key_rows, once_rows, outcomes
 from holdfast.stores.sql.rows.periods import (
     DRAW_TOKEN_AND_READ_PERIODS,
     STORED_PERIODS,
@@ -47,7 +47,7 @@ from holdfast.stores.sql.rows.statements import (
     session_is_alive,
 )
 from holdfast.stores.sql.schema.migration import can_use_added_tables, require_records_table
-from holdfast.stores.sql.schema.schema import locks, now_ms, queue, requests, sessions
+from holdfast.stores.sql.schema.tables import locks, now_ms, queue, requests, sessions
 from holdfast.stores.waiting import QueuedAcquireState
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Row
 
-    from holdfast.stores.sql.rows.record_rows import KeyRecord
+    from holdfast.stores.sql.rows.once_codec import KeyRecord
     from holdfast.table.outcomes import Granted, Previous
 
 _DRAW_IF_UNUSED: Final = DRAW_TOKEN_IF_UNUSED.add_columns(STORED_PERIODS)
@@ -79,7 +79,7 @@ class _KeyReads:
         self.waiters: Rows = ()
         self.generations: Rows = ()
         if self.drawn is None:
-            self.records = records.send_records_query(connection, keys)
+            self.records = once_rows.send_records_query(connection, keys)
             self.waiters = send(connection, COUNT_WAITERS, {"some_keys": keys})
             if request.attempt is not None:
                 self.generations = generations.send_generation_query(connection, keys[0])
@@ -114,7 +114,7 @@ def acquire(
     holders, free, found = attempts.read_locked_keys(
         connection, {each.key: each for each in reads.locked}, reads.records
     )
-    refusal = records.acquire_refusal_from_record(request, found, is_waiting=number is not None)
+    refusal = once_rows.acquire_refusal_from_record(request, found, is_waiting=number is not None)
     if refusal is not None:
         return _save_refusal(connection, request, number, refusal)
     ahead = list(
@@ -153,8 +153,8 @@ def queue_state_if_still_blocked(
     left_ms = connection.execute(mine).scalar()
     if left_ms is None or left_ms <= 0:
         return None
-    found = records.read_records(connection, request.keys)
-    if records.acquire_refusal_from_record(request, found, is_waiting=True):
+    found = once_rows.read_records(connection, request.keys)
+    if once_rows.acquire_refusal_from_record(request, found, is_waiting=True):
         return None
     holding = (
         select(func.min(sessions.c.deadline_ms) - now_ms())

@@ -29,8 +29,8 @@ from holdfast.stores.sql.losses import inspection, markers, origin
 from holdfast.stores.sql.losses.markers import LossSuspected, Marker, Server, StoredMarker
 from holdfast.stores.sql.losses.witnesses import Witness, WitnessFile
 from holdfast.stores.sql.rows import periods, token_counter
-from holdfast.stores.sql.schema import schema
-from holdfast.stores.sql.schema.schema import store
+from holdfast.stores.sql.schema import tables
+from holdfast.stores.sql.schema.tables import store
 from holdfast.table.once import verification
 from holdfast.table.outcomes import Granted, Imported
 
@@ -48,7 +48,7 @@ FENCES_LOST_MAX: Final = 100_000
 
 _SQLITE_STATE: Final = (
     f"SELECT (SELECT token FROM {store.name}), ({inspection.HAS_TAG_SQL}),"  # noqa: S608 - constants
-    f" (SELECT outcome FROM {schema.requests.name}"
+    f" (SELECT outcome FROM {tables.requests.name}"
     f" WHERE session = '{markers.RESERVED_SESSION}' AND request_id = {markers.MARKER_ROW})"
 )
 
@@ -252,7 +252,7 @@ def _find_loss(connection: Connection, found: _Findings) -> Loss | None:
     )
     if is_lost:
         return _RECORDS_LOST
-    return _TABLES_LOST if found.created & schema.metadata.tables.keys() else None
+    return _TABLES_LOST if found.created & tables.metadata.tables.keys() else None
 
 
 def _find_loss_of_server(connection: Connection, before: Server, now: Server) -> Loss | None:
@@ -276,10 +276,10 @@ def _find_loss_without_marker(connection: Connection, found: _Findings) -> Loss 
             return _TABLES_LOST
         if origin.were_tables_replaced(connection):
             return Loss("missing_tables", "the tables were dropped, or restored without their rows")
-    if has_keys and (found.is_new or created & schema.metadata.tables.keys()):
+    if has_keys and (found.is_new or created & tables.metadata.tables.keys()):
         return _TABLES_LOST
-    if schema.records.name in created and (
-        schema.generations.name not in created or inspection.has_completed_key(connection)
+    if tables.records.name in created and (
+        tables.generations.name not in created or inspection.has_completed_key(connection)
     ):
         return _RECORDS_LOST
     return None

@@ -24,11 +24,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, cast
 import msgspec
 from msgspec.structs import replace
 
+from holdfast.table.entities import Closure, DoubtDetails, Hold
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.once import doubts
 from holdfast.table.operations import Attempt, Terms
 from holdfast.table.outcomes import Ended, Previous
-from holdfast.table.records import Closure, DoubtDetails, Hold
 
 if TYPE_CHECKING:
     from sqlalchemy import Row

@@ -114,7 +114,7 @@ records = sa.Table(
     sa.Column("result", sa.LargeBinary),
     sa.Column("expires_ms", sa.BigInteger),
 )
-"""The table of `once` attempts and doubts (`expires_ms` is null; see `record_rows.py`) and stored results.
+"""The table of `once` attempts and doubts (`expires_ms` is null; see `once_codec.py`) and stored results.
 
 `session`: the one that completed the key. `result` is UTF-8 in a binary column, because PostgreSQL's text cannot hold NUL.
 """

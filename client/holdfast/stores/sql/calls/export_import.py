@@ -1,4 +1,4 @@
-"""The SQL transactions for the export and import of records. `table/once/transfer.py` has the rules.
+"""The SQL transactions for the export and import of records. `table/once/portable_records.py` has the rules.
 
 Invariants:
 * An import locks the rows of its keys as an acquire does, so it sees every attempt that was granted before it.
@@ -15,17 +15,17 @@ import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY
 
 from holdfast.errors import Unsuitable
-from holdfast.protocol.transfer import RecordPageView
+from holdfast.protocol.record_calls import RecordPageView
 from holdfast.stores.sql.calls import attempts
 from holdfast.stores.sql.calls.reads import read_clock_ms
-from holdfast.stores.sql.rows import generations, periods, records, token_counter
-from holdfast.stores.sql.rows.record_rows import DatabaseMoment, encode_closure
+from holdfast.stores.sql.rows import generations, once_rows, periods, token_counter
+from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
 from holdfast.stores.sql.rows.statements import NEVER_HELD, insert_into, session_is_alive
-from holdfast.stores.sql.schema import schema
+from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.migration import has_generations_table, require_records_table
-from holdfast.stores.sql.schema.schema import locks, now_ms, queue, sessions
-from holdfast.table.once import transfer, verification
-from holdfast.table.once.transfer import ImportDecision
+from holdfast.stores.sql.schema.tables import locks, now_ms, queue, sessions
+from holdfast.table.once import portable_records, verification
+from holdfast.table.once.portable_records import ImportDecision
 from holdfast.table.outcomes import Imported
 
 if TYPE_CHECKING:
@@ -33,9 +33,9 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Table
 
-    from holdfast.protocol.transfer import RecordsQuery
+    from holdfast.protocol.record_calls import RecordsQuery
+    from holdfast.table.entities import Closure
     from holdfast.table.operations import ImportRecords
-    from holdfast.table.records import Closure
 
 
 def _build_listed_keys(dialect: str) -> sa.TableValuedAlias:
@@ -69,7 +69,7 @@ def _build_key_locking(dialect: str) -> sa.Executable:
 
 def _build_record_upsert(dialect: str) -> sa.Executable:
     """Build the upsert of many records. PostgreSQL takes an array for each column, and SQLite a list of rows."""
-    table = schema.records
+    table = tables.records
     statement = insert_into(dialect, table)
     if dialect == "postgresql":
         types = {each.name: sa.Text() if each.name == "key" else each.type for each in table.c}
@@ -91,12 +91,12 @@ _DELETE_KEY_ROWS: Final = {
     each: sa.delete(locks).where(_is_listed(each, locks.c.key)) for each in _LOCK_KEYS
 }
 _GENERATIONS: Final = {
-    each: sa.select(schema.generations.c.key, schema.generations.c.generation).where(
-        _is_listed(each, schema.generations.c.key)
+    each: sa.select(tables.generations.c.key, tables.generations.c.generation).where(
+        _is_listed(each, tables.generations.c.key)
     )
     for each in _LOCK_KEYS
 }
-_BLANK: Final = dict.fromkeys(schema.records.c.keys())
+_BLANK: Final = dict.fromkeys(tables.records.c.keys())
 
 
 def _begin_transfer(connection: Connection) -> None:
@@ -112,17 +112,17 @@ def export_records(connection: Connection, query: RecordsQuery) -> RecordPageVie
     _begin_transfer(connection)
     renewed = []
     if has_generations_table(connection):
-        renewed = _list_keys(connection, schema.generations, query)
-    listed = sorted({*_list_keys(connection, schema.records, query), *renewed})
+        renewed = _list_keys(connection, tables.generations, query)
+    listed = sorted({*_list_keys(connection, tables.records, query), *renewed})
     keys = listed[: query.limit]
-    found = records.read_records(connection, keys) if keys else {}
+    found = once_rows.read_records(connection, keys) if keys else {}
     generation_by_key = generations.read_generations(connection, renewed) if renewed else {}
     page = []
     for key in keys:
         record = found.get(key)
         moment = DatabaseMoment(0 if record is None else record.now_ms)
         own = None if record is None else record.hold or record.closure
-        if exported := transfer.export_record(moment, key, own, generation_by_key.get(key)):
+        if exported := portable_records.export_record(moment, key, own, generation_by_key.get(key)):
             page.append(exported)
     following = keys[-1] if len(listed) > query.limit else None
     return RecordPageView(page, following, token_counter.read_last_token(connection))
@@ -172,8 +172,10 @@ def _import_batch(connection: Connection, operation: ImportRecords) -> list[Impo
             decisions.append(ImportDecision("held"))
             continue
         present = found[key].closure if key in found else None
-        decision = transfer.decide_import(record, present, generation_by_key.get(key), token, now)
-        if record.generation is not None and decision.outcome in transfer.CHANGES:
+        decision = portable_records.decide_import(
+            record, present, generation_by_key.get(key), token, now
+        )
+        if record.generation is not None and decision.outcome in portable_records.CHANGES:
             generations.start_generation(connection, key, record.generation)
         decisions.append(decision)
     if closures := [each.closure for each in decisions if each.closure is not None]:

@@ -1,6 +1,6 @@
 """Handlers for the operations on possibly missing records: verification periods and imports. Also the read for an export.
 
-The contract of `rules.py` applies.
+The contract of `lock_rules.py` applies.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from holdfast import wire
 from holdfast.portable import PortableRecord
 from holdfast.table.checkpoints import drop_checkpoint
 from holdfast.table.containers.steps import Steps, run_first_steps
-from holdfast.table.limits.limits import INCARNATION_BITS, INCARNATION_TOKENS_MAX
-from holdfast.table.once import done_records, generations, transfer, verification
+from holdfast.table.entities import Closure, Hold
+from holdfast.table.limits.definitions import INCARNATION_BITS, INCARNATION_TOKENS_MAX
+from holdfast.table.once import done_records, generations, portable_records, verification
 from holdfast.table.once.attempts import check_result_capacity, check_room_for_kept_arguments
-from holdfast.table.once.transfer import ImportDecision
+from holdfast.table.once.portable_records import ImportDecision
 from holdfast.table.operations import ImportRecords, Origin, SetVerification
 from holdfast.table.outcomes import Imported, Refused, VerificationChanged
 from holdfast.table.queries.scanning import KeyFilter
-from holdfast.table.records import Closure, Hold
 from holdfast.table.rules.refusals import limit_reached, tokens_exhausted
 from holdfast.table.rules.validation import check_import, check_verification_request
 from holdfast.table.state import OutcomeList, State
@@ -80,7 +80,7 @@ def _import_in_steps(
         return
     state.periods, state.last_token = periods, token
     for record, decision in zip(operation.records, decisions, strict=True):
-        if decision.closure is not None or decision.outcome in transfer.CHANGES:
+        if decision.closure is not None or decision.outcome in portable_records.CHANGES:
             yield from _write(state, record, decision, operation.operator)
         yield
 
@@ -103,7 +103,7 @@ def _decide(state: State, record: PortableRecord, token: int) -> ImportDecision:
     if present is not None and present.by == "delay":
         return ImportDecision("held")
     generation = generations.find_generation(state, key)
-    return transfer.decide_import(record, present, generation, token, state.cluster_time_ms)
+    return portable_records.decide_import(record, present, generation, token, state.cluster_time_ms)
 
 
 def _check_room(
@@ -112,7 +112,7 @@ def _check_room(
     """Refuse a batch that would increase a usage beyond its limit. What a record replaces, even an expired result, makes room."""
     records = size = doubts = kept = renewed = 0
     for record, (outcome, closure) in zip(operation.records, decisions, strict=True):
-        if outcome not in transfer.CHANGES:
+        if outcome not in portable_records.CHANGES:
             continue
         renewed += record.generation is not None and record.key not in state.generations
         if closure is None:
@@ -143,7 +143,7 @@ def _write(state: State, record: PortableRecord, decision: ImportDecision, opera
         if closure.result is not None:
             drop_checkpoint(state, key)
         yield from close_key(state, closure, {}, [])  # the key has no waiters
-    if decision.outcome in transfer.CHANGES:
+    if decision.outcome in portable_records.CHANGES:
         is_done = record.result is not None
         token = state.last_token if closure is None else closure.token
         head = ("resolved", state.cluster_time_ms, state.wall_ms, token, (key,))
@@ -157,7 +157,7 @@ def read_portable_record(state: State, key: str) -> PortableRecord | None:
     found = state.find_occupant(key)
     is_attempt = type(found) is Hold and found.terms.attempt is not None and found.keys[0] == key
     own = found if type(found) is Closure or (type(found) is Hold and is_attempt) else None
-    return transfer.export_record(state, key, own, generations.find_generation(state, key))
+    return portable_records.export_record(state, key, own, generations.find_generation(state, key))
 
 
 WITH_RECORD: Final = KeyFilter(

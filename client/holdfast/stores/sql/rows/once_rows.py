@@ -1,7 +1,7 @@
 """The rows of `holdfast_records`: attempts, doubts and done records, and the acquires that they refuse.
 
 Invariants:
-* An attempt is written in the transaction of its grant, and is a doubt as soon as its hold has ended (`record_rows.py`). So no
+* An attempt is written in the transaction of its grant, and is a doubt as soon as its hold has ended (`once_codec.py`). So no
   crash can lose a doubt, and no sweep deletes one.
 * A done record stops counting when it expires, whether or not it has been swept.
 * A record is replaced only while its key's row in `holdfast_locks` is locked.
@@ -16,14 +16,14 @@ from sqlalchemy import and_, bindparam, case, delete, func, null, or_, select
 from holdfast.stores.base import convert_table_refusal, payload_mismatch_refusal
 from holdfast.stores.sql.connections.pipeline import Rows, send
 from holdfast.stores.sql.losses.markers import LAST_LOSS_MS
-from holdfast.stores.sql.rows import record_rows
-from holdfast.stores.sql.rows.record_rows import KeyRecord, decode_record
+from holdfast.stores.sql.rows import once_codec
+from holdfast.stores.sql.rows.once_codec import KeyRecord, decode_record
 from holdfast.stores.sql.rows.statements import bind_all_columns, insert_into, session_is_alive
 from holdfast.stores.sql.schema.migration import (
     can_use_records_table,
     require_records_table,
 )
-from holdfast.stores.sql.schema.schema import locks, now_ms, records, sessions
+from holdfast.stores.sql.schema.tables import locks, now_ms, records, sessions
 from holdfast.table.once.attempts import check_closed_key_refusal
 from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.once.doubts import claims_digest, read_attempt_digest
@@ -42,7 +42,7 @@ SCANNED_ROWS_MIN: Final = 100
 
 _IS_ATTEMPT: Final = records.c.expires_ms.is_(None)
 _IS_HELD: Final = sessions.c.id.isnot(None)
-_IS_PENDING: Final = func.substr(records.c.digest, 1, 1) == record_rows.PENDING_PREFIX
+_IS_PENDING: Final = func.substr(records.c.digest, 1, 1) == once_codec.PENDING_PREFIX
 _writer: Final = sessions.alias("writer")
 _OWN: Final = select(
     records, now_ms().label("now"), case((_IS_ATTEMPT, LAST_LOSS_MS)).label("loss_ms")

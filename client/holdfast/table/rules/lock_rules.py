@@ -13,10 +13,20 @@ from holdfast import wire
 from holdfast.table import outcomes
 from holdfast.table.containers.steps import Steps, run_first_steps
 from holdfast.table.deadlines import Expiring
+from holdfast.table.entities import (
+    AcquireOutcomeCache,
+    Closure,
+    Hold,
+    RedisKey,
+    Session,
+    StoredAcquireOutcome,
+    Waiter,
+    build_stored_grant,
+)
 from holdfast.table.formats.levels import ATTEMPTS_LEVEL, BOUNDED_REFUSALS_LEVEL, REDIS_KEYS_LEVEL
 from holdfast.table.formats.record_store import DONE
 from holdfast.table.limits import quotas
-from holdfast.table.limits.limits import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
+from holdfast.table.limits.definitions import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
 from holdfast.table.once import attempts, done_records, doubts, succession
 from holdfast.table.once.closed_views import build_refusal_view
 from holdfast.table.operations import (
@@ -35,16 +45,6 @@ from holdfast.table.operations import (
     Withdraw,
 )
 from holdfast.table.outcomes import UNCLEAN, Ended, Queued, Refused, Released, Renewed
-from holdfast.table.records import (
-    AcquireOutcomeCache,
-    Closure,
-    Hold,
-    RedisKey,
-    Session,
-    StoredAcquireOutcome,
-    Waiter,
-    build_stored_grant,
-)
 from holdfast.table.redis import redis_rules
 from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.table.rules import refusals
