@@ -1,7 +1,7 @@
 """The two recipes of docs/guide/frameworks.md that are built on `once`, run in their frameworks, on several replicas.
 
-The provider ignores idempotency keys, and its books decide. tests/project/docs/test_handlers.py also fails the endpoint's `collect` after
-each of its statements.
+The provider ignores idempotency keys, and its books decide. tests/project/docs/test_handlers.py also fails the endpoint's
+`collect` after each of its statements.
 """
 
 from __future__ import annotations

@@ -5,12 +5,9 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 from datetime import datetime
-from typing import Final
 
 import holdfast
 from holdfast import wire
-
-_UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
 
 def format_owner(owner: str | None, session_ref: str | None, context: str | None = None) -> str:
@@ -91,12 +88,6 @@ def describe_state(closed: holdfast.Closure) -> str:
 def format_count(count: int, noun: str) -> str:
     """Format a number with a noun that has a regular plural."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
-
-
-def format_duration(seconds: float) -> str:
-    """Format a duration in the largest unit of which it has at least two, rounded down."""
-    size, unit = next((each for each in _UNITS if seconds >= 2 * each[0]), (1, "s"))
-    return f"{int(seconds // size)} {unit}"
 
 
 def format_result(result: str) -> str:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from holdfast.cli import exit_codes
-from holdfast.cli.output import fail, redirect_to_devnull
+from holdfast.cli.output import fail, print_notice, redirect_to_devnull
 from holdfast.runtime.whole_file import create_whole_file, name_partial_file
 
 STANDARD_INPUT: Final = Path("/dev/stdin")
@@ -83,7 +83,7 @@ def stage_output(file: Path, *, may_replace: bool = True) -> Iterator[tuple[IO[b
         OSError: The file cannot be written.
     """
     if not is_stream(file):
-        with create_whole_file(file, may_replace=may_replace) as out:
+        with create_whole_file(file, may_replace=may_replace, notify=print_notice) as out:
             yield out, name_partial_file(file)
         return
     with open_output_stream(file) as target, _create_spool() as (spool, path):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast.cli.formatting import format_duration
 from holdfast.health.finding import Finding
+from holdfast.runtime.durations import format_duration
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:

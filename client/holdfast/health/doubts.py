@@ -11,11 +11,11 @@ from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.cli.formatting import format_duration
 from holdfast.errors import HoldfastError, NotAllowed, Unsuitable
 from holdfast.health.cluster_poll import has_leader
 from holdfast.health.finding import Finding
 from holdfast.results.events import ms_to_seconds
+from holdfast.runtime.durations import format_duration
 
 if TYPE_CHECKING:
     from holdfast.client import AsyncClient

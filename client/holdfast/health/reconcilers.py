@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from holdfast.cli.formatting import format_duration
 from holdfast.errors import HoldfastError, Unsuitable
 from holdfast.health.damaged_stores import find_damaged_nodes
 from holdfast.health.finding import Finding
 from holdfast.once.heartbeat import ReconcilerSummary, read_store_summary
+from holdfast.runtime.durations import format_duration
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:

@@ -1,8 +1,15 @@
-"""Bearer token validation, shared by the command line, the client and the server."""
+"""The format and the digest of bearer tokens, shared by the command line, the client and the server."""
 
 from __future__ import annotations
 
+import hashlib
 from typing import Final
+
+BEARER_PREFIX: Final = "holdfast_"
+"""Prefix of generated bearer tokens, by which secret scanners can recognize them."""
+
+RANDOM_BYTES: Final = 32
+"""The number of random bytes in a generated token or secret."""
 
 BEARER_BYTES_MAX: Final = 512
 """The maximum length of a bearer token in bytes. Generated tokens have 52."""
@@ -17,3 +24,8 @@ def find_bearer_token_error(token: str) -> str | None:
     if not token.isascii() or not token.isprintable():
         return "has characters that are invalid in an HTTP header; use printable ASCII"
     return None
+
+
+def hash_token(token: str) -> str:
+    """Return the SHA-256 digest of a bearer token in hexadecimal."""
+    return hashlib.sha256(token.encode()).hexdigest()

@@ -8,6 +8,8 @@ from typing import Final, TypeAlias, overload
 from holdfast.runtime.mistakes import warn_at_caller
 from holdfast.wire import MS_PER_SECOND
 
+_UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "min"))
+
 Duration: TypeAlias = float | timedelta
 """A number of seconds, or a `timedelta`."""
 
@@ -65,3 +67,9 @@ def looks_like_milliseconds(number: float) -> bool:
     unit = _HOUR if number <= _DAY else _DAY
     is_round_as_seconds = number % unit == 0 and number <= 366 * _DAY
     return number % _ROUND_MS == 0 and not is_round_as_seconds
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration in the largest unit of which it has at least two, rounded down."""
+    size, unit = next((each for each in _UNITS if seconds >= 2 * each[0]), (1, "s"))
+    return f"{int(seconds // size)} {unit}"

@@ -6,18 +6,20 @@ import contextlib
 import errno
 import fcntl
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO, Final
-
-from holdfast.cli.output import print_notice
 
 PRIVATE_MODE: Final = 0o600
 
 
 @contextlib.contextmanager
-def create_whole_file(file: Path, *, may_replace: bool) -> Iterator[IO[bytes]]:
+def create_whole_file(
+    file: Path, *, may_replace: bool, notify: Callable[[str], None]
+) -> Iterator[IO[bytes]]:
     """Yield `FILE.partial`, which is synced and renamed after the block, or removed if the block fails.
+
+    `notify` receives a message if the partial file of an interrupted command had to be removed first.
 
     Raises:
         FileExistsError: The file exists and may not be replaced, or another process is writing it.
@@ -26,7 +28,7 @@ def create_whole_file(file: Path, *, may_replace: bool) -> Iterator[IO[bytes]]:
     file = Path(os.path.realpath(file))
     partial = name_partial_file(file)
     _check_replacement(file, may_replace)
-    _remove_abandoned(partial)
+    _remove_abandoned(partial, notify)
     descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE_MODE)
     with open(descriptor, "wb") as stream:  # noqa: PTH123 - a descriptor has no path
         try:
@@ -56,8 +58,8 @@ def _check_replacement(file: Path, may_replace: bool) -> None:
         raise FileExistsError(errno.EEXIST, "the file exists; choose another name, or pass --force")
 
 
-def _remove_abandoned(partial: Path) -> None:
-    """Remove what a killed process has left. A running one holds the lock."""
+def _remove_abandoned(partial: Path, notify: Callable[[str], None]) -> None:
+    """Remove the partial file of a killed process. A process that is still writing holds a lock on that file."""
     if not partial.exists():
         return
     with partial.open("rb") as stream:
@@ -68,4 +70,4 @@ def _remove_abandoned(partial: Path) -> None:
                 errno.EEXIST, "another process is writing this file; wait, or choose another name"
             ) from None
         partial.unlink()
-    print_notice(f"removed {partial}, which an interrupted command had left")
+    notify(f"removed {partial}, which an interrupted command had left")

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import yaml
 
-from holdfast.cli.commands.credential import hash_token
+from holdfast.protocol.bearer import hash_token
 from holdfast_coordinator.bundles import BundleError, read_packaged_file
 
 if TYPE_CHECKING:

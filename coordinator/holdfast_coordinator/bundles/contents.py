@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from string import Template
 from typing import TYPE_CHECKING, Final
 
-from holdfast.cli.commands.credential import BEARER_PREFIX, RANDOM_BYTES
+from holdfast.protocol.bearer import BEARER_PREFIX, RANDOM_BYTES
 from holdfast_coordinator.bundles import read_packaged_file
 from holdfast_coordinator.bundles.authority import Authority
 from holdfast_coordinator.bundles.cluster_file import insert_backup_identity, render_config

@@ -10,6 +10,7 @@ import contextlib
 import dataclasses
 import errno
 import fcntl
+import logging
 import os
 import re
 import shutil
@@ -364,7 +365,9 @@ def _replace_files(edits: Mapping[Path, bytes]) -> None:
 
 
 def _replace_file(path: Path, content: bytes) -> None:
-    with create_whole_file(path, may_replace=True) as stream:
+    with create_whole_file(
+        path, may_replace=True, notify=logging.getLogger("holdfast").warning
+    ) as stream:
         os.fchmod(stream.fileno(), PRIVATE_MODE)
         stream.write(content)
 

@@ -205,7 +205,7 @@ def _restore_node(
             )
         written = staging / receipt.name
         for path in (written, copy) if os.access(".", os.W_OK) else (written,):
-            with create_whole_file(path, may_replace=True) as stream:
+            with create_whole_file(path, may_replace=True, notify=print_notice) as stream:
                 stream.write(_format_receipt(incarnation, origin, staging / node))
         written.replace(receipt)
         target.rename(staging / f"{node}.empty")

@@ -131,7 +131,9 @@ holdfast() {
   esac
 }
 """
-"""install.sh only writes its files, below a folder. tests/coordinator/bundles/test_cluster.py starts such nodes, and runs `doctor` on them."""
+"""install.sh only writes its files, below a folder.
+
+tests/coordinator/bundles/test_cluster.py starts such nodes, and runs `doctor` on them."""
 
 
 @pytest.mark.usefixtures("node_processes", "external_programs")

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
 import secrets
 import sys
-from typing import Final
 
 import click
 
@@ -13,12 +11,8 @@ from holdfast.cli import exit_codes
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json
 from holdfast.connection.credentials import BEARER_BYTES_MAX, parse_bearer_token
+from holdfast.protocol.bearer import BEARER_PREFIX, RANDOM_BYTES, hash_token
 from holdfast.reading.placeholders import is_placeholder
-
-BEARER_PREFIX: Final = "holdfast_"
-"""Prefix of generated bearer tokens, by which secret scanners can recognize them."""
-
-RANDOM_BYTES: Final = 32
 
 
 @click.group(short_help="Generate and hash bearer tokens.")
@@ -60,8 +54,3 @@ def digest() -> None:
             exit_codes.USAGE,
         )
     click.echo(hash_token(token))
-
-
-def hash_token(token: str) -> str:
-    """Return the SHA-256 digest of a bearer token in hexadecimal."""
-    return hashlib.sha256(token.encode()).hexdigest()

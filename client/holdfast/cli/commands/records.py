@@ -22,7 +22,7 @@ from holdfast.cli import connection, exit_codes, streams
 from holdfast.cli.arguments import INPUT_FILE, OUTPUT_FILE
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.errors import print_error_and_get_exit_code
-from holdfast.cli.formatting import format_count, format_duration, format_time
+from holdfast.cli.formatting import format_count, format_time
 from holdfast.cli.options import json_option, operator_option, prefix_option
 from holdfast.cli.output import Progress, fail, print_json, print_line, print_notice
 from holdfast.cli.records import periods
@@ -40,6 +40,7 @@ from holdfast.cli.records.record_transfer import (
     read_pages,
 )
 from holdfast.portable import IMPORT_CONFLICTS, ImportOutcome, PortableRecord
+from holdfast.runtime.durations import format_duration
 from holdfast.runtime.whole_file import create_whole_file
 from holdfast.stores.address import mask_passwords
 from holdfast.table.limits.definitions import INCARNATION_BITS
@@ -136,7 +137,7 @@ def _is_cluster(endpoints: str) -> bool:
 def _create(file: Path, force: bool) -> contextlib.AbstractContextManager[IO[bytes]]:
     if streams.is_stream(file):
         return streams.open_output_stream(file)
-    return create_whole_file(file, may_replace=force)
+    return create_whole_file(file, may_replace=force, notify=print_notice)
 
 
 def _write_export(

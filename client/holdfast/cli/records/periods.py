@@ -8,8 +8,8 @@ from dataclasses import asdict
 from typing import Any, Final
 
 import holdfast
-from holdfast.cli.formatting import format_duration
 from holdfast.health.finding import Finding
+from holdfast.runtime.durations import format_duration
 from holdfast.wire import CLUSTER_REPLACED_DETAIL, Code
 
 CHECK: Final = "verification"

@@ -1,6 +1,7 @@
 """Handlers for the operations of the Redis port: transactions, loaded scripts and the database mode.
 
-The contract of `lock_rules.py` applies. The table knows nothing of Redis commands or Lua: a node evaluates them and sends their effect.
+The contract of `lock_rules.py` applies. The table knows nothing of Redis commands or Lua: a node evaluates them and
+sends their effect.
 """
 
 from __future__ import annotations

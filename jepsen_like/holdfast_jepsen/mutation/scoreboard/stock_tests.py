@@ -43,7 +43,8 @@ STOCK_FAILURE_TESTS: Final = {
     "D23": f"{_SNAPSHOTS}::test_d23_stock_pysyncobj_forks_multithreaded_process_for_snapshot",
     "D24": f"{_JOURNAL}::test_d24_stock_pysyncobj_journal_offset_overflows_at_4_gib",
     "D25": f"{_ELECTIONS}::test_d25_stock_pysyncobj_starts_election_with_unread_heartbeat",
-    "D26": "tests/coordinator/raft/test_engine_page.py::test_d26_stock_pysyncobj_queues_a_command_despite_raising_and_holdfast_bans_that_queue",
+    "D26": "tests/coordinator/raft/test_engine_page.py"
+    "::test_d26_stock_pysyncobj_queues_a_command_despite_raising_and_holdfast_bans_that_queue",
     "D27": f"{_ELECTIONS}::test_d27_stock_pysyncobj_omits_prev_log_index_when_next_index_is_beyond_its_log",
     "D28": f"{_APPLICATION}::TestD28ThreeListsOfMembers::test_stock_pysyncobj_elects_a_leader_with_two_of_five_votes_after_restart",
     "D29": f"{_APPLICATION}::TestD29TheLibrarysLockManager::test_stock_pysyncobj_grants_held_lock_to_client_with_fast_clock",

@@ -288,7 +288,8 @@ UNIT_TESTED_MUTANTS = (
            "tests/coordinator/raft/core/test_cluster_in_memory.py::TestD19Elections::test_rejoining_partitioned_node_does_not_depose_leader",
            (Election, "is_other_leader_active", lambda self, candidate: False)),
     UnitTestedMutant("old-news", "D20", "a delayed ack counts as recent contact",
-           "tests/coordinator/raft/core/test_cluster_in_memory.py::TestD20OldAnswersAreNoNews", (Replication, "on_ack", _treat_ack_as_fresh)),
+           "tests/coordinator/raft/core/test_cluster_in_memory.py::TestD20OldAnswersAreNoNews",
+           (Replication, "on_ack", _treat_ack_as_fresh)),
     UnitTestedMutant("never-again", "D21", "a lost forwarded operation is not resent",
            "tests/coordinator/node/test_node.py::test_lost_forwarded_operation_is_resent_and_applied_once",
            (OperationForwarder, "resend_if_stalled", lambda self, now_ns: None), errors=("InvalidStateError",)),  # no response yet

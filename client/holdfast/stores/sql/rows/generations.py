@@ -1,7 +1,7 @@
 """The rows of `holdfast_generations`: keys that an operator has reopened under a new provider idempotency key.
 
-`table/once/generations.py` has the rules. Invariant: a generation is written or deleted only while its key's row in `holdfast_locks`
-is locked, so it cannot vanish under an attempt that has received it.
+`table/once/generations.py` has the rules. Invariant: a generation is written or deleted only while its key's row in
+`holdfast_locks` is locked, so it cannot vanish under an attempt that has received it.
 """
 
 from __future__ import annotations

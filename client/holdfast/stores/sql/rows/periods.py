@@ -1,5 +1,6 @@
-"""The verification periods of a SQL store, which are JSON in a reserved row (`markers.py`). `table/once/verification.py` has the rules.
+"""The verification periods of a SQL store, which are JSON in a reserved row (`markers.py`).
 
+`table/once/verification.py` has the rules.
 Invariant: a transaction locks this row after all its key rows, so that there is no deadlock.
 """
 
