@@ -41,10 +41,11 @@ from holdfast.errors import (
     Unreachable,
     Unsuitable,
 )
-from holdfast.locking.exits import release_on_sigterm
-from holdfast.locking.grant import Grant, current_grant
+from holdfast.exits import release_on_sigterm
+from holdfast.grant import Grant, current_grant
 
 if TYPE_CHECKING:
+    from holdfast.async_grant import AsyncGrant, SharedGrant
     from holdfast.blocking import (
         BlockingElection,
         BlockingGrant,
@@ -60,15 +61,12 @@ if TYPE_CHECKING:
         credentials_from_environment,
         tls_context,
     )
-    from holdfast.locking.async_grant import AsyncGrant, SharedGrant
-    from holdfast.locking.election import Election, Leader, Leadership
-    from holdfast.locking.lock import Lock
-    from holdfast.locking.watch import Watch
+    from holdfast.election import Election, Leader, Leadership
+    from holdfast.lock import Lock
     from holdfast.once import DAY, NOT_DONE, NotDone
     from holdfast.payments.outcomes import Declined, Outcome, Paid, Processing, Reversed
     from holdfast.portable import PortableRecord
     from holdfast.results.closed import Blocked, Checkpoint, ClosedPage, Closure, Doubt, Forced
-    from holdfast.results.events import HistoryGap, HistoryPage, LateWrite, Record, Restarted
     from holdfast.results.explanation import Blocker, Explanation
     from holdfast.results.locks import (
         ClusterInfo,
@@ -80,8 +78,10 @@ if TYPE_CHECKING:
         Waiter,
     )
     from holdfast.results.reconciliation import ReconciledKey, Reconciliation
-    from holdfast.results.record_pages import ImportResult, RecordPage, VerificationPeriod
+    from holdfast.results.records import HistoryGap, HistoryPage, LateWrite, Record, Restarted
     from holdfast.results.reports import NodeReport
+    from holdfast.results.transfer import ImportResult, RecordPage, VerificationPeriod
+    from holdfast.watch import Watch
 
 __all__ = [
     "DAY",
@@ -169,7 +169,7 @@ __all__ = [
 ]
 
 _LAZY_NAMES = {
-    "locking.async_grant": ("AsyncGrant", "SharedGrant"),
+    "async_grant": ("AsyncGrant", "SharedGrant"),
     "blocking": (
         "BlockingElection",
         "BlockingGrant",
@@ -181,8 +181,8 @@ _LAZY_NAMES = {
     ),
     "client": ("AsyncClient", "connect"),
     "connection.credentials": ("Credentials", "credentials_from_environment", "tls_context"),
-    "locking.election": ("Election", "Leader", "Leadership"),
-    "locking.lock": ("Lock",),
+    "election": ("Election", "Leader", "Leadership"),
+    "lock": ("Lock",),
     "once": ("DAY", "NOT_DONE", "NotDone"),
     "payments.outcomes": ("Declined", "Outcome", "Paid", "Processing", "Reversed"),
     "portable": ("PortableRecord",),
@@ -198,10 +198,10 @@ _LAZY_NAMES = {
         "Waiter",
     ),
     "results.reconciliation": ("ReconciledKey", "Reconciliation"),
-    "results.events": ("HistoryGap", "HistoryPage", "LateWrite", "Record", "Restarted"),
+    "results.records": ("HistoryGap", "HistoryPage", "LateWrite", "Record", "Restarted"),
     "results.reports": ("NodeReport",),
-    "results.record_pages": ("ImportResult", "RecordPage", "VerificationPeriod"),
-    "locking.watch": ("Watch",),
+    "results.transfer": ("ImportResult", "RecordPage", "VerificationPeriod"),
+    "watch": ("Watch",),
 }
 """The public names that are imported at first use, by submodule."""
 _MODULE_BY_NAME = {name: module for module, names in _LAZY_NAMES.items() for name in names}
@@ -212,8 +212,6 @@ _moved.install_alias_finder()
 def __getattr__(name: str) -> object:
     if name in _MODULE_BY_NAME:
         return getattr(importlib.import_module(f"holdfast.{_MODULE_BY_NAME[name]}"), name)
-    if f"holdfast.{name}" in _moved.MOVED:
-        return importlib.import_module(f"holdfast.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -15,26 +15,18 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 MOVED: Final = {
-    "holdfast.async_grant": "holdfast.locking.async_grant",
     "holdfast.clock": "holdfast.runtime.clock",
     "holdfast.closed": "holdfast.results.closed",
     "holdfast.credentials": "holdfast.connection.credentials",
-    "holdfast.election": "holdfast.locking.election",
-    "holdfast.exits": "holdfast.locking.exits",
     "holdfast.explanation": "holdfast.results.explanation",
-    "holdfast.grant": "holdfast.locking.grant",
     "holdfast.held": "holdfast",
-    "holdfast.lock": "holdfast.locking.lock",
-    "holdfast.records": "holdfast.results.events",
+    "holdfast.records": "holdfast.results.records",
     "holdfast.reports": "holdfast.results.reports",
-    "holdfast.results.records": "holdfast.results.events",
-    "holdfast.results.transfer": "holdfast.results.record_pages",
     "holdfast.sync": "holdfast.blocking",
     "holdfast.sync_services": "holdfast.blocking",
     "holdfast.terms": "holdfast.options",
     "holdfast.transport": "holdfast.connection.http",
     "holdfast.views": "holdfast.results.locks",
-    "holdfast.watch": "holdfast.locking.watch",
 }
 """The current module path for each old import path."""
 

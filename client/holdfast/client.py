@@ -15,18 +15,18 @@ import weakref
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, cast, overload
 
+from holdfast.async_grant import new_grant
 from holdfast.connection.http import Encoding
+from holdfast.election import Election
 from holdfast.errors import NotAcquired
+from holdfast.exits import is_work_failure
 from holdfast.keys.key_templates import KeyTemplates
 from holdfast.keys.key_validation import to_key_tuple
-from holdfast.locking.async_grant import new_grant
+from holdfast.lock import Lock
 from holdfast.locking.cluster_calls import ClusterCalls
 from holdfast.locking.core import ClientCore
 from holdfast.locking.decorator import OnHeld, P, R, call_locked, locked_options, warn_if_in_doubt
-from holdfast.locking.election import Election
-from holdfast.locking.exits import is_work_failure
 from holdfast.locking.flows import Call, run_flow
-from holdfast.locking.lock import Lock
 from holdfast.once import (
     CLIENT_ATTRIBUTE,
     ONCE_ATTRIBUTE,
@@ -71,11 +71,11 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Sequence
     from contextlib import AbstractContextManager
 
+    from holdfast.async_grant import AsyncGrant, SharedGrant
     from holdfast.connection.transport import Transport
     from holdfast.fencing import Stale
-    from holdfast.locking.async_grant import AsyncGrant, SharedGrant
+    from holdfast.grant import Grant
     from holdfast.locking.flows import Flow
-    from holdfast.locking.grant import Grant
     from holdfast.once import NotDone
     from holdfast.results.reconciliation import Reconciliation
 

@@ -30,7 +30,7 @@ from holdfast.sessions.hold import NO_HOOKS, Hold, Hooks
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.locking.grant import Grant
+    from holdfast.grant import Grant
 
 Mode: TypeAlias = Literal["exclusive", "shared"]
 OnUnclean: TypeAlias = Literal["grant", "delay", "refuse"]

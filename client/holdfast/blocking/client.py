@@ -28,10 +28,10 @@ from holdfast.blocking.lock import BlockingLock
 from holdfast.blocking.loop_thread import LoopThread
 from holdfast.client import AsyncClient, connect
 from holdfast.errors import ClientClosed, NotAcquired
+from holdfast.exits import is_work_failure
 from holdfast.keys.key_templates import KeyTemplates
 from holdfast.keys.key_validation import to_key_tuple
 from holdfast.locking.decorator import OnHeld, P, R, call_locked, locked_options, warn_if_in_doubt
-from holdfast.locking.exits import is_work_failure
 from holdfast.locking.flows import Call
 from holdfast.once import (
     CLIENT_ATTRIBUTE,
@@ -75,12 +75,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from contextlib import AbstractContextManager
 
+    from holdfast.async_grant import SharedGrant
     from holdfast.blocking.grant import BlockingGrant
     from holdfast.connection.http import Encoding
     from holdfast.fencing import Stale
-    from holdfast.locking.async_grant import SharedGrant
+    from holdfast.grant import Grant
     from holdfast.locking.flows import Flow
-    from holdfast.locking.grant import Grant
     from holdfast.once import NotDone
     from holdfast.results.reconciliation import Reconciliation
 

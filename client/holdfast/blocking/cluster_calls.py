@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from holdfast.errors import HoldfastError
     from holdfast.portable import PortableRecord
     from holdfast.results.closed import ClosedBy, ClosedPage, Closure, Forced
-    from holdfast.results.events import HistoryPage, Record
     from holdfast.results.explanation import Explanation
     from holdfast.results.locks import ClusterInfo, LockInfo, LockPage
-    from holdfast.results.record_pages import ImportResult, RecordPage, VerificationPeriod
+    from holdfast.results.records import HistoryPage, Record
     from holdfast.results.reports import NodeReport
+    from holdfast.results.transfer import ImportResult, RecordPage, VerificationPeriod
 
 
 class BlockingClusterCalls(ABC):

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol, Unpack
 
 from holdfast.blocking.iterating import check_timeout, iterate_blocking
-from holdfast.locking.election import (
+from holdfast.election import (
     CAMPAIGN_REMEDY,
     LEADERSHIP_REMEDY,
     Election,
     Leader,
     Leadership,
 )
-from holdfast.locking.grant import hold_of
+from holdfast.grant import hold_of
 from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.durations import Duration
 from holdfast.runtime.mistakes import AlwaysTrue

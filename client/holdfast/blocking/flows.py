@@ -6,6 +6,7 @@ from types import CoroutineType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from holdfast.blocking.lock import driver_and_holder
+from holdfast.grant import hold_of, running_grant
 from holdfast.locking.flows import (
     Acquire,
     Complete,
@@ -15,7 +16,6 @@ from holdfast.locking.flows import (
     resume,
     resume_after_error,
 )
-from holdfast.locking.grant import hold_of, running_grant
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.functions import function_name
 
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
     from holdfast.blocking.driver import BlockingDriver
     from holdfast.blocking.lock import LockClientProtocol
+    from holdfast.grant import Grant
     from holdfast.locking.flows import Call, Flow, Step
-    from holdfast.locking.grant import Grant
     from holdfast.options import LockOptions
     from holdfast.sessions.hold import Hold
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Protocol
 
-from holdfast.locking.async_grant import AsyncGrant, prepare_completion, require_string
-from holdfast.locking.grant import Grant
+from holdfast.async_grant import AsyncGrant, prepare_completion, require_string
+from holdfast.grant import Grant
 from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.durations import Duration
 

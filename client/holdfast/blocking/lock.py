@@ -10,8 +10,8 @@ import threading
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from holdfast.blocking.calling_task import acts_for_task
-from holdfast.locking.grant import NOT_PICKLABLE_MESSAGE, Grant
-from holdfast.locking.lock import Lock, SingleUserLock
+from holdfast.grant import NOT_PICKLABLE_MESSAGE, Grant
+from holdfast.lock import Lock, SingleUserLock
 from holdfast.runtime.docstrings import share_docstring
 
 if TYPE_CHECKING:

@@ -8,13 +8,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from holdfast.blocking.iterating import EndOfIteration, next_with_timeout
-from holdfast.locking.watch import Watch
 from holdfast.runtime import forks
 from holdfast.runtime.docstrings import share_docstring
+from holdfast.watch import Watch
 
 if TYPE_CHECKING:
     from holdfast.blocking.loop_thread import LoopThread
-    from holdfast.locking.watch import Event
+    from holdfast.watch import Event
 
 
 @share_docstring(Watch)

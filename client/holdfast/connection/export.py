@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from holdfast.connection.transport import ByteStream
-    from holdfast.locking.watch import EventSource
+    from holdfast.watch import EventSource
 
 CHUNK_TIMEOUT_SECONDS: Final = 15.0
 """The maximum wait for the next chunk of an export before the node counts as frozen."""

@@ -12,12 +12,12 @@ from holdfast import wire
 from holdfast.connection.sse import MalformedEventStream, SseParser
 from holdfast.connection.transport import NoResponse
 from holdfast.errors import NoLongerKept
-from holdfast.results.events import parse_event_record
+from holdfast.results.records import parse_event_record
 
 if TYPE_CHECKING:
     from holdfast.connection.sse import SseEvent
     from holdfast.connection.transport import ByteStream
-    from holdfast.results.events import Record
+    from holdfast.results.records import Record
 
 
 class SseFeed:

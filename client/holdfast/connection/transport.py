@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from holdfast.connection.endpoints import Endpoints
     from holdfast.protocol.requests import Request
     from holdfast.protocol.stream_entries import Entry
-    from holdfast.results.events import Record
+    from holdfast.results.records import Record
 
 
 @hashable_dataclass

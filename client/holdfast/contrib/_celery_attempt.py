@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, Unpack
 from celery.exceptions import Retry
 
 from holdfast.errors import Pending
+from holdfast.grant import hold_of, running_grant
 from holdfast.locking.flows import Call
-from holdfast.locking.grant import hold_of, running_grant
 from holdfast.once import NOT_DONE, OnceFunction
 
 if TYPE_CHECKING:

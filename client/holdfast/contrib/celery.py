@@ -40,9 +40,9 @@ from holdfast.contrib._celery_attempt import TaskAttempt, TaskFunction, complete
 from holdfast.contrib._celery_outcomes import register_outcomes
 from holdfast.contrib._celery_pydantic import TaskModels
 from holdfast.contrib._intercept import intercept_method
+from holdfast.exits import is_work_failure
+from holdfast.grant import current_grant, running_grant
 from holdfast.keys.key_templates import KeyTemplates
-from holdfast.locking.exits import is_work_failure
-from holdfast.locking.grant import current_grant, running_grant
 from holdfast.once import RETAIN_SECONDS, OnceFunction, check_store_and_key
 from holdfast.once.collisions import share_templates, warn_of_shared_template
 from holdfast.options import LockOptions, SkippableOptions

@@ -33,7 +33,7 @@ from django.db import close_old_connections, connections
 import holdfast
 from holdfast.cli import exit_codes
 from holdfast.contrib._intercept import intercept_method
-from holdfast.locking.exits import is_work_failure
+from holdfast.exits import is_work_failure
 from holdfast.runtime.durations import Duration
 from holdfast.runtime.forks import ProcessLocal
 
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from holdfast.blocking import BlockingGrant
-    from holdfast.locking.grant import Grant
+    from holdfast.grant import Grant
 
 __all__ = ["LockedCommand"]
 

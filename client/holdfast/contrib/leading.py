@@ -19,8 +19,8 @@ from holdfast.runtime.mistakes import AlwaysTrue
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from holdfast.async_grant import AsyncGrant
     from holdfast.client import AsyncClient
-    from holdfast.locking.async_grant import AsyncGrant
 
     Work = Callable[[AsyncGrant], Awaitable[object]]
 

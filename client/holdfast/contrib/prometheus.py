@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from holdfast.blocking.client import Client
     from holdfast.fencing import Stale
-    from holdfast.locking.grant import Grant
+    from holdfast.grant import Grant
 
 log: Final = logging.getLogger("holdfast")
 

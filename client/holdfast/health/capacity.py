@@ -10,7 +10,7 @@ import math
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.health.finding import Finding, Severity
-from holdfast.results.events import parse_history_gap
+from holdfast.results.records import parse_history_gap
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.errors import HoldfastError, NotAllowed, Unsuitable
 from holdfast.health.cluster_poll import has_leader
 from holdfast.health.finding import Finding
-from holdfast.results.events import ms_to_seconds
+from holdfast.results.records import ms_to_seconds
 from holdfast.runtime.durations import format_duration
 
 if TYPE_CHECKING:

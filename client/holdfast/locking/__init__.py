@@ -1,4 +1,1 @@
-"""The parts of which `AsyncClient` is made: the acquire loop, locks, grants, elections, watches and operator calls.
-
-The blocking client is built on the same parts. Programs import the public classes from `holdfast`.
-"""
+"""The internals that the asynchronous and the blocking client share: the acquire loop, flows and operator calls."""

@@ -12,6 +12,7 @@ import math
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from holdfast import tracing, wire
+from holdfast.async_grant import SharedGrant
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.connection.transport import Response
@@ -24,9 +25,8 @@ from holdfast.errors import (
     UnknownOutcome,
     Unreachable,
 )
+from holdfast.grant import wrap_hold
 from holdfast.keys.key_validation import describe_keys, invalid_key_reason
-from holdfast.locking.async_grant import SharedGrant
-from holdfast.locking.grant import wrap_hold
 from holdfast.options import DEFAULTS, AttemptOptions, SkippableOptions
 from holdfast.results.granted import GrantResponse
 from holdfast.runtime.contexts import TaskAndThreadNames
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast.connection.requester import FirstAttempt, Requester
-    from holdfast.locking.grant import Grant
+    from holdfast.grant import Grant
     from holdfast.options import LockOptions
     from holdfast.sessions.holds import HoldRegistry
     from holdfast.sessions.pool import SessionPool

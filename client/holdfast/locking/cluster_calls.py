@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from holdfast import wire
+from holdfast.async_grant import require_string, retention_to_ms
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.export import download_event_log
@@ -27,19 +28,18 @@ from holdfast.errors import (
     Unreachable,
 )
 from holdfast.keys.key_validation import check_key
-from holdfast.locking.async_grant import require_string, retention_to_ms
-from holdfast.locking.watch import EventSource, Watch
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import ListPeriodsBody, NodeReportBody, Request, StatusBody
 from holdfast.results.closed import Forced, parse_closed_page
-from holdfast.results.events import HistoryGap, parse_history_page, to_unix_ms
 from holdfast.results.explanation import parse_explanation
 from holdfast.results.locks import parse_cluster_info, parse_lock_info, parse_lock_page
-from holdfast.results.record_pages import ImportResult, parse_periods, parse_record_page
+from holdfast.results.records import HistoryGap, parse_history_page, to_unix_ms
 from holdfast.results.reports import parse_node_report
+from holdfast.results.transfer import ImportResult, parse_periods, parse_record_page
 from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
 from holdfast.runtime.forks import count_forks
 from holdfast.runtime.mistakes import guard_unawaited_calls
+from holdfast.watch import EventSource, Watch
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable
@@ -50,11 +50,11 @@ if TYPE_CHECKING:
     from holdfast.locking.core import ClientCore
     from holdfast.portable import PortableRecord
     from holdfast.results.closed import ClosedBy, ClosedPage, Closure
-    from holdfast.results.events import HistoryPage, Record
     from holdfast.results.explanation import Explanation
     from holdfast.results.locks import ClusterInfo, LockInfo, LockPage
-    from holdfast.results.record_pages import RecordPage, VerificationPeriod
+    from holdfast.results.records import HistoryPage, Record
     from holdfast.results.reports import NodeReport
+    from holdfast.results.transfer import RecordPage, VerificationPeriod
     from holdfast.settings import Ports, Settings
 
 log: logging.Logger = logging.getLogger("holdfast")

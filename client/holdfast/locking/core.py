@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast.connection.transport import Transport
-    from holdfast.locking.grant import Grant
+    from holdfast.grant import Grant
     from holdfast.settings import Ports, Settings
 
 

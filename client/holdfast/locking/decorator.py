@@ -6,8 +6,8 @@ import logging
 from typing import TYPE_CHECKING, Literal, ParamSpec, TypeAlias, TypeVar
 
 from holdfast.errors import InDoubt, NotAcquired
+from holdfast.grant import current_grant as current_grant
 from holdfast.locking.flows import Acquire
-from holdfast.locking.grant import current_grant as current_grant
 from holdfast.options import SkippableOptions, lock_options, option_values
 from holdfast.runtime.durations import to_seconds
 

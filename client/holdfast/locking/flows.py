@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
 
-from holdfast.locking.grant import Grant, hold_of, running_grant
-from holdfast.locking.lock import Lock
+from holdfast.grant import Grant, hold_of, running_grant
+from holdfast.lock import Lock
 from holdfast.options import LockOptions
 from holdfast.wire import AttemptMark
 
 if TYPE_CHECKING:
-    from holdfast.locking.lock import CoreProvider
+    from holdfast.lock import CoreProvider
     from holdfast.sessions.hold import Hold
 
 

@@ -11,9 +11,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypedDict, Unpack
 
 from holdfast import tracing
+from holdfast.async_grant import retention_to_ms
 from holdfast.errors import Pending, Unsuitable
 from holdfast.keys.key_templates import KeyTemplates, canonical_key_text
-from holdfast.locking.async_grant import retention_to_ms
 from holdfast.locking.flows import Call
 from holdfast.once.collisions import AmbiguousKeys
 from holdfast.once.flow import OnceCall
@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
 
+    from holdfast.grant import Grant
     from holdfast.locking.flows import Flow
-    from holdfast.locking.grant import Grant
     from holdfast.once.flow import ErrorKind
     from holdfast.once.transactions import CommitClient
     from holdfast.options import CallbackWrapper

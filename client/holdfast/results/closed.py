@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal, TypeAlias
 
-from holdfast.results.events import ms_to_seconds, parse_optional_time
+from holdfast.results.records import ms_to_seconds, parse_optional_time
 from holdfast.runtime.mistakes import AlwaysTrue
 from holdfast.wire import MS_PER_SECOND, stored_error_name
 

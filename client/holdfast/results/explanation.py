@@ -7,14 +7,14 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from holdfast.results.events import (
+from holdfast.results.locks import LockInfo, Waiter, parse_lock_info, parse_waiters
+from holdfast.results.records import (
     LateWrite,
     Record,
     parse_event_record,
     parse_late_writes,
     parse_optional_time,
 )
-from holdfast.results.locks import LockInfo, Waiter, parse_lock_info, parse_waiters
 from holdfast.runtime.mistakes import AlwaysTrue
 from holdfast.wire import MS_PER_SECOND
 

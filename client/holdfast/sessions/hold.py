@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from holdfast.errors import LockLost, LossCode
+from holdfast.exits import is_work_failure
 from holdfast.keys.key_validation import describe_keys
-from holdfast.locking.exits import is_work_failure
 from holdfast.runtime.forks import count_forks
 from holdfast.sessions.handover import END, Handover
 

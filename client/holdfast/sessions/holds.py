@@ -17,7 +17,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from holdfast.errors import LossCode, NotAcquired
-from holdfast.locking.grant import Grant, hold_of
+from holdfast.grant import Grant, hold_of
 from holdfast.options import AttemptOptions
 from holdfast.results.locks import Holder
 from holdfast.sessions.caller_requests import find_acquire_record, is_ended_by_close, is_remembered

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from holdfast.locking.grant import Grant
+    from holdfast.grant import Grant
     from holdfast.sessions.hold import Hold
 
 

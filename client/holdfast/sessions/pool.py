@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.connection.error_responses import error_from_response
 from holdfast.errors import ClientClosed, Refused
-from holdfast.locking.exits import terminated
+from holdfast.exits import terminated
 from holdfast.protocol.bodies import OpenSessionBody
 from holdfast.protocol.requests import ListPeriodsBody
 from holdfast.runtime.background import BackgroundTasks

@@ -25,7 +25,7 @@ from holdfast.wire import MS_PER_SECOND
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from holdfast.locking.grant import Grant
+    from holdfast.grant import Grant
     from holdfast.testing.link import CallName, LossDirection
 
 T = TypeVar("T")

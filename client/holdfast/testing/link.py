@@ -17,7 +17,7 @@ from holdfast.protocol.requests import CloseSessionBody, RenewBody
 if TYPE_CHECKING:
     from holdfast.connection.transport import ByteStream, EventFeed, Response
     from holdfast.protocol.requests import Request
-    from holdfast.results.events import Record
+    from holdfast.results.records import Record
     from holdfast.testing.clock import VirtualClock
 
 CallName = Literal[

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from holdfast.results.events import parse_history_gap
+from holdfast.results.records import parse_history_gap
 from holdfast_coordinator.raft.snapshot import attachments
 from holdfast_coordinator.record_store import history_salvage
 from holdfast_coordinator.record_store.database import Database, DatabaseKind, StoreDamaged

@@ -9,7 +9,7 @@ import sys
 from signal import SIGCONT, SIGKILL, SIGSTOP, SIGTERM
 from typing import TYPE_CHECKING
 
-from holdfast.locking.exits import SIGTERM_EXIT_STATUS
+from holdfast.exits import SIGTERM_EXIT_STATUS
 from holdfast_jepsen.history import History
 from holdfast_jepsen.live.client import read_histories
 from holdfast_jepsen.live.clock import draw_rate

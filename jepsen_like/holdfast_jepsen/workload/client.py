@@ -30,9 +30,9 @@ from holdfast_jepsen.workload.recorded_transport import record_transport
 from holdfast_jepsen.workload.recorder import Recorder
 
 if TYPE_CHECKING:
+    from holdfast.async_grant import AsyncGrant
     from holdfast.connection.transport import Transport
-    from holdfast.locking.async_grant import AsyncGrant
-    from holdfast.locking.grant import Grant
+    from holdfast.grant import Grant
     from holdfast.runtime.clock import Clock
     from holdfast_jepsen.history import Operation
     from holdfast_jepsen.workload.ledger import LedgerServices

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from holdfast.client import AsyncClient
     from holdfast.errors import LockLost
-    from holdfast.locking.grant import Grant
+    from holdfast.grant import Grant
     from holdfast.runtime.clock import Clock
 
 TIME_LIMIT_FRACTION_MIN: Final = 0.98

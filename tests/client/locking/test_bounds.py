@@ -10,7 +10,7 @@ import pytest
 
 import holdfast
 from holdfast.connection.transport import NotSent, Response
-from holdfast.locking.grant import guaranteed_lease_seconds, suggest_ttl
+from holdfast.grant import guaranteed_lease_seconds, suggest_ttl
 from holdfast.sessions.lease import HoldTimeLimit, Lease
 from kit.waiting import until
 

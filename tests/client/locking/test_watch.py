@@ -14,7 +14,7 @@ from aiohttp import web
 
 import holdfast
 from holdfast.connection.sse import EVENT_BYTES_MAX, MalformedEventStream, SseParser
-from holdfast.locking.watch import IDLE_TIMEOUT_SECONDS
+from holdfast.watch import IDLE_TIMEOUT_SECONDS
 from kit.waiting import until
 
 EVENTS = "events"

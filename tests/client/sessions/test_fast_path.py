@@ -14,7 +14,7 @@ from holdfast.client import AsyncClient, Ports, Settings
 from holdfast.connection.stream import stream_frames
 from holdfast.connection.stream.pending_call import PendingCall
 from holdfast.connection.transport import NoResponse, NotSent, Response
-from holdfast.locking.lock import Lock
+from holdfast.lock import Lock
 from holdfast.options import DEFAULTS, AttemptOptions, LockOptions
 from holdfast.protocol import bodies, stream_entries
 from holdfast.protocol.requests import Request, request_fields

@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 
 from holdfast.errors import LossCode, NotAcquired
-from holdfast.locking.grant import Grant, hold_of
+from holdfast.grant import Grant, hold_of
 from holdfast.options import DEFAULTS, LockOptions
 from holdfast.sessions.caller_requests import AcquireRecord, record_acquire
 from holdfast.sessions.hold import MANUAL, Hold, Hooks

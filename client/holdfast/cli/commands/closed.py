@@ -28,7 +28,7 @@ from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import describe_state, format_count, format_time, is_import_event
 from holdfast.cli.options import after_option, json_option
 from holdfast.cli.output import Progress, print_notice
-from holdfast.results.events import to_unix_ms
+from holdfast.results.records import to_unix_ms
 
 CLOSING_EVENTS_MAX: Final = 4
 """The newest events of a done key that are searched for the one that closed it. A done key gets no further grants."""

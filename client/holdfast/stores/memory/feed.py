@@ -13,13 +13,13 @@ import msgspec
 
 from holdfast.errors import NoLongerKept
 from holdfast.protocol.history.watching import events_dropped_problem, filter_events_by_prefix
-from holdfast.results.events import parse_event_record
+from holdfast.results.records import parse_event_record
 from holdfast.table import NoLongerKept as Dropped
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from holdfast.results.events import Record
+    from holdfast.results.records import Record
     from holdfast.stores.memory.node import ExpiryTimer, MemoryNode
     from holdfast.table import Machine
     from holdfast.table.event_log import EventRecord as LogRecord

@@ -16,8 +16,8 @@ from unittest import mock
 
 from holdfast.blocking import flows as blocking_flows
 from holdfast.errors import ClientClosed
+from holdfast.grant import running_grant
 from holdfast.locking import flows
-from holdfast.locking.grant import running_grant
 from holdfast.once.function import CLIENT_ATTRIBUTE, ONCE_ATTRIBUTE, OnceFunction, unwrap_once
 from holdfast.payments.function import PaymentFunction
 from holdfast.testing.checker.databases import Databases

@@ -10,8 +10,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from holdfast.grant import Grant
 from holdfast.locking.flows import Call
-from holdfast.locking.grant import Grant
 from holdfast.once import NOT_DONE, OnceFunction
 from holdfast.once.flow import OnceCall
 from holdfast.once.reconcile import KeyLookup, ReconcilePass

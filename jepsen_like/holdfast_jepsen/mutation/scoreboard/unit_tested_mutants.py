@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from holdfast.errors import NotAcquired
-from holdfast.locking.lock import Lock
+from holdfast.lock import Lock
 from holdfast.stores.sql.losses import detection
 from holdfast_coordinator.node.forwarding import OperationForwarder
 from holdfast_coordinator.raft.core import message_filter, messages

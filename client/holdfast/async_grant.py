@@ -13,8 +13,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
+from holdfast.grant import Grant, hold_of
 from holdfast.keys.key_validation import describe_keys, to_key_tuple
-from holdfast.locking.grant import Grant, hold_of
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.mistakes import guard_unawaited_calls
 

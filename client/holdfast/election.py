@@ -10,19 +10,19 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol, Unpack
 
-from holdfast.locking.grant import hold_of
-from holdfast.results.events import Restarted
+from holdfast.grant import hold_of
+from holdfast.results.records import Restarted
 from holdfast.runtime.mistakes import AlwaysTrue, guard_unawaited_calls, refuse_plain_with
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from holdfast.locking.async_grant import AsyncGrant
-    from holdfast.locking.lock import Lock
-    from holdfast.locking.watch import Watch
+    from holdfast.async_grant import AsyncGrant
+    from holdfast.lock import Lock
     from holdfast.options import HoldKeywords
-    from holdfast.results.events import Record
     from holdfast.results.locks import LockInfo
+    from holdfast.results.records import Record
+    from holdfast.watch import Watch
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,12 +10,12 @@ import asyncio
 import weakref
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
-from holdfast.locking.grant import NOT_PICKLABLE_MESSAGE
+from holdfast.grant import NOT_PICKLABLE_MESSAGE
 from holdfast.runtime.mistakes import ActsWhenUsed, guard_unawaited_calls, refuse_plain_with
 
 if TYPE_CHECKING:
+    from holdfast.grant import Grant
     from holdfast.locking.core import ClientCore
-    from holdfast.locking.grant import Grant
     from holdfast.options import LockOptions
     from holdfast.sessions.hold import Hold
 

@@ -16,7 +16,7 @@ from holdfast.connection.failures import unreachable_error
 from holdfast.connection.requester import ATTEMPT_SECONDS
 from holdfast.connection.retry import FailureKind
 from holdfast.connection.transport import EventTransport, NoResponse, NotSent
-from holdfast.results.events import Record, Restarted
+from holdfast.results.records import Record, Restarted
 from holdfast.runtime import forks
 from holdfast.runtime.mistakes import refuse_plain_with
 
