@@ -18,6 +18,7 @@ MOVED: Final = {
     "holdfast.clock": "holdfast.runtime.clock",
     "holdfast.closed": "holdfast.results.closed",
     "holdfast.credentials": "holdfast.connection.credentials",
+    "holdfast.decorator": "holdfast.locking.decorator",
     "holdfast.explanation": "holdfast.results.explanation",
     "holdfast.held": "holdfast",
     "holdfast.records": "holdfast.results.records",

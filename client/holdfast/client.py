@@ -61,7 +61,7 @@ from holdfast.runtime.mistakes import (
     refuse_plain_with,
 )
 from holdfast.sessions.caller_requests import AcquireRecord, record_acquire
-from holdfast.sessions.hold import MANUAL, Hold
+from holdfast.sessions.hold import MANUAL, ClientHold
 from holdfast.sessions.holds import log_nothing_released
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
@@ -664,7 +664,7 @@ class AsyncClient(ClusterCalls):
         core.holds.finish_manual_acquire(hold, record, self)
         return True
 
-    async def _release_lock(self, key: str | Grant, found: Hold | str) -> bool:
+    async def _release_lock(self, key: str | Grant, found: ClientHold | str) -> bool:
         if isinstance(found, str):
             log_nothing_released(key, found)
             return False

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NoReturn, cast
 from holdfast.errors import LossCode, NotEnoughTime
 from holdfast.results.granted import GrantResponse
 from holdfast.runtime.durations import Duration, confirm_seconds
-from holdfast.sessions.hold import Hold, Hooks
+from holdfast.sessions.hold import ClientHold, Hooks
 from holdfast.sessions.lease import MARGIN_FRACTION, MARGIN_SECONDS, RENEW_FRACTION
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class Grant:
         "token",
     )
 
-    _hold: Hold
+    _hold: ClientHold
     token: int
     """The number of this grant, greater than that of every earlier grant in the cluster."""
     fences: Mapping[str, int]
@@ -80,7 +80,9 @@ class Grant:
         holder: object,
         hooks: Hooks,
     ) -> None:
-        hold = Hold(cast("HoldSession", None), lease, clock, holder)  # it belongs to no client
+        hold = ClientHold(
+            cast("HoldSession", None), lease, clock, holder
+        )  # it belongs to no client
         hold.response = GrantResponse(
             sent_at=0.0,
             remaining=0.0,
@@ -282,7 +284,7 @@ def current_grant() -> Grant:
     return grant
 
 
-def wrap_hold(grant: Grant, hold: Hold) -> None:
+def wrap_hold(grant: Grant, hold: ClientHold) -> None:
     """Initialize a grant from a granted hold. The client calls this directly, because keyword arguments are slow."""
     response = hold.response
     hold.grant = grant
@@ -297,7 +299,7 @@ def wrap_hold(grant: Grant, hold: Hold) -> None:
     grant.limit = response.limit
 
 
-def hold_of(grant: Grant) -> Hold:
+def hold_of(grant: Grant) -> ClientHold:
     """Return the client's internal record of a grant."""
     return grant._hold  # noqa: SLF001 - the one accessor
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from holdfast.grant import Grant
     from holdfast.locking.core import ClientCore
     from holdfast.options import LockOptions
-    from holdfast.sessions.hold import Hold
+    from holdfast.sessions.hold import ClientHold
 
 G = TypeVar("G", bound="Grant")
 
@@ -63,7 +63,7 @@ class Lock(SingleUserLock, Generic[G]):
         self._keys = keys
         self._options = options
         self._task: asyncio.Task[object] | None = None  # from when it asks until it leaves
-        self._hold: Hold | None = None
+        self._hold: ClientHold | None = None
         self._cancelling_before = 0
         self._is_block = True
         self._has_cancelled = False

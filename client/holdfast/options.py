@@ -25,7 +25,7 @@ from holdfast.runtime.contexts import check_context_label
 from holdfast.runtime.docstrings import join_paragraphs, split_paragraphs
 from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
 from holdfast.runtime.values import hashable_dataclass
-from holdfast.sessions.hold import NO_HOOKS, Hold, Hooks
+from holdfast.sessions.hold import NO_HOOKS, ClientHold, Hooks
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -177,7 +177,7 @@ class AttemptOptions(LockOptions):
     """Whether `reconcile` has rebuilt the arguments, so that only their own digest confirms them."""
     enters_kept_hold: bool = False
     """Whether the call re-enters the first of `kept_holds`, which already holds the call's key, instead of acquiring that key."""
-    kept_holds: tuple[Hold, ...] = ()
+    kept_holds: tuple[ClientHold, ...] = ()
     """The holds that the call's transactions keep, whose further keys it borrows even on another task or thread."""
 
     def __post_init__(self) -> None:

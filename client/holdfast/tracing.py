@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from opentelemetry.trace import Span, TracerProvider
 
-    from holdfast.sessions.hold import Hold
+    from holdfast.sessions.hold import ClientHold
 
 __all__ = ["instrument", "uninstrument"]
 
@@ -99,8 +99,8 @@ class SpanRecorder:
             return await request
 
     async def trace_acquire(
-        self, acquire: Awaitable[Hold], keys: tuple[str, ...], may_skip: bool
-    ) -> Hold:
+        self, acquire: Awaitable[ClientHold], keys: tuple[str, ...], may_skip: bool
+    ) -> ClientHold:
         """Acquire a lock in an acquire span, and start the span of its hold. With `may_skip`, a held lock is no error."""
         with self._record_span("holdfast.acquire", keys, may_skip) as span:
             hold = await acquire
@@ -115,7 +115,7 @@ class SpanRecorder:
             hold.on_end = functools.partial(self._end_hold_span, span)
         return hold
 
-    def _end_hold_span(self, span: Span, hold: Hold) -> None:
+    def _end_hold_span(self, span: Span, hold: ClientHold) -> None:
         outcome = "failed" if hold.outcome in ("failed", "unclean") else "released"
         if hold.state == "lost" and (loss := hold.find_loss()) is not None:
             outcome = "lost"

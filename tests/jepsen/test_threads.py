@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.blocking.driver import BlockingDriver
 from holdfast.blocking.loop_thread import LoopThread
-from holdfast.sessions.hold import Hold
+from holdfast.sessions.hold import ClientHold
 from holdfast.sessions.session import Session
 from holdfast_jepsen.threads.network import LOOP_FAULTS, STREAM_FAULTS
 from holdfast_jepsen.threads.workload import FAULTS, SIGNALS, run_seed
@@ -68,10 +68,10 @@ def list_holds_before_the_session_ends(monkeypatch):
 
 def deliver_after_the_session_ended(monkeypatch):
     """A caller takes its grant even if the session has given it back."""
-    enter = Hold.enter
-    monkeypatch.setattr(Hold, "enter", lambda *arguments: enter(*arguments) or True)
-    monkeypatch.setattr(Hold, "begin_work", lambda *_: None)
-    monkeypatch.setattr(Hold, "raise_if_lost", lambda _: None)
+    enter = ClientHold.enter
+    monkeypatch.setattr(ClientHold, "enter", lambda *arguments: enter(*arguments) or True)
+    monkeypatch.setattr(ClientHold, "begin_work", lambda *_: None)
+    monkeypatch.setattr(ClientHold, "raise_if_lost", lambda _: None)
     monkeypatch.setattr(Session, "is_healthy", lambda _: True)
 
 

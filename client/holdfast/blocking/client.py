@@ -66,7 +66,7 @@ from holdfast.runtime.mistakes import LockDecorator
 from holdfast.runtime.threads import new_caller_local
 from holdfast.sessions import holds
 from holdfast.sessions.caller_requests import record_acquire, record_release
-from holdfast.sessions.hold import MANUAL, Hold
+from holdfast.sessions.hold import MANUAL, ClientHold
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 
@@ -350,7 +350,7 @@ class Client(BlockingClusterCalls):
         """Release a lock that `acquire_lock` acquired, from any thread or signal handler."""
         thread, caller = self._loop_thread_if_running(), self._find_caller()
         if thread is None:
-            found: Hold | str = (
+            found: ClientHold | str = (
                 holds.NOT_HELD_MESSAGE if not self._is_child else holds.NOT_HELD_AFTER_FORK_MESSAGE
             )
         else:

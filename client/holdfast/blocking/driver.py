@@ -1,6 +1,6 @@
 """The blocking driver: acquires, releases, completions and notes on the calling thread, and everything else on the event loop.
 
-It has no rules of its own: it calls the same steps of `Acquirer`, `Session` and `Hold` as the asynchronous client. It makes the
+It has no rules of its own: it calls the same steps of `Acquirer`, `Session` and `ClientHold` as the asynchronous client. It makes the
 first attempt on the thread's direct stream. A refusal, a slow response or a session that is not healthy goes to the event loop,
 which continues under the same request id. Renewals and hedging happen only there.
 
@@ -30,7 +30,7 @@ from holdfast.locking.acquiring import BlockingAcquire, check_replacements
 from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
 from holdfast.sessions.context_holds import add_to_context
-from holdfast.sessions.hold import Hold
+from holdfast.sessions.hold import ClientHold
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -80,7 +80,7 @@ class BlockingDriver:
 
     def acquire(
         self, keys: tuple[str, ...], options: LockOptions, holder: object, user: object
-    ) -> Hold:
+    ) -> ClientHold:
         """Acquire the keys on a thread, and return a hold that `user` has entered. Store it before calling any function."""
         started_at = self._now()
         session = self._sessions.shared_session_if_usable(started_at)
@@ -94,7 +94,7 @@ class BlockingDriver:
             ):
                 begun = BlockingAcquire(started_at)
             else:
-                hold = Hold(session, session.lease, self._clock, holder)
+                hold = ClientHold(session, session.lease, self._clock, holder)
                 begun = self._request_directly(session, hold, keys, options, user, started_at)
             replaced = 0
             while True:
@@ -119,7 +119,7 @@ class BlockingDriver:
     def _request_directly(
         self,
         session: Session,
-        hold: Hold,
+        hold: ClientHold,
         keys: tuple[str, ...],
         options: LockOptions,
         user: object,
@@ -142,19 +142,19 @@ class BlockingDriver:
                 return None
         return BlockingAcquire(now, context, session, hold, first)
 
-    def give_back(self, hold: Hold, user: object) -> None:
+    def give_back(self, hold: ClientHold, user: object) -> None:
         """Undo, in the background, an acquire under which `user` has done nothing. This is safe to repeat."""
         hold.give_back(user)
         self._thread.call_soon(hold.session.clean_up, hold)
 
-    def exit_block(self, hold: Hold, user: object, error: BaseException | None) -> None:
+    def exit_block(self, hold: ClientHold, user: object, error: BaseException | None) -> None:
         """End a block, and report the loss of its lock. After any exception, call `finish_release`."""
         loss = hold.find_loss()
         self._release(hold, user, error)
         if loss is not None:
             hold.report_loss_at_exit(loss, error)
 
-    def release_innermost(self, hold: Hold) -> bool:
+    def release_innermost(self, hold: ClientHold) -> bool:
         """End the innermost use of a hold from outside its block, and return the result of `_release`."""
         user = hold.innermost_user()
         try:
@@ -163,7 +163,7 @@ class BlockingDriver:
             self.finish_release(hold, user, None)
             raise
 
-    def _release(self, hold: Hold, user: object, error: BaseException | None) -> bool:
+    def _release(self, hold: ClientHold, user: object, error: BaseException | None) -> bool:
         """End the use of a hold by `user`, and release the lock after its last user.
 
         Returns True if the cluster acknowledged the release, or an outer block still holds the lock.
@@ -186,12 +186,14 @@ class BlockingDriver:
             self._thread.call_soon(session.mark_ended, hold)
         return True
 
-    def finish_release(self, hold: Hold, user: object, error: BaseException | None) -> None:
+    def finish_release(self, hold: ClientHold, user: object, error: BaseException | None) -> None:
         """Finish an interrupted release in the background. This is safe to repeat."""
         if hold.leave(user, error):
             self._thread.call_soon(hold.session.clean_up, hold)
 
-    def complete(self, hold: Hold, result: str, retain_ms: int, keys: list[str] | None) -> None:
+    def complete(
+        self, hold: ClientHold, result: str, retain_ms: int, keys: list[str] | None
+    ) -> None:
         """Store a checked result and end the hold."""
         hold.require_held()
         session = hold.session
@@ -212,7 +214,7 @@ class BlockingDriver:
             raise
 
     def mark(
-        self, hold: Hold, mark: AttemptMark, check_after_ms: int | None, note: str | None
+        self, hold: ClientHold, mark: AttemptMark, check_after_ms: int | None, note: str | None
     ) -> None:
         """Report the progress of an attempt."""
         hold.require_held()
@@ -263,7 +265,7 @@ def _is_direct(options: LockOptions) -> bool:
     return not options.reentrant and options.ttl is None and not options.is_bounded
 
 
-def _undo_acquire(hold: Hold) -> None:
+def _undo_acquire(hold: ClientHold) -> None:
     """Give back, on the event loop, a hold whose caller was interrupted before it got it."""
     hold.give_back()
     hold.session.clean_up(hold)

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from holdfast.grant import Grant
     from holdfast.locking.flows import Call, Flow, Step
     from holdfast.options import LockOptions
-    from holdfast.sessions.hold import Hold
+    from holdfast.sessions.hold import ClientHold
 
 R = TypeVar("R")
 
@@ -45,7 +45,7 @@ class LockScope:
     """The grant of the last `acquire`."""
 
     def __init__(self) -> None:
-        self._hold: Hold | None = None
+        self._hold: ClientHold | None = None
 
     def run(self, work: Callable[..., R], *args: Any) -> R:
         """Call `work`, and leave the lock that it has acquired. Raise `LockLost` if that was lost and `work` has returned."""
@@ -63,7 +63,7 @@ class LockScope:
 
     def acquire(
         self, client: LockClientProtocol, keys: tuple[str, ...], options: LockOptions
-    ) -> Hold:
+    ) -> ClientHold:
         """Acquire a lock inside `run`, after leaving any earlier one."""
         self.leave(None)
         self._driver, holder = driver_and_holder(client)

@@ -12,14 +12,16 @@ from holdfast.runtime.durations import Duration
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
 
-    from holdfast.sessions.hold import Hold
+    from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.session import Session
 
 
 class Completer(Protocol):
     """The part of the blocking driver that a grant uses."""
 
-    def complete(self, hold: Hold, result: str, retain_ms: int, keys: list[str] | None) -> None:
+    def complete(
+        self, hold: ClientHold, result: str, retain_ms: int, keys: list[str] | None
+    ) -> None:
         """Store a checked result and end the hold."""
 
 

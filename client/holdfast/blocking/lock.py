@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from holdfast.blocking.driver import BlockingDriver
     from holdfast.blocking.loop_thread import LoopThread
     from holdfast.options import LockOptions
-    from holdfast.sessions.hold import Hold
+    from holdfast.sessions.hold import ClientHold
 
 G = TypeVar("G", bound=Grant)
 
@@ -51,7 +51,7 @@ class BlockingLock(SingleUserLock, Generic[G]):
         self._keys = keys
         self._options = options
         self._in_use = threading.Lock()
-        self._entered: tuple[BlockingDriver, Hold] | None = None
+        self._entered: tuple[BlockingDriver, ClientHold] | None = None
 
     @acts_for_task
     @share_docstring(Lock.acquire)

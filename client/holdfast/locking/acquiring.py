@@ -30,7 +30,7 @@ from holdfast.keys.key_validation import describe_keys, invalid_key_reason
 from holdfast.options import DEFAULTS, AttemptOptions, SkippableOptions
 from holdfast.results.granted import GrantResponse
 from holdfast.runtime.contexts import TaskAndThreadNames
-from holdfast.sessions.hold import MANUAL, Hold
+from holdfast.sessions.hold import MANUAL, ClientHold
 from holdfast.sessions.kept_holds import show_borrowed_keys
 from holdfast.sessions.lease import HoldTimeLimit
 
@@ -66,7 +66,7 @@ class BlockingAcquire(NamedTuple):
     started_at: float
     context: str | None = None
     session: Session | None = None
-    hold: Hold | None = None
+    hold: ClientHold | None = None
     first: GrantResponse | FirstAttempt | None = None
 
 
@@ -116,7 +116,7 @@ class Acquirer:
         stop_body: Callable[[], object] | None = None,
         blocking: BlockingAcquire | None = None,
         in_span: bool = False,
-    ) -> Hold:
+    ) -> ClientHold:
         """Acquire the keys for a task or thread, and return a valid hold that `user` has entered.
 
         With `blocking`, the hold is only granted: the calling thread must enter it, or give it back.
@@ -159,7 +159,7 @@ class Acquirer:
                 session = await self._open_session(keys, options, own_ttl, started_at, replaced > 0)
                 _refuse_foreign_attempt(session, options)
             response, is_granted = None, False
-            hold = begun or Hold(session, session.lease, self._clock, holder)
+            hold = begun or ClientHold(session, session.lease, self._clock, holder)
             try:
                 if hold is begun or session.begin_request(hold):
                     request = session.acquire(hold, keys, wait_until, context, options, first)
@@ -193,8 +193,12 @@ class Acquirer:
             now = self._clock.now()
 
     def _find_hold_to_enter(
-        self, keys: tuple[str, ...], options: LockOptions, holder: object, lenders: dict[str, Hold]
-    ) -> Hold | None:
+        self,
+        keys: tuple[str, ...],
+        options: LockOptions,
+        holder: object,
+        lenders: dict[str, ClientHold],
+    ) -> ClientHold | None:
         """Return the hold that a reentrant lock enters again, or the one that lends all `keys`, with a new grant for them."""
         if len(set(lenders.values())) != 1:
             return (
@@ -266,7 +270,7 @@ class Acquirer:
         await self._clock.sleep_until(now + STARTUP_RETRY_SECONDS)
         return True
 
-    def create_grant(self, hold: Hold, response: GrantResponse, options: LockOptions) -> None:
+    def create_grant(self, hold: ClientHold, response: GrantResponse, options: LockOptions) -> None:
         """Store the cluster's response in a hold, and wrap it in a grant. Safe from any thread."""
         hold.lease.extend_deadline(response.sent_at, response.remaining)
         hold.response, hold.token, hold.hooks = response, response.token, self._settings.hooks

@@ -20,11 +20,11 @@ from holdfast.wire import AttemptMark
 
 if TYPE_CHECKING:
     from holdfast.lock import CoreProvider
-    from holdfast.sessions.hold import Hold
+    from holdfast.sessions.hold import ClientHold
 
 
 class Acquire(msgspec.Struct):
-    """The step that takes the flow's lock. Its result is the `Hold`."""
+    """The step that takes the flow's lock. Its result is the `ClientHold`."""
 
     keys: tuple[str, ...]
     options: LockOptions
@@ -56,7 +56,7 @@ class Mark(msgspec.Struct):
 class Release(msgspec.Struct):
     """The step, outside any lock, that ends a hold which a transaction has kept. Its result is whether the store has agreed."""
 
-    hold: Hold
+    hold: ClientHold
 
 
 Step: TypeAlias = Acquire | Call | Complete | Mark | Release

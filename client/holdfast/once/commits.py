@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from holdfast.locking.flows import Call, Flow
     from holdfast.once.transactions import CommitClient, Transaction, TransactionOption
     from holdfast.options import AttemptOptions
-    from holdfast.sessions.hold import Hold
+    from holdfast.sessions.hold import ClientHold
 
 log: Final = logging.getLogger("holdfast")
 
@@ -64,7 +64,7 @@ class CallState(Protocol):
     digest: str
     has_run_body: bool
     has_written: bool
-    hold: Hold
+    hold: ClientHold
     kept: KeptAttempt | None
     keys: tuple[str, ...]
     options: AttemptOptions

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from holdfast.once.serialization.results import ResultCodec
     from holdfast.once.transactions import CommitClient, TransactionOption
     from holdfast.options import AttemptOptions
-    from holdfast.sessions.hold import Hold
+    from holdfast.sessions.hold import ClientHold
 
 Outcome: TypeAlias = Literal["executed", "recovered", "already_done", "not_done"]
 """The source of a call's result: the body, `recover` or the store. `settle` may also find none."""
@@ -117,7 +117,7 @@ class OnceCall:
         "user_error",
     )
 
-    hold: Hold
+    hold: ClientHold
     """The attempt, once `take_key` has returned."""
 
     def __init__(

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import FirstAttempt, Requester
     from holdfast.connection.transport import Response
     from holdfast.protocol.requests import Request
-    from holdfast.sessions.hold import Hold
+    from holdfast.sessions.hold import ClientHold
 
 log: logging.Logger = logging.getLogger("holdfast")
 
@@ -30,7 +30,7 @@ HOLD_ENDED_CODES: Final = SESSION_GONE_CODES | {wire.Code.NOT_HELD}
 """The error codes that mean nothing is left to release or cancel. All others may be temporary."""
 
 
-def build_cleanup_request(hold: Hold) -> Request | None:
+def build_cleanup_request(hold: ClientHold) -> Request | None:
     """Return the request that an ended hold needs, or None. A lost hold that was used is left to expire."""
     state, session = hold.state, hold.session.id
     if state == "withdrawn" and hold.request_id:
@@ -42,7 +42,7 @@ def build_cleanup_request(hold: Hold) -> Request | None:
     return None
 
 
-def build_release(hold: Hold) -> bodies.ReleaseBody | bodies.CompleteBody:
+def build_release(hold: ClientHold) -> bodies.ReleaseBody | bodies.CompleteBody:
     """Return the release of a hold, or its committed result. A release that may leave a doubt names the class of its error."""
     if hold.kept is not None and hold.kept.completion is not None:
         return bodies.CompleteBody(hold.session.id, hold.token, *hold.kept.completion, None)

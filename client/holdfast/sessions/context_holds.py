@@ -17,12 +17,12 @@ import weakref
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 if TYPE_CHECKING:
-    from holdfast.sessions.hold import Hold
+    from holdfast.sessions.hold import ClientHold
 
 ACQUIRES_BETWEEN_SWEEPS_MIN: Final = 64
 """The number of acquires after which a context drops its ended holds. It grows with the active ones, to keep sweeps cheap."""
 
-_HoldList: TypeAlias = "tuple[weakref.ref[Hold], _HoldList, int] | None"
+_HoldList: TypeAlias = "tuple[weakref.ref[ClientHold], _HoldList, int] | None"
 """A hold, the earlier ones, and the number of holds that may follow before the ended ones are removed."""
 
 _holds: Final[contextvars.ContextVar[_HoldList]] = contextvars.ContextVar(
@@ -30,7 +30,7 @@ _holds: Final[contextvars.ContextVar[_HoldList]] = contextvars.ContextVar(
 )
 
 
-def add_to_context(hold: Hold) -> None:
+def add_to_context(hold: ClientHold) -> None:
     """Tie a thread's hold to the current context, and to the tasks that are started from it."""
     earlier = _holds.get()
     room = ACQUIRES_BETWEEN_SWEEPS_MIN if earlier is None else earlier[2] - 1
@@ -43,12 +43,12 @@ def add_to_context(hold: Hold) -> None:
     hold.is_tied_to_context = True
 
 
-def is_in_context(hold: Hold) -> bool:
+def is_in_context(hold: ClientHold) -> bool:
     """Return whether the running code may count a hold of its task or thread as its own."""
     return not hold.is_tied_to_context or hold in _list_context_holds()
 
 
-def _list_context_holds() -> list[Hold]:
+def _list_context_holds() -> list[ClientHold]:
     found, rest = [], _holds.get()
     while rest is not None:
         reference, rest, _ = rest

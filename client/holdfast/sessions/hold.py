@@ -82,39 +82,39 @@ class HoldSession(Protocol):
     def is_healthy(self) -> bool:
         """Return whether the session is open, certainly alive and not at risk."""
 
-    def begin_release(self, hold: Hold) -> bool:
+    def begin_release(self, hold: ClientHold) -> bool:
         """End a hold locally, and return whether this call did."""
 
-    def keep(self, hold: Hold, use: TransactionUse) -> None:
+    def keep(self, hold: ClientHold, use: TransactionUse) -> None:
         """Let a transaction keep a hold after its call has ended."""
 
-    def leave_in_background(self, hold: Hold, user: object) -> None:
+    def leave_in_background(self, hold: ClientHold, user: object) -> None:
         """End a use of a hold without waiting, and release the hold after its last user."""
 
-    def forget(self, hold: Hold) -> None:
+    def forget(self, hold: ClientHold) -> None:
         """Drop a hold whose release the cluster has acknowledged."""
 
-    def mark_ended(self, hold: Hold) -> None:
+    def mark_ended(self, hold: ClientHold) -> None:
         """End and drop a hold whose release or completion the cluster has acknowledged."""
 
-    def clean_up(self, hold: Hold) -> None:
+    def clean_up(self, hold: ClientHold) -> None:
         """End a hold without users, and undo in the background whatever is left of it at the cluster."""
 
-    async def release(self, hold: Hold) -> bool:
+    async def release(self, hold: ClientHold) -> bool:
         """Release a hold without users, and return whether the cluster acknowledged it."""
 
-    def prepare_release(self, hold: Hold) -> bool:
+    def prepare_release(self, hold: ClientHold) -> bool:
         """End a hold without users locally, and return whether `send_release` must follow."""
 
-    async def send_release(self, hold: Hold, first: FirstAttempt | None = None) -> bool:
+    async def send_release(self, hold: ClientHold, first: FirstAttempt | None = None) -> bool:
         """Send the release of a hold that has ended locally."""
 
-    async def checkpoint(self, hold: Hold, value: str) -> None:
+    async def checkpoint(self, hold: ClientHold, value: str) -> None:
         """Store a checkpoint."""
 
     async def mark(
         self,
-        hold: Hold,
+        hold: ClientHold,
         mark: AttemptMark,
         check_after_ms: int | None,
         note: str | None,
@@ -124,7 +124,7 @@ class HoldSession(Protocol):
 
     async def complete(
         self,
-        hold: Hold,
+        hold: ClientHold,
         result: str,
         retain_ms: int,
         keys: list[str] | None = None,
@@ -133,7 +133,7 @@ class HoldSession(Protocol):
         """Store a result and end the hold."""
 
 
-class Hold(Handover):
+class ClientHold(Handover):
     """One acquire of a task or thread, its `holder`.
 
     A user of the hold is a block that has entered it, `MANUAL`, a `TransactionUse`, or a hold that has borrowed one of its keys.
@@ -197,7 +197,7 @@ class Hold(Handover):
         self.users: Final[dict[object, Callable[[], object] | None]] = {}
         """The users, outermost first, each with the function that stops its body at a loss."""
         self.kept: TransactionUse | None = None
-        self.lenders: tuple[Hold, ...] = ()
+        self.lenders: tuple[ClientHold, ...] = ()
         """The kept holds from which this one has borrowed keys."""
         self.hooks: Hooks = NO_HOOKS
         self.time_limit: HoldTimeLimit | None = None
@@ -211,7 +211,7 @@ class Hold(Handover):
         self.error_name: str | None = None
         """The class name that the release of an attempt reports, where the exception is wrapped or none is raised."""
         self.checkpoint_number: int = 0
-        self.on_end: Callable[[Hold], None] | None = None
+        self.on_end: Callable[[ClientHold], None] | None = None
         """The function that ends the span of a traced hold."""
         self._has_worked = False
         self._clock = clock
@@ -232,7 +232,8 @@ class Hold(Handover):
         """Whether the hold has no other users than transactions, so that no code runs under it."""
         users = list(self.users)
         return bool(users) and all(
-            each is self.kept or (isinstance(each, Hold) and each.is_only_kept) for each in users
+            each is self.kept or (isinstance(each, ClientHold) and each.is_only_kept)
+            for each in users
         )
 
     # -- the caller's side

@@ -22,7 +22,7 @@ from holdfast.options import AttemptOptions
 from holdfast.results.locks import Holder
 from holdfast.sessions.caller_requests import find_acquire_record, is_ended_by_close, is_remembered
 from holdfast.sessions.context_holds import is_in_context
-from holdfast.sessions.hold import MANUAL, Hold
+from holdfast.sessions.hold import MANUAL, ClientHold
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -91,11 +91,11 @@ class HoldRegistry:
     def __init__(self) -> None:
         self.client: Final = next(_client_ids)
         """The number that identifies this client in acquire records."""
-        self._holds: dict[Hold, bool] = {}
-        self._first_blocks: dict[object, Hold] = {}
+        self._holds: dict[ClientHold, bool] = {}
+        self._first_blocks: dict[object, ClientHold] = {}
         # Several tasks can have shared holds of one key: by key, then by token.
-        self._by_key: dict[str, dict[int, Hold]] = {}
-        self._by_holder: dict[object, dict[int, Hold]] = {}
+        self._by_key: dict[str, dict[int, ClientHold]] = {}
+        self._by_holder: dict[object, dict[int, ClientHold]] = {}
         self._tasks: weakref.WeakSet[asyncio.Task[object]] = weakref.WeakSet()
         self._lost: dict[str, str] = {}  # loss reasons by key
         self._refused_keys: deque[str] = deque(maxlen=REFUSALS_REMEMBERED_MAX)
@@ -110,7 +110,7 @@ class HoldRegistry:
         """Return whether a task or thread has any hold."""
         return holder in self._first_blocks or holder in self._by_holder
 
-    def add(self, hold: Hold, user: object) -> None:
+    def add(self, hold: ClientHold, user: object) -> None:
         """Register a newly granted hold for its first user. This is safe to repeat."""
         if hold in self._holds:
             return
@@ -118,12 +118,12 @@ class HoldRegistry:
         if user is MANUAL or self._first_blocks.setdefault(hold.holder, hold) is not hold:
             self._add_to_indexes(hold)
 
-    def _add_to_indexes(self, hold: Hold) -> None:
+    def _add_to_indexes(self, hold: ClientHold) -> None:
         _add_to_index(self._by_holder, hold.holder, hold)
         for key in hold.response.keys:
             _add_to_index(self._by_key, key, hold)
 
-    def index_by_key(self, hold: Hold) -> None:
+    def index_by_key(self, hold: ClientHold) -> None:
         """Make a hold that outlives its block findable by its keys."""
         self._add_to_indexes(hold)
         if self._first_blocks.get(hold.holder) is hold:
@@ -131,7 +131,9 @@ class HoldRegistry:
         if not hold.is_active:  # it was lost meanwhile
             self.unregister(hold)
 
-    def finish_manual_acquire(self, hold: Hold, record: AcquireRecord, client: object) -> None:
+    def finish_manual_acquire(
+        self, hold: ClientHold, record: AcquireRecord, client: object
+    ) -> None:
         """Give a new `acquire_lock` hold to its caller, keep its client alive, and warn if its task ends with it."""
         hold.record, record.token, hold.client = record, hold.token, client
         if self._lost:
@@ -164,7 +166,7 @@ class HoldRegistry:
             self._warnings.add(message)
             log.warning("%s. This is logged once", message % (key,))
 
-    def manual_grants(self) -> list[Hold]:
+    def manual_grants(self) -> list[ClientHold]:
         """Return the valid holds that were acquired by `acquire_lock`."""
         return [each for each in list(self._holds) if each.is_manual and each.remaining() > 0.0]
 
@@ -180,7 +182,7 @@ class HoldRegistry:
             loop.call_soon(_warn_of_unreleased_locks, loop)
         ended.setdefault(self, set()).add(holder)
 
-    def find_manual_hold(self, key: str, caller: object) -> Hold | None:
+    def find_manual_hold(self, key: str, caller: object) -> ClientHold | None:
         """Return the `acquire_lock` hold of `caller` or of the current context for a key, or None.
 
         Safe from any thread, because it reads an atomic copy of the key's holds.
@@ -199,7 +201,7 @@ class HoldRegistry:
                 return hold
         return None
 
-    def find_hold_to_release(self, key: str | Grant, caller: object) -> Hold | str:
+    def find_hold_to_release(self, key: str | Grant, caller: object) -> ClientHold | str:
         """Return the hold that the caller's `release_lock(key)` should release, or the reason why there is none."""
         if isinstance(key, Grant):
             hold = hold_of(key)
@@ -224,7 +226,7 @@ class HoldRegistry:
         is_refused = record is not None and record.token is None
         return REFUSED_CALLER_MESSAGE if is_refused and reason == NOT_HELD_MESSAGE else reason
 
-    def _may_take_over(self, key: str, hold: Hold) -> bool:
+    def _may_take_over(self, key: str, hold: ClientHold) -> bool:
         """Return whether a caller without a known request may release a hold, and warn if that is uncertain.
 
         It was either handed the release, or was refused in a context that is gone, as in `to_thread(lambda: ...)`. The only
@@ -250,14 +252,14 @@ class HoldRegistry:
         lost = self._lost.pop(key, None)
         return NOT_HELD_MESSAGE if lost is None else f"it was lost: {lost}"
 
-    def manual_holds_on(self, key: str) -> list[Hold]:
+    def manual_holds_on(self, key: str) -> list[ClientHold]:
         """Return the holds of a key that were acquired by `acquire_lock`."""
         found = self._by_key.get(key)
         if found is None:
             return []
         return [each for each in list(found.values()) if each.is_manual]
 
-    def unregister(self, hold: Hold) -> bool:
+    def unregister(self, hold: ClientHold) -> bool:
         """Unregister a hold and return whether it was registered."""
         holder = hold.holder
         if self._first_blocks.get(holder) is hold:
@@ -286,7 +288,7 @@ class HoldRegistry:
 
     def find_reenterable(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
-    ) -> Hold | None:
+    ) -> ClientHold | None:
         """Return the holder's valid hold that covers these keys in the same mode, or None."""
         for hold in self._valid_holds_of_holder(keys[0], holder):
             granted = hold.response
@@ -302,14 +304,14 @@ class HoldRegistry:
 
     def find_lenders(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
-    ) -> dict[str, Hold]:
+    ) -> dict[str, ClientHold]:
         """Return, by key, the holds that a transaction of the caller keeps, and that have one of `keys` as a further key.
 
         An attempt borrows its own key only with `enters_kept_hold`.
         """
         if not self._by_key:
             return {}
-        own: tuple[Hold, ...] = ()
+        own: tuple[ClientHold, ...] = ()
         if isinstance(options, AttemptOptions):
             own = options.kept_holds
             if options.enters_kept_hold and own[0].remaining() > 0.0:
@@ -353,14 +355,14 @@ class HoldRegistry:
                 )
                 raise NotAcquired(message, keys=keys, code="held", holders=(shown,))
 
-    def _valid_holds_of_holder(self, key: str, holder: object) -> list[Hold]:
+    def _valid_holds_of_holder(self, key: str, holder: object) -> list[ClientHold]:
         found = list(self._by_key.get(key, {}).values())
         if (first := self._first_blocks.get(holder)) is not None and key in first.response.keys:
             found.append(first)
         return [each for each in found if each.holder is holder and each.remaining() > 0.0]
 
 
-def _add_to_index(index: dict[K, dict[int, Hold]], name: K, hold: Hold) -> None:
+def _add_to_index(index: dict[K, dict[int, ClientHold]], name: K, hold: ClientHold) -> None:
     while True:
         group = index.setdefault(name, {})
         group[hold.token] = hold
@@ -368,7 +370,7 @@ def _add_to_index(index: dict[K, dict[int, Hold]], name: K, hold: Hold) -> None:
             return
 
 
-def _remove_from_index(index: dict[K, dict[int, Hold]], name: K, hold: Hold) -> None:
+def _remove_from_index(index: dict[K, dict[int, ClientHold]], name: K, hold: ClientHold) -> None:
     group = index.get(name)
     if group is not None:
         group.pop(hold.token, None)
@@ -417,7 +419,7 @@ def _is_held_by_any_client(key: str | Grant) -> bool:
     return any(hold.remaining() > 0.0 for each in registries for hold in each.manual_holds_on(key))
 
 
-def describe_grants(holds: Sequence[Hold]) -> str:
+def describe_grants(holds: Sequence[ClientHold]) -> str:
     """Format the first few holds and a count of the rest for a log message."""
     named = ", ".join(
         f"{hold.response.keys[0]!r} (token {hold.token})" for hold in holds[:LOGGED_LOCKS_MAX]

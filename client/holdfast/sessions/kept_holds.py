@@ -16,10 +16,12 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from holdfast.grant import Grant
-    from holdfast.sessions.hold import Hold
+    from holdfast.sessions.hold import ClientHold
 
 
-def show_borrowed_keys(grant: Grant, keys: tuple[str, ...], lenders: Mapping[str, Hold]) -> None:
+def show_borrowed_keys(
+    grant: Grant, keys: tuple[str, ...], lenders: Mapping[str, ClientHold]
+) -> None:
     """Let a grant stand for the requested keys. Its token is the highest of the transaction, so that no fence refuses it."""
     uses = [each.kept for each in lenders.values() if each.kept is not None]
     grant.token = max(grant.token, *(each.newest_token for each in uses))

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from holdfast.connection.requester import Requester
     from holdfast.connection.transport import Response
     from holdfast.runtime.background import BackgroundTasks
-    from holdfast.sessions.hold import Hold
+    from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.lease import HoldTimeLimit, Lease
 
 log: logging.Logger = logging.getLogger("holdfast")
@@ -48,7 +48,7 @@ class SessionProtocol(Protocol):
     def id(self) -> str:
         """The session's id at the cluster."""
 
-    def active_holds(self) -> list[Hold]:
+    def active_holds(self) -> list[ClientHold]:
         """Return the holds that are granted and have not ended."""
 
     def end(self, reason: str, *, code: LossCode = ...) -> None:
@@ -104,12 +104,12 @@ class LeaseKeeper:
             self._renewer.cancel()
             self._renewer = self._background.spawn(self._run_renewal_loop(is_due=True), "renew")
 
-    def monitor_time_limit(self, hold: Hold) -> None:
+    def monitor_time_limit(self, hold: ClientHold) -> None:
         """Start a task that ends the session when the hold exceeds its time limit, if it has one."""
         if hold.time_limit is not None:
             self._background.spawn(self._enforce_time_limit(hold, hold.time_limit), "bound")
 
-    def notify_at_risk(self, hold: Hold) -> None:
+    def notify_at_risk(self, hold: ClientHold) -> None:
         """Call the hold's `on_at_risk` callbacks."""
         if (grant := hold.grant) is not None:  # otherwise its thread has just released it
             self._callbacks.spawn_callbacks(hold.hooks.on_at_risk, grant, hold.remaining())
@@ -180,7 +180,7 @@ class LeaseKeeper:
                     self.notify_at_risk(hold)
             await self._clock.sleep_until(self.lease.deadline)
 
-    async def _enforce_time_limit(self, hold: Hold, bound: HoldTimeLimit) -> None:
+    async def _enforce_time_limit(self, hold: ClientHold, bound: HoldTimeLimit) -> None:
         """Warn the holder and end its dedicated session at the hold's time limit, which progress may postpone."""
         warned_for = -math.inf
         while True:
@@ -213,7 +213,7 @@ async def fail_over_and_back_off(requester: Requester, response: Response, ttl: 
     await requester.clock.sleep_until(requester.clock.now() + ttl * RETRY_FRACTION)
 
 
-def _check_kept_holds(holds: list[Hold], now: float) -> None:
+def _check_kept_holds(holds: list[ClientHold], now: float) -> None:
     """Release the holds of ended transactions, and warn of transactions that stay open for long.
 
     A framework has until the next renewal to report the end of a transaction itself.

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from holdfast.connection.requester import FinalResponse, Requester
     from holdfast.protocol.requests import Request
-    from holdfast.sessions.hold import Hold
+    from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.holds import HoldRegistry
     from holdfast.sessions.known_cluster import KnownCluster
     from holdfast.settings import Ports, Settings
@@ -201,7 +201,7 @@ class SessionPool:
         """Start a background task for which `aclose` waits."""
         self._background.spawn(work, name)
 
-    async def release_kept_hold(self, hold: Hold) -> bool:
+    async def release_kept_hold(self, hold: ClientHold) -> bool:
         """End a transaction's use of a hold. Return whether the store has acknowledged its end, or a borrower will send that.
 
         A hold that was lost, or whose client has closed, may still exist at the store. No code runs under it, so it is ended too.
@@ -246,7 +246,7 @@ class SessionPool:
     async def _close_session(self, session: Session) -> None:
         await session.close(CLOSE_SECONDS, self._select_holds_to_keep)
 
-    def _select_holds_to_keep(self, lost: list[Hold]) -> list[Hold]:
+    def _select_holds_to_keep(self, lost: list[ClientHold]) -> list[ClientHold]:
         """Return the holds that a close must leave to expire, and mark the unfinished work of the others as failed.
 
         Releasing the lock of a thread that still runs would be unsafe:
@@ -285,7 +285,7 @@ class SessionPool:
             )
         return kept + in_transactions
 
-    def _is_at_work(self, hold: Hold, running: set[threading.Thread]) -> bool:
+    def _is_at_work(self, hold: ClientHold, running: set[threading.Thread]) -> bool:
         """Return whether code may run under a hold of a blocking client after the close."""
         if self.closing_thread is None:
             return False

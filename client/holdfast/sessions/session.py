@@ -42,7 +42,7 @@ from holdfast.protocol.requests import CloseSessionBody, Request
 from holdfast.results.granted import GrantResponse, parse_grant_body
 from holdfast.runtime.background import BackgroundTasks
 from holdfast.sessions import cleanup
-from holdfast.sessions.hold import LEASE_EXPIRED_MESSAGE, Hold
+from holdfast.sessions.hold import LEASE_EXPIRED_MESSAGE, ClientHold
 from holdfast.sessions.lease import Lease
 from holdfast.sessions.lease_keeper import LeaseKeeper
 from holdfast.sessions.request_ids import RequestIdAllocator
@@ -102,8 +102,8 @@ class Session:
         self._callbacks = callbacks
         self._registry = registry
         self._background = BackgroundTasks()
-        self._holds: dict[Hold, None] = {}
-        self._cleaning: set[Hold] = set()
+        self._holds: dict[ClientHold, None] = {}
+        self._cleaning: set[ClientHold] = set()
         """The ended holds whose release or cancel is being retried in the background."""
         self._keeper = LeaseKeeper(self, requester, lease, on_renewed)
         self._attempt_seconds = min(HEDGED_ATTEMPT_SECONDS, request_timeout)
@@ -138,7 +138,7 @@ class Session:
         for hold in list(self._holds):
             self.clean_up(hold)
 
-    def active_holds(self) -> list[Hold]:
+    def active_holds(self) -> list[ClientHold]:
         """Return the holds that are granted and have not ended."""
         return [each for each in list(self._holds) if each.is_active]
 
@@ -154,7 +154,7 @@ class Session:
 
     # -- acquiring
 
-    def begin_request(self, hold: Hold) -> bool:
+    def begin_request(self, hold: ClientHold) -> bool:
         """Take over a new hold and number its request; return whether it may be sent. Safe from any thread.
 
         `end` closes the session and then lists its holds. This does the reverse, so at least one of the two sees the other.
@@ -184,7 +184,7 @@ class Session:
 
     async def acquire(
         self,
-        hold: Hold,
+        hold: ClientHold,
         keys: tuple[str, ...],
         wait_until: float,
         context: str | None,
@@ -216,7 +216,7 @@ class Session:
 
     async def _acquire_with_retries(
         self,
-        hold: Hold,
+        hold: ClientHold,
         keys: tuple[str, ...],
         wait_until: float,
         context: str | None,
@@ -298,7 +298,7 @@ class Session:
         except (KeyError, TypeError, ValueError) as error:
             raise UnknownOutcome(f"the grant cannot be read: {error!r}") from error
 
-    def accept_grant(self, hold: Hold, user: object) -> bool:
+    def accept_grant(self, hold: ClientHold, user: object) -> bool:
         """Record the grant of a hold, and return False if its request was withdrawn first. Safe from any thread."""
         if not hold.accept():
             return False
@@ -306,7 +306,7 @@ class Session:
         self._registry.add(hold, user)
         return True
 
-    def start_monitoring(self, hold: Hold) -> None:
+    def start_monitoring(self, hold: ClientHold) -> None:
         """Watch the time limit of a granted hold, and warn its holder if the lease is already at risk."""
         keeper = self._keeper
         if hold.time_limit is not None:
@@ -316,11 +316,11 @@ class Session:
 
     # -- releasing
 
-    def begin_release(self, hold: Hold) -> bool:
+    def begin_release(self, hold: ClientHold) -> bool:
         """End a hold locally, and return whether this call did. Safe from any thread."""
         return hold.release() and self._registry.unregister(hold)
 
-    def keep(self, hold: Hold, use: TransactionUse) -> None:
+    def keep(self, hold: ClientHold, use: TransactionUse) -> None:
         """Let a transaction keep a hold after its call has ended. Safe from any thread."""
         hold.kept = use
         hold.users[use] = None
@@ -330,7 +330,7 @@ class Session:
                 hold.lenders = tuple(each for each in hold.lenders if each is not lender)
                 lender.session.leave_in_background(lender, hold)
 
-    def leave_in_background(self, hold: Hold, user: object) -> None:
+    def leave_in_background(self, hold: ClientHold, user: object) -> None:
         """End a use of a hold, and release the hold after its last user. It never waits, so a finalizer may call it."""
         if user in hold.users and hold.leave(user):
             hold.abandon()
@@ -339,14 +339,14 @@ class Session:
             except RuntimeError:
                 log.debug("a hold is left to expire: the client's event loop has closed")
 
-    def forget(self, hold: Hold) -> None:
+    def forget(self, hold: ClientHold) -> None:
         """Drop a released hold after the acknowledgement. Safe from any thread; a retired session then needs `mark_ended`."""
         self._holds.pop(hold, None)
         hold.grant = (
             None  # no callback follows, and a reference cycle would wait for the garbage collector
         )
 
-    def clean_up(self, hold: Hold) -> None:
+    def clean_up(self, hold: ClientHold) -> None:
         """End a hold without users, and undo in the background whatever is left of it at the cluster. This is safe to repeat."""
         if hold.users:
             return
@@ -364,13 +364,13 @@ class Session:
             self._cleaning.add(hold)
             self._background.spawn(self._retry_cleanup(hold, request), "clean up")
 
-    async def _retry_cleanup(self, hold: Hold, request: Request) -> None:
+    async def _retry_cleanup(self, hold: ClientHold, request: Request) -> None:
         response = await cleanup.send_until_acknowledged(self._requester, request, self.lease.ttl)
         self._cleaning.discard(hold)
         self.end_if_cluster_ended_it(response)
         self._finish(hold)
 
-    def _finish(self, hold: Hold) -> None:
+    def _finish(self, hold: ClientHold) -> None:
         # An ended session may still be sending the cancel. A late acquire must not make the cluster forget that request first.
         if not self.ended.done():
             self.ids.mark_settled(hold.request_id)
@@ -378,14 +378,14 @@ class Session:
         if not self.is_open:
             self.end_if_retired_and_idle()
 
-    async def release(self, hold: Hold) -> bool:
+    async def release(self, hold: ClientHold) -> bool:
         """Release a hold without users, and return whether the cluster acknowledged it.
 
         An unacknowledged or cancelled release is retried in the background.
         """
         return self.prepare_release(hold) and await self.send_release(hold)
 
-    def prepare_release(self, hold: Hold) -> bool:
+    def prepare_release(self, hold: ClientHold) -> bool:
         """End a hold without users locally, and return whether `send_release` must follow."""
         if hold.time_limit is not None or self._now() >= self.lease.deadline:
             self._end_if_overdue(hold)
@@ -395,14 +395,14 @@ class Session:
             self.clean_up(hold)
         return False
 
-    def _end_if_overdue(self, hold: Hold) -> None:
+    def _end_if_overdue(self, hold: ClientHold) -> None:
         """End the session if the process has stalled past a deadline of the hold, and its monitor has not run yet."""
         if hold.is_active:
             self.end_if_expired()
             if (loss := hold.find_exceeded_limit(self._now())) is not None:
                 self.end(loss[1], code=loss[0])
 
-    async def send_release(self, hold: Hold, first: FirstAttempt | None = None) -> bool:
+    async def send_release(self, hold: ClientHold, first: FirstAttempt | None = None) -> bool:
         """Send the release of a hold that has ended locally. `first` is an attempt that the blocking driver made."""
         try:
             if first is None and hold.outcome is None:
@@ -448,7 +448,7 @@ class Session:
 
     # -- checkpoints, marks and results
 
-    async def checkpoint(self, hold: Hold, value: str) -> None:
+    async def checkpoint(self, hold: ClientHold, value: str) -> None:
         """Store a checkpoint. It is safe to repeat after `UnknownOutcome`."""
         hold.checkpoint_number += 1
         hold.require_held()
@@ -458,7 +458,7 @@ class Session:
 
     async def mark(
         self,
-        hold: Hold,
+        hold: ClientHold,
         mark: wire.AttemptMark,
         check_after_ms: int | None,
         note: str | None,
@@ -472,7 +472,7 @@ class Session:
 
     async def complete(
         self,
-        hold: Hold,
+        hold: ClientHold,
         result: str,
         retain_ms: int,
         keys: list[str] | None = None,
@@ -497,14 +497,14 @@ class Session:
             await self._request_for_hold(hold, request, first)
         self.mark_ended(hold)
 
-    def mark_ended(self, hold: Hold) -> None:
+    def mark_ended(self, hold: ClientHold) -> None:
         """End and drop a hold whose release or completion the cluster has acknowledged."""
         if self.begin_release(hold):
             self.forget(hold)
         self._finish(hold)
 
     async def _request_for_hold(
-        self, hold: Hold, request: Request, first: FirstAttempt | None = None
+        self, hold: ClientHold, request: Request, first: FirstAttempt | None = None
     ) -> None:
         """Send an idempotent request about a hold, and raise if it is refused."""
         give_up_at = self._now() + self._request_timeout
@@ -512,7 +512,7 @@ class Session:
         if final.response.code is not None:
             await self._raise_refusal(hold, final.response)
 
-    async def _raise_refusal(self, hold: Hold, response: Response) -> NoReturn:
+    async def _raise_refusal(self, hold: ClientHold, response: Response) -> NoReturn:
         """Raise the refusal of a request about a hold. After `not_held` the hold counts as lost here at once."""
         self.end_if_cluster_ended_it(response)
         if response.code == wire.Code.NOT_HELD:
@@ -555,12 +555,12 @@ class Session:
         final = await self._requester.send_and_retry(request, give_up_at=math.inf)
         self.end_if_cluster_ended_it(final.response)
 
-    def _lose(self, hold: Hold, code: LossCode, reason: str) -> None:
+    def _lose(self, hold: ClientHold, code: LossCode, reason: str) -> None:
         """Revoke one hold that has ended at the cluster."""
         self._revoke(hold, code, reason)
         self._finish(hold)
 
-    def _revoke(self, hold: Hold, code: LossCode, reason: str) -> bool:
+    def _revoke(self, hold: ClientHold, code: LossCode, reason: str) -> bool:
         """Revoke a hold; if a caller owned it, stop its body, call its callbacks and return True.
 
         The hold is unregistered at once, because its holder may reacquire the key and then release the new hold by key.
@@ -583,7 +583,9 @@ class Session:
             work = self._clean_up_at_cluster(requests, self.lease.ttl, may_close=not lost)
             self._callbacks.spawn(work, "close")
 
-    async def close(self, seconds: float, select_kept: Callable[[list[Hold]], list[Hold]]) -> None:
+    async def close(
+        self, seconds: float, select_kept: Callable[[list[ClientHold]], list[ClientHold]]
+    ) -> None:
         """End the session within `seconds`, because its client closes.
 
         `select_kept` gets the holds that callers lose by this, and returns those to leave to expire. The others are released.
@@ -597,7 +599,7 @@ class Session:
                 requests.append(cleanup.build_release(hold))
         await self._clean_up_at_cluster(requests, seconds, may_close=not kept)
 
-    def _end_locally(self, reason: str, code: LossCode) -> tuple[list[Hold], list[Request]]:
+    def _end_locally(self, reason: str, code: LossCode) -> tuple[list[ClientHold], list[Request]]:
         """Revoke every hold, and return those that callers have lost, and the requests that the others need."""
         self.is_open = False
         self.ended.set_result(reason)

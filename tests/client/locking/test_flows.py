@@ -3,7 +3,7 @@
 import pytest
 
 import holdfast
-from holdfast.sessions.hold import Hold
+from holdfast.sessions.hold import ClientHold
 
 both_decorators = pytest.mark.parametrize("decorator", ["once", "locked"])
 
@@ -11,14 +11,14 @@ both_decorators = pytest.mark.parametrize("decorator", ["once", "locked"])
 @pytest.fixture
 def lose_before_the_body(monkeypatch):
     """End the session on the client's side just before the next body."""
-    begin_work = Hold.begin_work
+    begin_work = ClientHold.begin_work
 
     def lose_and_begin(hold, user):
         monkeypatch.undo()
         hold.lease.deadline = 0.0
         begin_work(hold, user)
 
-    monkeypatch.setattr(Hold, "begin_work", lose_and_begin)
+    monkeypatch.setattr(ClientHold, "begin_work", lose_and_begin)
 
 
 @both_decorators
@@ -100,7 +100,7 @@ def test_failed_run_once_function_is_not_rerun_after_an_interrupted_nested_acqui
     holdfast_cluster, monkeypatch
 ):
     """The event loop undoes the inner acquire only after the thread has left the body."""
-    hf, leave = holdfast_cluster.connect_sync(), Hold.leave
+    hf, leave = holdfast_cluster.connect_sync(), ClientHold.leave
 
     def leave_and_undo(hold, *arguments):
         is_last = leave(hold, *arguments)
@@ -111,7 +111,7 @@ def test_failed_run_once_function_is_not_rerun_after_an_interrupted_nested_acqui
     def collect():
         with hf.lock("k", reentrant=True):
             pass
-        monkeypatch.setattr(Hold, "leave", leave_and_undo)
+        monkeypatch.setattr(ClientHold, "leave", leave_and_undo)
         raise TimeoutError
 
     with pytest.raises(TimeoutError):

@@ -17,7 +17,7 @@ from holdfast.runtime import extras
 
 PROGRAM = Path(__file__).with_name("windows_program.py")
 ENVIRONMENT = {
-    "PYTHONPATH": str(PROGRAM.parents[1]),
+    "PYTHONPATH": str(PROGRAM.parents[2]),
     "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
     "PYTEST_ADDOPTS": "",
 }

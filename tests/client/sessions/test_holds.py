@@ -12,7 +12,7 @@ from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, hold_of
 from holdfast.options import DEFAULTS, LockOptions
 from holdfast.sessions.caller_requests import AcquireRecord, record_acquire
-from holdfast.sessions.hold import MANUAL, Hold, Hooks
+from holdfast.sessions.hold import MANUAL, ClientHold, Hooks
 from holdfast.sessions.holds import (
     LOGGED_LOCKS_MAX,
     LOST_REMEMBERED_MAX,
@@ -47,7 +47,7 @@ class Books(HoldRegistry):
 
     def grant(
         self, *keys: str, holder: object = ME, mode: str = "exclusive", plain: bool = True
-    ) -> Hold:
+    ) -> ClientHold:
         self._last += 1
         lease = Lease(10.0, self.clock.time, self.clock.time + 10.0)
         made = Grant(
@@ -119,7 +119,7 @@ class TestWhatIsReleased:
         books = Books()
         theirs = books.grant("k", holder=OTHER)
 
-        def release(token: int | None) -> Hold | str:
+        def release(token: int | None) -> ClientHold | str:
             record_acquire(books.client, ("k",), ME).token = token
             return books.find_hold_to_release("k", ME)
 
