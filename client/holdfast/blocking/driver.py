@@ -1,7 +1,7 @@
 """The blocking driver: acquires, releases, completions and notes on the calling thread, and everything else on the event loop.
 
-It has no rules of its own: it calls the same steps of `Acquirer`, `Session` and `ClientHold` as the asynchronous client. It makes the
-first attempt on the thread's direct stream. A refusal, a slow response or a session that is not healthy goes to the event loop,
+It has no rules of its own: it calls the same steps of `Acquirer`, `Session` and `ClientHold` as the asynchronous client.
+It first tries the thread's direct stream. A refusal, a slow response or a session that is not healthy goes to the event loop,
 which continues under the same request id. Renewals and hedging happen only there.
 
 The calling thread always takes delivery of a grant itself (`sessions/handover.py`). After any exception, including

@@ -1,7 +1,7 @@
 """A node's open store: the done records, unclean ends and history on disk that its lock table reads.
 
 Each snapshot has its own unchanging copy of the store, called a generation (docs/internals/storage.md). Damaged history is not
-fetched from a peer but salvaged: the next snapshot rebuilds it from the readable events (store/history_salvage.py).
+fetched from a peer but salvaged: the next snapshot rebuilds it from the readable events (record_store/history_salvage.py).
 """
 
 from __future__ import annotations
