@@ -1,6 +1,15 @@
 """The `holdfast-jepsen live` subcommand: its options, progress output and result files.
 
-A run writes its files to one directory; docs/internals/testing.md describes them and the exit codes.
+A run writes its files to one directory; docs/internals/testing.md describes the main files and the exit codes.
+The subdirectory `cluster` contains:
+
+    n1.log, n1.yml, ...   each node's log across restarts, and its configuration
+    c1.jsonl, ...         each client's history; a later line replaces an earlier line with the same type and number
+    last-word.jsonl       the history of the client that acquires every key after the faults
+    clients.log           other output of the clients, such as warnings of the library
+    ledger.db             the SQLite ledger of the ledger workloads
+    worker-faults.txt     the kind and step of each fault that a payment worker injected
+    data                  the data directories, which are kept if the run was not valid
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ run only the tests or seeds that reach a mutant. Tests are collected once, and t
 simulated once for all mutants: the process forks where a mutant is first reached, and the fork stops at the first violation.
 
 The quick tests are those in `TEST_FOLDERS` that are in the fast tier. The harness's own tests are excluded.
+Only tests can kill mutants in code that is not simulated: TLS, the real disk, the snapshot process and the offline journal reader.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 Heartbeats, elections, time entries, leases, waits, client pauses, latencies, fsyncs and fault durations all keep their proportions.
 A run at pace 20 therefore has about as many events as one at pace 1, over 20 times the virtual time. Its leases last about ten
 seconds and its messages take milliseconds, which is closer to production. What is not scaled becomes relatively smaller, and so
-stricter: the client's 10 ms margin and the lock table's whole milliseconds. Some seeds run at pace 1, with the shipped periods.
+stricter: the client's 10 ms margin and the lock table's whole milliseconds. Some seeds run at pace 1, with the shipped periods,
+because pace 20 hides effects of a fixed size, such as a rounding error in each entry or the backoff after a failed snapshot.
 
 The nodes read their periods from module constants, which are patched for the duration of a run. The client library gets a slower
 clock instead (`sim.client`), so only its constants that must not scale are patched.
