@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from holdfast.protocol import bodies, operations, record_calls, views
+from holdfast.protocol import bodies, grants, operations, record_calls, views
 from holdfast.protocol.problems import Problem, problem_from_refusal
 from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
 from holdfast.protocol.routes import PATHS
@@ -78,7 +78,10 @@ CALLS_BY_TYPE: Final[Mapping[type[Request], WriteCallDefinition]] = {
             lambda outcome: views.SessionClosedView(list(outcome.released)),
         ),
         WriteCallDefinition(
-            bodies.AcquireBody, operations.parse_acquire_request, outcomes.Granted, views.grant_view
+            bodies.AcquireBody,
+            operations.parse_acquire_request,
+            outcomes.Granted,
+            grants.grant_view,
         ),
         WriteCallDefinition(
             bodies.ReleaseBody,

@@ -106,7 +106,7 @@ class GrantBody(Mapping[str, Any]):
 
     @cached_property
     def _http_body(self) -> dict[str, Any]:
-        from holdfast.protocol.views import grant_view  # both load the lock table
+        from holdfast.protocol.grants import grant_view  # both load the lock table
         from holdfast.table import Granted
 
         # An entry and its items have the attributes of the table's outcome, except for those of the request.

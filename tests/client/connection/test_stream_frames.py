@@ -10,7 +10,7 @@ import pytest
 
 from holdfast.connection.stream import stream_frames
 from holdfast.connection.transport import FailedAttempt, NoResponse
-from holdfast.protocol import bodies, stream_entries, views
+from holdfast.protocol import bodies, grants, stream_entries
 from holdfast.protocol.calls import CALLS_BY_TYPE
 from holdfast.results.granted import GrantBody, parse_grant_body
 from holdfast.stores.transport import build_outcome_body, success_response
@@ -99,7 +99,7 @@ def test_grant_decodes_the_same_from_stream_http_and_database_backend(keys, mode
         granted = Granted(
             7, fence, keys, mode, "s", 900, previous, 2, checkpoints, limit, recovering
         )
-        http_body = msgspec.json.decode(msgspec.json.encode(views.grant_view(granted)))
+        http_body = msgspec.json.decode(msgspec.json.encode(grants.grant_view(granted)))
         expected = parse_grant_body(1.0, http_body)
         (entry,) = receive(frames.build_success_response(5, granted))
         stored = build_outcome_body(CALLS_BY_TYPE[bodies.AcquireBody], granted)

@@ -12,7 +12,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from holdfast.protocol import bodies, operations, queries, views
+from holdfast.protocol import bodies, grants, operations, queries, views
 from holdfast.protocol.history.history_details import ClosedKeysSearch, HoldEndCache
 from holdfast.protocol.problems import Problem
 from holdfast.table.operations import ForceRelease, ForceReleaseWithin, ResolveDone
@@ -105,7 +105,7 @@ class LockHandlers:
             raise
         finally:
             metrics.observe_acquire(outcome, metrics.now() - started)
-        view = views.grant_view(granted, is_attempt=operations.is_attempt(operation))
+        view = grants.grant_view(granted, is_attempt=operations.is_attempt(operation))
         return build_response(request, view)
 
     async def report_late_write(self, request: web.Request) -> web.Response:

@@ -24,9 +24,9 @@ from holdfast import wire
 from holdfast.protocol.bodies import Decoder, OnceAttemptBody
 from holdfast.protocol.calls import CALLS
 from holdfast.protocol.calls import WriteCallDefinition as Definition
+from holdfast.protocol.grants import grant_view
 from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem
-from holdfast.protocol.views import grant_view
 from holdfast.table.operations import Acquire
 from holdfast.table.outcomes import Granted
 from holdfast.wire import Code

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 
 from holdfast import wire
-from holdfast.protocol import bodies, views
+from holdfast.protocol import bodies, grants, views
 from holdfast.protocol import operations as requests
 from holdfast.protocol.calls import CALLS_BY_TYPE
 from holdfast.protocol.problems import Problem
@@ -108,7 +108,7 @@ class HttpAdapter:
         elif isinstance(outcome, Marked):
             return msgspec.json.encode([HTTP_OK, CALLS_BY_TYPE[bodies.MarkBody].answer(outcome)])
         elif isinstance(outcome, Granted):
-            return msgspec.json.encode([HTTP_OK, views.grant_view(outcome)])
+            return msgspec.json.encode([HTTP_OK, grants.grant_view(outcome)])
         if type(outcome) in _SUCCESS_TYPES:
             raise AssertionError(f"a request got the outcome of another kind of request: {outcome}")
         return encode_problem(
