@@ -1,4 +1,4 @@
-"""The table "Program shapes" of docs/guide/client.md: a program for each line. `make newest` repeats them on the newest Python."""
+"""The table "Program shapes" of docs/reference/client.md: a program for each line. `make newest` repeats them on the newest Python."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PAGE = Path(__file__).parents[2] / "docs" / "guide" / "client.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "client.md"
 SECONDS_MAX = 40
 """For one program. It needs less than a second, and a busy machine several times that."""
 

@@ -26,11 +26,8 @@ pytestmark = pytest.mark.timeout(240)
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = (
     "coming-from",
-    "shared-and-semaphores",
-    "several-keys-and-deadlocks",
+    "lock-types",
     "after-a-crash",
-    "done-records",
-    "leader-election",
     "watch-and-history",
     "operators",
 )
