@@ -11,7 +11,7 @@ An attempt is one transmission of a request to one node. A hedge is an extra att
 * Leases: a deadline never exceeds what an acknowledged request justifies, counted from its arrival at the node, with a margin for
   clock drift. Renewals begin on time.
 
-The limits are those of docs/guide/client.md, and deliberately not the library's constants. Times are seconds on the client's clock.
+The limits are those of docs/reference/client.md, deliberately not the library's constants. Times are seconds on the client's clock.
 """
 
 from __future__ import annotations
