@@ -1,8 +1,8 @@
-"""The rules of `payment`, checked on what the provider, the books and the callers saw of one order.
+"""Checks the rules of `payment` for one order, against what the provider, the ledger and the callers recorded.
 
 These rules always hold:
 
-* A request follows a lookup by the same attempt that found nothing. `settle` sends none.
+* An attempt sends a request to the provider only after its own lookup has found nothing. `settle` sends no request.
 * `book` runs under the locks of the order and its customer, and a caller gets an outcome only after it has been booked.
 * At the end no key is open, and the key, the ledger and the last booking agree with the provider.
 
@@ -11,7 +11,8 @@ These rules rest on the record of the order, so they hold until the store may ha
 * Nothing is sent after `book` or a caller has got an outcome, or past `resend_for`.
 * An order is declined as not found only if the provider has no trace of it, and none of its requests can still appear.
 * `book` gets new outcomes in their order, and no caller gets an earlier outcome than one that was reported before its call.
-* A reversal is booked as one only if the payment was booked, and as a decline only if it was not.
+* A reversal is booked as `Reversed` if the payment was booked before, and otherwise as a decline. A payment made on the
+  provider's own page is exempt, because the store may have no record of it.
 """
 
 from __future__ import annotations
@@ -50,11 +51,11 @@ _RANKS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Story:
-    """What happened to one order of the `payment` handler. Times are nanoseconds of the harness."""
+    """The recorded events of one order of the `payment` handler. Times are nanoseconds on the harness's clock."""
 
     events: Sequence[Event]
     status: str
-    """The provider's last word: `DECLINED`, `REVERSED`, a reference, or an empty string if it has no trace of the order."""
+    """The order's final status at the provider: `DECLINED`, `REVERSED`, a reference, or empty if the order is unknown there."""
     resend_for: float
     """The time in which a request may be repeated. It is infinite if a fault has changed a wall clock."""
     unseen_for: float
@@ -67,18 +68,24 @@ class Story:
 
 
 def rank(outcome: str) -> int:
-    """Return the place of an outcome in the order in which they advance. Any other text is the reference of a payment."""
+    """Return the rank of a payment outcome. An outcome may change only to an outcome of higher rank.
+
+    Text that names no other outcome is the provider's reference for a successful payment.
+    """
     return _RANKS.get(outcome, PAID_RANK)
 
 
 def check(story: Story, closed: str | None, booked: int | None) -> Iterator[str]:
-    """Yield a sentence for each broken rule. `closed` is how the cluster lists the key, and `booked` the ledger's amount."""
+    """Yield a violation message for each rule of `payment` that one order has broken.
+
+    `closed` is the cluster's listing of the order's key, and `booked` is the amount in the ledger.
+    """
     yield from check_events(story)
     yield from _check_end(story, closed, booked)
 
 
 def check_events(story: Story) -> Iterator[str]:
-    """Yield a sentence for each broken rule that does not concern the end, and so can be checked during a run."""
+    """Yield a violation message for each broken rule of `payment` that can be checked before the run has ended."""
     recorded = [each for each in story.events if each.at < story.records_until]
     yield from _check_steps(story.events)
     yield from _check_sends(story, recorded)

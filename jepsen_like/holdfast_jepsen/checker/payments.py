@@ -7,8 +7,9 @@ It compares the records of the mock payment provider, the ledger, the cluster an
 * declined: the provider has declined it, the cluster has stored that, and every caller with a final outcome got the decline;
 * unpaid: its key is free, because its messages were lost before the provider accepted a request.
 
-Its body never runs under `settle`, under `reconcile` without `rerun`, or after a caller was told that it is pending or finished.
-All this also holds after the store has lost records, and a lookup before a first attempt leaves no doubt.
+The handler's body never runs under `settle`, or under `reconcile` without `rerun`. Nor does the body run after a caller was told
+that the order is pending or finished.
+These rules also hold after the store has lost records. A first attempt that ends during its lookup must not leave its key in doubt.
 
 An order of the `payment` handler has outcomes that change, so `payment_outcomes` checks its states instead.
 

@@ -30,7 +30,7 @@ class PreviousHoldChecker:
         self._first_keys: dict[int, str] = {}
 
     def record_lookup(self, token: int) -> None:
-        """Record that an attempt has become a lookup after its grant, and so may leave the last hold of its first key as it was."""
+        """Record that the attempt with `token` only looks up its work, so the next grant may still report the hold before it."""
         if (key := self._first_keys.get(token)) is not None:
             previous = self._first_responses[token][0][0]
             self._unfinished[key, token] = 0 if previous is None else previous.token

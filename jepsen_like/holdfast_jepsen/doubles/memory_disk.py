@@ -297,7 +297,7 @@ class MemoryDirectory:
         return sorted(self._inodes_by_name)
 
     def free_bytes(self) -> int:
-        """Return more space than any test needs; a full disk is simulated by failing an operation."""
+        """Return a free disk space that no test can exhaust. A test simulates a full disk by failing an operation instead."""
         return 1 << 40
 
     def create(self, name: str) -> MemoryFile:

@@ -71,7 +71,7 @@ class MemoryPath:
 
     @property
     def name(self) -> str:
-        """Return the last component."""
+        """Return the last component of the path."""
         return self.parts[-1]
 
     @property

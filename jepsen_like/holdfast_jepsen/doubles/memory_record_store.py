@@ -1,4 +1,4 @@
-"""A `RecordStore` in a dictionary, which stands in for the one on disk."""
+"""An in-memory `RecordStore`, which stands in for a node's RocksDB record store."""
 
 from __future__ import annotations
 

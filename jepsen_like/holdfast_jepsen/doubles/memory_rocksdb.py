@@ -105,7 +105,10 @@ class Rdict:
 
     @staticmethod
     def repair(path: PathText, options: Any) -> None:
-        """Make a database of a directory's table files. An unreadable one is emptied, so that its number stays in use."""
+        """Rebuild a fake database from the table files in a directory.
+
+        An unreadable table file is emptied instead of removed, so that its file number is not reused.
+        """
         del options
         for file in path.path.glob("*.sst"):
             try:

@@ -11,7 +11,7 @@ DECLINED: Final = "declined"
 PENDING: Final = "pending"
 REVERSED: Final = "reversed"
 REVERSED_UNBOOKED: Final = "declined as reversed"
-"""The decline that `book` gets for the reversal of a payment that it never got."""
+"""The decline that `book` receives if a payment is reversed before `book` has ever received that payment."""
 NOT_FOUND: Final = "not_found"
 IN_DOUBT: Final = "in doubt"
 MISMATCH: Final = "payload mismatch"
@@ -71,7 +71,10 @@ class Movement:
 
 @dataclass(frozen=True, slots=True)
 class Lookup:
-    """A search by `find`, which reached the provider at time `at`. `found` is empty if it saw no trace of the order."""
+    """A search for an order by the handler's `find` callback, which reached the provider at time `at`.
+
+    `found` is empty if the search saw no trace of the order.
+    """
 
     at: int
     token: int
@@ -80,7 +83,7 @@ class Lookup:
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """A request of a `payment` handler. Its attempt began its lookup at `began_at`, and ended it at `decided_at`."""
+    """A request that a `payment` handler sent to the provider. The preceding lookup lasted from `began_at` to `decided_at`."""
 
     at: int
     token: int
@@ -91,7 +94,7 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Booking:
-    """A call of `book` that reached the books. A payment is named by its reference."""
+    """A call of the handler's `book` callback that reached the ledger. A paid outcome is recorded as the provider's reference."""
 
     at: int
     token: int
@@ -105,7 +108,10 @@ class Booking:
 
 @dataclass(frozen=True, slots=True)
 class Answered:
-    """The outcome of a call or of `settle` that began at `began_at`. If it ran `in_transaction`, that has committed."""
+    """The outcome that a caller got from a `payment` handler or from `settle`, in a call that began at `began_at`.
+
+    `in_transaction` means that the call ran inside a database transaction, which has committed.
+    """
 
     at: int
     began_at: int

@@ -20,7 +20,7 @@ RECOVERY_SECONDS: Final = 12.0
 """The time in which a healed cluster must converge, in addition to the timeouts that slow syncs have caused."""
 
 RECOVERY_SYNCS: Final = 30
-"""Three election timeouts of ten syncs each."""
+"""The extra time that a healed cluster gets to converge, in sync durations: three election timeouts of ten syncs each."""
 
 BACKOFF_EXPIRY_SECONDS: Final = 10.0
 """The time in which the back-off of an experiment ends: twelve fast syncs, or two election timeouts and four slow responses."""

@@ -144,7 +144,7 @@ class BlockingJournal(MemoryJournal):
 
 
 class ChecksumHost:
-    """An application that proposes random entries, and whose state is a checksum of those it has applied."""
+    """A test application for Raft that proposes random entries. Its state is a checksum of the applied entries."""
 
     def __init__(self, history: History, config: KernelConfig, rng: random.Random) -> None:
         self._history = history

@@ -59,7 +59,7 @@ class SafetyChecker:
         self._is_leader = False
         self._led_term = -1
         self._called_term = -1
-        """The term for which a leader has asked this node to stand."""
+        """The term for which a leader has asked this node to start an election."""
         self._pre_voters: defaultdict[int, set[str]] = defaultdict(set)
         self._voters: defaultdict[int, set[str]] = defaultdict(set)
         self._acknowledged: dict[tuple[str, str], int] = {}

@@ -1,4 +1,4 @@
-"""A healthy client that completes keys during damage to the nodes' stores, and the check that every node still has them."""
+"""A client that writes done records while the nodes' record stores are damaged, and a check that no node loses a record."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 PREFIX: Final = "done-records/"
 RETAIN_SECONDS: Final = 86_400.0
 FIRST_RECORDS: Final = 500
-"""The records that are written before the first fault. Nobody reads them until the end, so damage in them is cold."""
+"""The number of done records written before the first fault. No client reads them, so no request reveals damage to them."""
 FIRST_WRITERS: Final = 20
 PAUSE_SECONDS: Final = 0.05
 WRITE_SECONDS_MAX: Final = 30.0
@@ -36,7 +36,7 @@ class DoneRecords:
 
     @contextlib.asynccontextmanager
     async def keep_writing(self, urls: Sequence[str]) -> AsyncIterator[None]:
-        """Write the first records unless they exist, and then one after another during the block."""
+        """Write done records continuously during the block. Before the block, make sure that `FIRST_RECORDS` records exist."""
         async with holdfast.connect(urls) as client:
             for _ in range(len(self.results), FIRST_RECORDS, FIRST_WRITERS):
                 await asyncio.gather(*(self._write(client) for _ in range(FIRST_WRITERS)))

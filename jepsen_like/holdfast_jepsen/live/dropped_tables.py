@@ -21,11 +21,14 @@ STORES: Final = ("postgresql", "sqlite")
 ALL_TABLES: Final = "holdfast_"
 RECORDS_TABLE: Final = "holdfast_records"
 ATTEMPTS_MAX: Final = 5
-"""The attempts of one migration, which may deadlock with a worker or time out behind a paused one."""
+"""The maximum number of tries to drop the tables. A try may deadlock with a worker, or time out behind a paused worker."""
 
 
 def drop_tables(url: str, prefix: str = ALL_TABLES) -> list[str]:
-    """Drop the tables whose names begin with `prefix` in one transaction, and return their names. Sequences stay, as in Alembic."""
+    """Drop the tables whose names begin with `prefix` in one transaction, and return their names.
+
+    Sequences are not dropped, because an Alembic migration would leave them too.
+    """
     import sqlalchemy as sa  # slow to import, and few runs need it
 
     address = url.replace("postgresql://", "postgresql+psycopg://")
@@ -48,7 +51,10 @@ def drop_tables(url: str, prefix: str = ALL_TABLES) -> list[str]:
 
 
 def build_fault(url: str, backend: Backend) -> ServerFault:
-    """Return the fault for the store at `url`. It drops all tables or only the records, and then has old orders replayed."""
+    """Return the function that injects `drop-tables` into the SQL store at `url`.
+
+    The fault drops either all tables or only the table of records. Old orders are then delivered again.
+    """
     turn = asyncio.Lock()
 
     async def drop(fault: Fault, note: Callable[[str], None]) -> bool:

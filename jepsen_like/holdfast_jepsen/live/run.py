@@ -3,7 +3,7 @@
     start        the nodes elect a leader, and every client gets a response
     baseline     no faults, to measure the normal throughput
     outages      faults that leave a quorum, one at a time, during which healthy clients must lose no lock
-    damage       flipped bits in one node's store at a time, which must heal with no lock or done record lost
+    damage       flipped bits in one node's record store at a time, which must heal with no lock or done record lost
     faults       the fault schedule
     recovery     all faults are healed, and the clients continue
     final check  a new client acquires and releases every key; all nodes must have the same state hash

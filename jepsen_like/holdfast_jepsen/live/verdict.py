@@ -45,13 +45,13 @@ class FinalStateReport:
 
     @property
     def events_after_gaps(self) -> dict[int, EventRecord]:
-        """The events from which none can be missing, even if histories were damaged."""
+        """The events after the last gap that damage has left in the nodes' histories. No event can be missing among them."""
         return {at: each for at, each in self.events.items() if at > self.last_lost_revision}
 
 
 @dataclass(frozen=True, slots=True)
 class DamageReport:
-    """The result of a run's damage to stores: its counts, and the violations that the final audit has found."""
+    """The result of a live run's bit flips: counts of flips, repairs and done records, and the violations of the final audit."""
 
     flips: int
     repairs: int
@@ -63,7 +63,7 @@ class DamageReport:
 
     @property
     def doubts(self) -> list[str]:
-        """The reasons why the run says nothing about repairs."""
+        """The reasons why the run's test of repairs is inconclusive, for example that no bit was flipped."""
         counts = {
             "no bit was flipped": self.flips,
             "no node was repaired from a peer": self.repairs,

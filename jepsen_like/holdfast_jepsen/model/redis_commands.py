@@ -22,7 +22,7 @@ UNIX_MS: Final = 1_800_000_000_000
 GUARD_SCRIPT: Final = (
     'if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call(unpack(ARGV, 2)) end return -9'
 )
-"""The only script: it runs a command if a key has a value."""
+"""The only Lua script that the model supports. The script runs a command if a key has a given value."""
 
 
 class Failure(NamedTuple):
@@ -36,7 +36,7 @@ class WrongType(Exception):
 
 
 class NotAnInteger(Exception):
-    """Raised when a counter command is used on other text. The other commands of a MULTI block still run."""
+    """Raised when a counter command is used on a value that is not an integer. The other commands of a MULTI block still run."""
 
 
 class Refusal(Exception):

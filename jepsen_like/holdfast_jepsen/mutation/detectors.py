@@ -132,7 +132,7 @@ def simulate(
 
 
 def _time_unmutated_run(seed: int) -> float:
-    """Return the CPU seconds that a seed takes, which must be valid."""
+    """Simulate a seed on unmutated code, and return its CPU seconds. Raise `RuntimeError` if the run is not valid."""
     began = time.process_time()
     if violation := _first_violation(run_without_threads(seed)):
         raise RuntimeError(f"seed {seed} without a mutant is {violation}")

@@ -107,6 +107,9 @@ def draw_outages(rng: Rng, *, seconds: float, kinds: tuple[str, ...]) -> list[Fa
 
 
 def draw_damage(rng: Rng, *, kinds: tuple[str, ...]) -> list[Fault]:
-    """Draw each kind of damage among `kinds` once, in a random order. The cluster decides their times and durations."""
+    """Draw a schedule with each kind of file damage among `kinds` once, in a random order.
+
+    The faults have no start time or duration, because each fault lasts until the cluster has recovered from it.
+    """
     chosen = [kind for kind in kinds if kind in DAMAGE]
     return [Fault(0, kind, 0, rng.bits()) for kind in rng.sample(chosen, len(chosen))]

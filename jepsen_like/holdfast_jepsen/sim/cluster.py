@@ -143,7 +143,7 @@ class Cluster(Nodes):
         """Choose a minority of the nodes that can stay down while the others keep a quorum.
 
         If a node has a replaced or damaged disk, that node is chosen, because its vote may not count yet.
-        The list is empty until the cluster has bootstrapped, and while a node may need every peer for the repair of its store.
+        The list is empty until the cluster has bootstrapped, and while a node may need every peer to repair its record store.
         """
         if not self.liveness.is_founded or any(each.has_store_damage for each in self.servers):
             return []

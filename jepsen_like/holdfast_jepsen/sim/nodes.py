@@ -112,7 +112,7 @@ class Nodes:
         ].try_call(second.on_peer_accepted, one, ours, by_first)
 
     def begin_with_old_versions(self, rng: Rng) -> None:
-        """Make one or more nodes run an old version, whose newest format level is the first, 7, or the second newest."""
+        """Make one or more nodes run an old version, which supports format levels up to the lowest, 7, or the second highest."""
         old = rng.sample(self.servers, rng.between(1, len(self.servers)))
         level = rng.choice((LOWEST_LEVEL, STORED_RECORDS_LEVEL, HIGHEST_LEVEL - 1))
         for server in old:

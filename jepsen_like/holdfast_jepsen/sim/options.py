@@ -68,7 +68,7 @@ class RunOptions:
     outage_share: float = OUTAGE_RUN_SHARE
     """The share of the seeds that are outage runs, unless the faults, the pace or the workload are given."""
     older_backup_share: float = OLDER_BACKUP_RUN_SHARE
-    """The share of the runs of the `once` workload that restore an older backup. Its control without `verify` always does."""
+    """The share of the runs of the `once` workload that restore an older backup. Every run of `once-without-verify` does so."""
 
     scenario: str | None = None
     """The name of a scenario of `sim.reach`, or empty for none. With None the seed decides, unless other options select the run."""
@@ -81,7 +81,7 @@ class RunOptions:
     on_start: Callable[[Cluster, Rng], None] = lambda cluster, rng: None
     """Starts further workloads or checkers, just before the cluster starts."""
     on_restore: Callable[[Cluster, Rng], None] = lambda cluster, rng: None
-    """Does the same for the cluster on which payments continue after the restore of an older backup."""
+    """Starts further workloads or checkers on a cluster that was restored from an older backup."""
     also_check: Callable[[int], list[str]] = lambda seed: []
     """Runs another simulation of the seed after the cluster's, and returns its violations."""
 

@@ -1,6 +1,7 @@
-"""Real clients pay while their address leads to one lock table, and then at random to that one and to an empty one.
+"""Checks that no order is charged twice when the clients' address begins to lead to a second, empty cluster.
 
-A request may also reach both, as a hedge does. By the provider's books, nobody may be charged twice.
+Real clients first pay through one lock table. Their requests then go at random to that table or to an empty table. A request may
+also reach both tables, as a hedged request does. The charges are counted in the provider's records.
 """
 
 from __future__ import annotations
@@ -29,11 +30,14 @@ RUNS_PER_SEED: Final = 10
 ORDERS: Final = 4
 DELIVERIES: Final = 12
 LEASE_SECONDS: Final = 3_600.0
-"""So long that no timer decides anything in a run."""
+"""The clients' lease, which is so long that no lease expires or is renewed during a run."""
 
 
 class _SwitchedTransport:
-    """A transport to one of two lock tables. The first opening of a session may reach the other, and get no response."""
+    """A transport that sends each request to one of two lock tables.
+
+    The first request to open a session may reach the other table, and get no response.
+    """
 
     def __init__(self, nodes: list[MemoryNode], *, strays: bool) -> None:
         self._routes = [MemoryTransport(each, BootClock()) for each in nodes]
@@ -53,7 +57,7 @@ class _SwitchedTransport:
 
 
 def check_replacements(seed: int) -> list[str]:
-    """Return the violations of the runs of one seed."""
+    """Simulate several replacements of a cluster for `seed`, and return a message for each order with a wrong charge count."""
     runs = range(seed * RUNS_PER_SEED, (seed + 1) * RUNS_PER_SEED)
     return [
         f"order {order} was charged {count} times across two clusters (run {run})"

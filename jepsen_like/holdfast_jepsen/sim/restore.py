@@ -66,7 +66,7 @@ def take_backup(cluster: Cluster) -> Path | None:
 
 
 class OlderBackup:
-    """A backup from the midst of a run's payments. `path` is None until a node has provided it, at time `at` or later."""
+    """A backup that is taken while a run's payments continue. `path` is None until the backup is taken, at time `at` or later."""
 
     def __init__(self, cluster: Cluster, at: int) -> None:
         self.path: Path | None = None
@@ -201,7 +201,7 @@ def _find_restore_errors(before: State, after: State, *, keep_holds: bool) -> It
 
 
 def _verify_across_gaps(lines: list[bytes]) -> verifying.Verified:
-    """Verify an export whose history may have been salvaged after a fault."""
+    """Verify an exported event history, and accept the gaps that damage to the history may have left."""
     try:
         return verifying.verify(lines)
     except verifying.Incomplete as incomplete:

@@ -386,7 +386,7 @@ def _schedule_older_backup(
     begin: int,
     end: int,
 ) -> restore.OlderBackup | None:
-    """Have a backup taken between `begin` and `end`, if this run's payments are to lose the records of the time after it."""
+    """Schedule a backup between `begin` and `end`, if this run is to restore an outdated backup and so lose payment records."""
     rng, name = Rng(seed, "older backup"), cluster.mix.name
     # The handler of an order from before an upgrade cannot verify.
     if name not in once.RECONCILED or any(each.kind in NEEDS_OLD_VERSIONS for each in plan):
@@ -399,7 +399,7 @@ def _schedule_older_backup(
 def _restore_payments(
     old: Cluster, backup: Path, seed: int, rng: Rng, settings: NodeSettings, run_options: RunOptions
 ) -> None:
-    """Lose the cluster and its workers during further payments, continue them on its older backup, and audit them again."""
+    """Kill the cluster and its workers during payments, continue on a restore of the older backup, and audit the payments again."""
     world, lost = old.world, old.payments
     assert lost is not None
     if lost.audit.violations:
@@ -431,7 +431,10 @@ def _run_faulty_workers(cluster: Cluster, count: int, duration: int) -> None:
 
 
 def _check_restored_cluster(cluster: Cluster, new: Cluster, *, with_payments: bool = False) -> None:
-    """Check that a client acquires every key of the `new` cluster with higher tokens than before, and report to the old one."""
+    """Check that a client acquires every key of the restored cluster `new`, with higher tokens than before the restore.
+
+    Violations are recorded on the original `cluster`.
+    """
     final_check = _FinalCheck(new)
     final_check.run(lambda: final_check.has_passed)
     if final_check.has_passed and with_payments and new.payments is not None:
@@ -580,7 +583,7 @@ def _slow_phases(phases: list[int]) -> list[str]:
 class _FinalCheck:
     """The check that ends a run once all faults are undone.
 
-    A new client must acquire and release every key, every damaged store must be repaired, and the cluster must have upgraded
+    A new client must acquire and release every key, every damaged record store must be repaired, and the cluster must have upgraded
     to the newest log format.
     """
 

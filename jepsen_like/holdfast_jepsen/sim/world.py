@@ -33,7 +33,7 @@ else:
 EXECUTOR_SECONDS = 0.05
 LINES_PER_HASH_UPDATE = 512
 CLOSE_ATTEMPTS_MAX = 100
-"""The most attempts to close one coroutine. Each attempt advances it past one await in its cleanup code."""
+"""The maximum number of tries to close one coroutine. Each try advances the coroutine past one await in its cleanup code."""
 EVENTS_PER_MILLISECOND_MAX = 100_000
 """The number of events in one virtual millisecond that counts as a livelock. It is hundreds of times a correct run's peak."""
 

@@ -3,8 +3,8 @@
 A seed decides which task takes the next step, and whether a call runs on the event loop or on a thread. One step runs at a time.
 Another client, which stands for another process, takes the key now and then. The invariants are:
 
-* At most one task works under the key, and the lock table has its token all that time.
-* A task that has the key can release it, and a child task of it can enter it again.
+* At most one task works under the key, and the lock table has that task's token all that time.
+* A task that has the key can release it, and its child tasks can re-enter the lock.
 * No lock is left at the end.
 """
 
@@ -62,7 +62,7 @@ class _Run:
         return self.report
 
     async def yield_turn(self, *, is_first: bool = False) -> None:
-        """Let the seed choose the task that goes on, which may be this one."""
+        """Suspend the current task, and let the seed choose which task runs next. The seed may choose the same task again."""
         self.turns.append(turn := asyncio.Event())
         if not is_first or len(self.turns) == TASKS:
             self.pass_turn()

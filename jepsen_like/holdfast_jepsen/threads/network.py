@@ -58,9 +58,9 @@ LOOP_FAULTS: Final = (
     "lost request", "late response", "reset", "refused", "limited", "unknown outcome",
 )  # fmt: skip
 HEDGE_FATES: Final = ("", "", "limited", "refused", "not sent")
-"""What happens to all later attempts of a request that had a fault. With an empty string they are served."""
+"""The possible faults for all retries of a request that had a fault. An empty string means that the retries are served."""
 HEDGE_FATE_SECONDS: Final = 2.0
-"""How long that lasts, which is longer than the client's timeout."""
+"""How long a fault from `HEDGE_FATES` lasts. It outlasts the client's timeout."""
 REFUSALS: Final = {"refused": Code.OVERLOADED, "limited": Code.LIMIT_REACHED}
 
 

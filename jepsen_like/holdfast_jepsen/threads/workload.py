@@ -74,7 +74,7 @@ EVENTS_PER_THREAD: Final = 300
 SIGNAL_AT_WAIT_CHANCE: Final = 0.25
 """The chance that a signal comes just before or after a wait for the event loop, where a result changes hands."""
 BLIND_LINES_MAX: Final = 15
-"""The lines between the client's last check and a body. A loss within them is the same as one in the body's first line."""
+"""The most lines between the client's last check of a lock and the body. A loss in these lines counts as a loss in the body."""
 
 FAULTS: Final = (*["close"] * 4, *["outage"] * 3, "expiry", "session end", "force", "pause")
 SIGNALS: Final = ("interrupt", "handler locks", "")
@@ -142,7 +142,10 @@ def check_seeds(seeds: Iterable[int]) -> list[str]:
 
 
 def _is_closing_generator(frame: FrameType) -> bool:
-    """Return whether an exception is being thrown into a suspended generator. The profiler reports a call, but no handler runs."""
+    """Return whether an exception is being thrown into a suspended generator.
+
+    The profiler reports this as a call, but CPython runs no signal handler at that point.
+    """
     return dis.opname[frame.f_code.co_code[frame.f_lasti]] == "YIELD_VALUE"
 
 

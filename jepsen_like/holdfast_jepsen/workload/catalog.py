@@ -91,9 +91,9 @@ REDIS_PORT_SHARE = 0.12
 ONCE_SHARE = 0.1
 """Share of the remaining seeds that run payments through `once`."""
 WITH_OPERATOR_SHARE = 0.3
-"""The share of those that have an operator instead of reconcilers."""
+"""The share of the runs with a `once` workload in which an operator, instead of reconcilers, resolves keys in doubt."""
 PAYMENT_SHARE = 0.4
-"""The share of those with reconcilers whose handler is a `payment`."""
+"""The share of the runs with reconcilers that use a `payment` handler."""
 STORM_SESSIONS = 15
 """The extra sessions per process in a renewal storm: about seventy in total, each renewed every second or two."""
 

@@ -1,7 +1,7 @@
 """Records a client's requests and responses as a history, by wrapping the client library's transport.
 
 * The recorder only observes. The library decides when and where to retry, and what to report to the application.
-* A request and its retries (attempts with the same request id or token) form one operation, which ends at the first response that
+* A request and its retries (which have the same request id or token) form one operation, which ends at the first response that
   gives a definite outcome. After any other response the operation stays open, because it may have taken effect.
 * If no response gives the outcome, but the library tells the application that the call had no effect, the operation is checked
   as having had none. `operations_by_context` links each lock call to its operations.
@@ -40,18 +40,18 @@ RELEASE, COMPLETE, MARK = bodies.ReleaseBody, bodies.CompleteBody, bodies.MarkBo
 NANOSECONDS_PER_MS = 1_000_000
 DONE_CODES = frozenset({Code.ALREADY_DONE, Code.DECLINED})
 REMEMBERED_REJECTIONS = DONE_CODES | {Code.HELD, Code.WAIT_TIMEOUT}
-"""The rejections of an acquire that the cluster remembers by request id, and that therefore cover all of its attempts.
+"""The rejections of an acquire that the cluster remembers by request id, and that therefore cover all of its tries.
 
-After any other rejection, an earlier attempt may have been granted a hold that has since ended and been forgotten.
+After any other rejection, an earlier try may have been granted a hold that has since ended and been forgotten.
 """
 
 ONE_SHOT_KINDS = ("acquire", "release", "complete", "cancel")
 REDUNDANT_RETRIES_MAX = 5
 HEARTBEAT_SESSION = re.compile("[0-9a-f]{64}")
-"""The id of the session that all reconcilers share. A pass renews it before it opens it, so a refusal is not its end."""
+"""The id of the session that all reconcilers share. They renew it before opening it, so a refusal does not mean that it ended."""
 
 AttemptOutcome: TypeAlias = Response | BaseException | None
-"""The end of an attempt: its response, its error, or None if it was abandoned."""
+"""The result of one try of a request: its response, its error, or None if the try was abandoned."""
 
 
 class AttemptChecker(Protocol):
@@ -71,11 +71,11 @@ class AttemptChecker(Protocol):
 class _Record:
     operation: Operation
     in_flight: int = 0
-    """The number of attempts in flight."""
+    """The number of tries of this request that are in flight."""
     redundant_retries: int = 0
-    """The number of attempts that began after a definite response and got a response. Attempts on dead nodes do not count."""
+    """The number of retries that began after a definite response and got a response. Retries at dead nodes do not count."""
     may_have_applied: bool = False
-    """Whether an attempt without a definite response may have taken effect."""
+    """Whether a try without a definite response may have taken effect."""
 
 
 def session_refs(cluster_key: bytes) -> Callable[[str], str]:
@@ -116,9 +116,9 @@ class Recorder:
         self.operations_by_context: dict[str, list[Operation]] = {}
         """The acquire operations that the library sent for each lock call, keyed by the first word of its `context`."""
         self.observer: Callable[[type, str], None] = lambda call, phase: None
-        """Called with the request type and `request` before each attempt, and with `response` after its response."""
+        """Called with the request type and `request` before each try, and with `response` after its response."""
         self.open_attempts: dict[object, tuple[str, Request]] = {}
-        """The endpoint and the request of each attempt in flight."""
+        """The endpoint and the request of each try in flight."""
         self.checker: AttemptChecker | None = None
         self._inner = inner
         self._history = history

@@ -1,4 +1,4 @@
-"""Flips bits in the journal and the small files of a live node, which it must write again from its memory."""
+"""Flips bits in a live node's journal and in small files such as its vote. The node must rewrite these files from memory."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ SMALL_FILES: Final = (
 
 @dataclass(frozen=True, slots=True)
 class FlippedByte:
-    """A byte of a file, with its wrong value."""
+    """The position of a corrupted byte in a file, and the byte's value after the bit flip."""
 
     path: Path
     offset: int
     value: int
 
     def is_present(self) -> bool:
-        """Return whether the file still exists and has that value."""
+        """Return whether the file still exists and still contains the corrupted byte."""
         try:
             with self.path.open("rb", buffering=0) as file:
                 return os.pread(file.fileno(), 1, self.offset) == bytes([self.value])
@@ -44,7 +44,7 @@ class FlippedByte:
 
 
 def flip_bit(data_dir: Path, pattern: str, rng: Rng) -> FlippedByte | None:
-    """Flip a random bit that the node has written in a file that matches `pattern`, or return None if there is none now."""
+    """Flip a random bit in the written part of a file that matches `pattern`. Return None if no such file has data now."""
     if not (paths := sorted(data_dir.glob(pattern))):
         return None
     path = rng.choice(paths)

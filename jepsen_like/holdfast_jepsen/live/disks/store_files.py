@@ -1,6 +1,6 @@
-"""Flips bits in the newest snapshot and store of a live node, and verifies those files.
+"""Flips bits in the newest snapshot and record store of a live node, and verifies their files.
 
-The node may replace them at any moment, so a caller must be ready to repeat each step.
+The node may replace these files at any moment, so a caller must be ready to repeat each step.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 SNAPSHOT: Final = "snapshot"
 HISTORY: Final = "history"
 PARTS: Final = ("records", "order", HISTORY, SNAPSHOT)
-"""The store's three databases, and the snapshot file."""
+"""The record store's three databases, and the snapshot file."""
 TABLE_SHARE: Final = 0.7
 """The share of the flips in a database that hit a table file. The others hit any of its files."""
 
 
 @dataclass(frozen=True, slots=True)
 class Flip:
-    """One flipped bit. `digest` is the SHA-256 of the damaged file, by which it is recognized in later snapshots."""
+    """A bit flip in a node's file. `digest` is the SHA-256 of the damaged file, which identifies that file in later snapshots."""
 
     path: Path
     offset: int
@@ -43,14 +43,17 @@ def find_newest_snapshot(data_dir: Path) -> Path | None:
 
 
 def has_data(data_dir: Path, part: str) -> bool:
-    """Return whether a node has a snapshot and, if `part` is a database, a table file in that."""
+    """Return whether `part` of a node's newest snapshot has data to corrupt. A RocksDB database needs a table file for that."""
     if (snapshot := find_newest_snapshot(data_dir)) is None:
         return False
     return part == SNAPSHOT or any(_store_of(snapshot).glob(f"{part}/*.sst"))
 
 
 def flip_bit(data_dir: Path, part: str, rng: Rng) -> Flip | None:
-    """Flip a random bit in one of `PARTS`, or return None if that part has no data now. The file keeps its times."""
+    """Flip a random bit in `part` of a node's newest snapshot, or return None if that part has no data now.
+
+    `part` is one of `PARTS`. The damaged file keeps its timestamps.
+    """
     if (snapshot := find_newest_snapshot(data_dir)) is None:
         return None
     try:
@@ -71,7 +74,7 @@ def flip_bit(data_dir: Path, part: str, rng: Rng) -> Flip | None:
 
 
 def find_damage(data_dir: Path, flips: Collection[Flip]) -> str | None:
-    """Return what is wrong with a node's newest snapshot and store, or None if they are intact.
+    """Return what is wrong with a node's newest snapshot and record store, or None if they are intact.
 
     A file with one of the `flips` counts as damaged even if a later snapshot lists it with its new checksum.
     """

@@ -73,7 +73,10 @@ class ClientNemesis:
             self.acts.append((fault, begun, "without effect"))
 
     async def retry_missed(self, faults: Sequence[Fault], begin: int) -> list[Fault]:
-        """Repeat each kind of `faults` that has had no effect, with new targets; return the repeats, timed from `begin`."""
+        """Inject each kind of fault in `faults` that has had no effect again, with new targets.
+
+        Return the repeated faults, with start times relative to `begin`.
+        """
         repeats = []
         for kind, fault in {each.kind: each for each in faults}.items():
             for attempt in range(1, RETRIES_MAX + 1):
@@ -94,7 +97,7 @@ class ClientNemesis:
         """Do nothing. Subclasses record servers that exited unexpectedly here; client exits are recorded by `ClientPool`."""
 
     async def audit_damage(self) -> DamageReport | None:
-        """Return None, because this base class damages no store."""
+        """Return None instead of a damage report, because this base class damages no files."""
         return None
 
     async def _pause_client(self, fault: Fault, rng: Rng) -> bool:

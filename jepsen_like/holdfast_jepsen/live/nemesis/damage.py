@@ -1,4 +1,4 @@
-"""Flips bits in the stores of a live cluster, and checks that it heals without an operator and loses no lock or done record.
+"""Flips bits in the files of live nodes, and checks that the cluster recovers by itself and loses no lock or done record.
 
 The faults never overlap with each other or with other faults, and each flip must be gone before the next, so that a healthy copy
 always exists. A flip is gone once the node is ready and its files verify: after a repair from a peer, after a salvage of the
@@ -33,7 +33,7 @@ SALVAGED_LOG_TEXT: Final = '"history_salvaged"'
 
 
 class DamageNemesis(OutageNemesis):
-    """A cluster nemesis that also damages snapshots and stores, while healthy clients hold locks and complete keys."""
+    """A cluster nemesis that also damages snapshots and record stores, while healthy clients hold locks and complete keys."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -55,7 +55,7 @@ class DamageNemesis(OutageNemesis):
             self._actions[kind] = functools.partial(self._with_records, fault)
 
     async def audit_damage(self) -> DamageReport | None:
-        """Check that every node is ready, intact and has every done record; return None if the run had no such fault."""
+        """Check that every node is ready, has intact files and has every done record. Return None if the run damaged no files."""
         cluster = self._cluster
         if not self._records.results and not self._flips:
             return None
@@ -96,7 +96,7 @@ class DamageNemesis(OutageNemesis):
         return True
 
     async def _flip_while_stopped(self, fault: Fault, rng: Rng, leader: str) -> bool:
-        """Damage the snapshot file of one stopped node, and then a database of another."""
+        """Damage the snapshot file of one stopped node, and then a RocksDB database of another stopped node."""
         names = rng.sample([leader, rng.choice(self._others(leader))], 2)
         parts = store_files.SNAPSHOT, rng.choice(store_files.PARTS[:-1])
         for name, part in zip(names, parts, strict=True):
@@ -109,7 +109,7 @@ class DamageNemesis(OutageNemesis):
         return True
 
     async def _flip_journal_and_small_file(self, fault: Fault, rng: Rng, leader: str) -> bool:
-        """Damage the journal and a small file of the leader and of a follower, and kill each once it has rewritten them."""
+        """Damage the journal and one small file on the leader and on a follower. Kill each node once it has rewritten its files."""
         for name in (leader, rng.choice(self._others(leader))):
             for pattern in (journal_files.SEGMENTS, rng.choice(journal_files.SMALL_FILES)):
                 if not await self._flip_and_await_rewrite(fault, rng, name, pattern):
@@ -121,7 +121,10 @@ class DamageNemesis(OutageNemesis):
         return True
 
     async def _flip_in_joins(self, fault: Fault, rng: Rng, *, in_leader: bool) -> bool:
-        """Flip a bit in replicated state during a join. With `in_leader`, also flip one in the history during a second join."""
+        """Flip a bit in one node's snapshot or records while another node joins the cluster.
+
+        With `in_leader`, also flip a bit in the leader's history during a second join.
+        """
         needed = [part for part in store_files.PARTS if part != store_files.HISTORY]
         for part in (rng.choice(needed), *[store_files.HISTORY] * in_leader):
             if not await self._flip_in_join(fault, rng, part, in_leader=in_leader):
@@ -129,7 +132,7 @@ class DamageNemesis(OutageNemesis):
         return True
 
     async def _flip_in_join(self, fault: Fault, rng: Rng, part: str, *, in_leader: bool) -> bool:
-        """Wipe a follower, and damage another node just before the wiped one is readmitted and needs a copy of the store."""
+        """Wipe a follower's disk, and damage another node just before the follower rejoins and needs a copy of the record store."""
         if (leader := await self._wait_for_leader()) is None:
             return False
         joining, other = rng.sample(self._others(leader), 2)
@@ -161,7 +164,7 @@ class DamageNemesis(OutageNemesis):
         part: str,
         then: Callable[[], Awaitable[object]] | None = None,
     ) -> bool:
-        """Flip a bit, call `then`, and return whether the node has healed. If it has not, record a violation."""
+        """Flip a bit in a node's files, call `then`, and return whether the node recovers. Record a violation if it does not."""
         data_dir, began = self._cluster.data_dir(name), asyncio.get_running_loop().time()
         logged = len(self._cluster.log(name))
         flip = await self._poll(
@@ -189,7 +192,7 @@ class DamageNemesis(OutageNemesis):
     async def _flip_and_await_rewrite(
         self, fault: Fault, rng: Rng, name: str, pattern: str
     ) -> bool:
-        """Flip a bit in a file that matches `pattern`, and return whether the node has removed it. If not, record a violation."""
+        """Flip a bit in a file that matches `pattern`, and return whether the node repairs the file. If not, record a violation."""
         data_dir = self._cluster.data_dir(name)
         flip = await self._poll(
             lambda: asyncio.to_thread(journal_files.flip_bit, data_dir, pattern, rng)

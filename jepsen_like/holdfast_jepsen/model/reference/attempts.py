@@ -23,14 +23,17 @@ def digest_for(key: str, terms: Terms) -> str | None:
 
 
 def digest_of_hold(hold: ModelRequest) -> str | None:
-    """Return the digest that a hold leaves on its first key. A key that was in doubt keeps its own."""
+    """Return the payload digest that a hold leaves on its first key. A key that was already in doubt keeps its earlier digest."""
     if hold.terms.attempt is None:
         return None
     return (hold.doubt or hold.terms.attempt).digest
 
 
 def digest_claimed(key: str, hold: ModelRequest) -> str | None:
-    """Return the digest that a running hold requires of other attempts at `key`. A lookup of an unused key requires none."""
+    """Return the payload digest that other attempts on `key` must match while `hold` lasts, or None if any digest is allowed.
+
+    A hold that only looks up the work of an unused key allows any digest.
+    """
     is_undecided = doubts.is_only_looking(hold) and hold.doubt is None
     return digest_of_hold(hold) if key == hold.keys[0] and not is_undecided else None
 
@@ -39,7 +42,8 @@ def can_recover(closure: ModelClosure, terms: Terms) -> bool:
     """Return whether an acquire with the options `terms` may take over a key that an interrupted `once` call has left blocked.
 
     The acquire must ask for recovery, and carry the same digest of the call's arguments as the interrupted call. Pending work
-    admits only a lookup or a payment, a key with a note only a payment, and a done key only a payment that reopens it.
+    can be taken over only by a lookup or a payment. A key with a note can be taken over only by a payment, and a done key only by
+    a payment that asks to reopen it.
     """
     attempt = terms.attempt
     if attempt is None or attempt.key != closure.key:

@@ -1,4 +1,4 @@
-"""The reference model's rules for doubts from format level 8 on.
+"""The reference model's rules for keys in doubt, from format level 8 on.
 
 A closed key keeps the list of all holds that have ended on it since it was closed, and every detail is derived from that list.
 """
@@ -23,7 +23,10 @@ REOPENED_MS: Final = 60_000
 
 
 def is_only_looking(hold: ModelRequest) -> bool:
-    """Return whether an attempt is a lookup, by its acquire, a verification period or a mark, and never announced its body."""
+    """Return whether an attempt only looks up its work at the provider, and has not announced that it will run its body.
+
+    An attempt can become a lookup through an option of its acquire, a verification period or a mark.
+    """
     attempt = hold.terms.attempt
     if attempt is None:
         return False
@@ -39,7 +42,10 @@ def is_payment(hold: ModelRequest) -> bool:
 
 
 def measure_first_age(closure: ModelClosure, now: int, wall: int) -> int | None:
-    """Return the age of a doubt's first attempt by whichever clock says more, or None if its end has no wall time."""
+    """Return the age of the first attempt on a key in doubt, or None if no wall time was recorded for that attempt's end.
+
+    The age is measured in cluster time and in wall time, and the greater value is returned.
+    """
     first = closure.ends[0]
     if first.wall is None:
         return None
@@ -47,15 +53,15 @@ def measure_first_age(closure: ModelClosure, now: int, wall: int) -> int | None:
 
 
 def find_first_time(closure: ModelClosure, now: int) -> int:
-    """Return when a payment began the doubt, or else the time from which its age counts."""
+    """Return the cluster time at which a payment's first attempt began, or else the time from which the doubt's age counts."""
     began = closure.ends[0].began
     return now - build_doubt_view(closure, now, recovering=False).age_ms if began is None else began
 
 
 def may_have_acted(hold: ModelRequest, outcome: str | None) -> bool:
-    """Return whether an attempt that ends without a result has to answer for an effect itself.
+    """Return whether an attempt that ended without a result may itself have had an effect at the provider.
 
-    That is so if its body may have had one, or if it is the first to report that the provider has accepted the work.
+    That is so if its body may have had an effect, or if the attempt is the first to report that the provider has accepted the work.
     """
     if "pending" in hold.marks and hold.doubt is None:
         return True
@@ -63,7 +69,7 @@ def may_have_acted(hold: ModelRequest, outcome: str | None) -> bool:
 
 
 def may_mark(hold: ModelRequest, mark: str) -> bool:
-    """Return whether a hold accepts a mark. Pending work is never run again or declared not done."""
+    """Return whether the holder of an attempt may set `mark`. Pending work may never be run again or declared not done."""
     if hold.terms.attempt is None:
         return False
     is_pending = "pending" in hold.marks or (hold.doubt is not None and hold.doubt.is_pending)
@@ -109,7 +115,10 @@ def clean_error_class(name: str) -> str:
 
 
 def find_kept_arguments(closure: ModelClosure) -> str | None:
-    """Return the arguments that a closed key keeps: those of the last body that may have acted, or else the first ones."""
+    """Return the call arguments that are stored with a closed key.
+
+    These are the arguments of the last attempt that may have had an effect, or else the first arguments that any attempt supplied.
+    """
     offers = [each for each in closure.ends if each.arguments]
     acted = [each.arguments for each in offers if each.has_acted]
     if acted or offers:

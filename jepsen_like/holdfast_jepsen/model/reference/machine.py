@@ -178,7 +178,7 @@ class ReferenceModel(Table):
         return self.out
 
     def start_period_after_restore(self, now: int) -> None:
-        """Start the verification period that a restore calls for, on all keys."""
+        """Start the verification period that covers all keys after a restore from a backup."""
         period = VerificationPeriod(self.token + 1, now, now + self.period_ms, "restore")
         self.orders.append(periods.order_start("", period))
         self.count("period after a restore")
@@ -233,7 +233,7 @@ class ReferenceModel(Table):
                 self.grant_waiters()
 
     def expire_generations(self) -> None:
-        """Drop the expired generations of free keys, and keep those of held or closed keys for another period."""
+        """Drop the expired idempotency key generations of free keys. Extend the generations of held or closed keys."""
         due = [each for each in self.generations if each.deadline <= self.now]
         for each in due[: self.generations_per_entry]:
             if self.holding(each.key) or self.closure(each.key):
@@ -444,7 +444,7 @@ class ReferenceModel(Table):
         return Completed(op.token, 0)
 
     def mark(self, op: MarkAttempt) -> Outcome:
-        """Note what the holder of an attempt reports. `not_done` ends the doubt that it has inherited."""
+        """Record a mark, which is an attempt's progress report. The mark `not_done` ends the doubt left by earlier attempts."""
         hold = self.find_hold(op.session, op.token)
         if hold is None:
             return refused("not_held", self.find_ending(op.session, op.token))

@@ -1,6 +1,7 @@
 """The reference model's rules for verification periods.
 
-The model keeps every order that has started or shortened a period, and replays those that apply to a key whenever it is asked.
+An `Order` is an instruction that starts or shortens a period. The model keeps all orders. To find the period of a key, it replays
+the orders that apply to that key.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ DEFAULT_MS: Final = 30 * 24 * 3600 * 1000
 
 
 class Order(NamedTuple):
-    """An order to verify the keys below `prefix` at least until `deadline` if it has a period to start, or else at most."""
+    """An instruction that starts or shortens the verification period of the keys below `prefix`.
+
+    If `starts` is set, the period lasts at least until `deadline`. Otherwise the period ends at `deadline` at the latest.
+    """
 
     prefix: str
     deadline: int
@@ -29,19 +33,19 @@ class Order(NamedTuple):
 
 
 def order_start(prefix: str, period: VerificationPeriod) -> Order:
-    """Return the order that starts a period."""
+    """Return the instruction that starts the verification period `period` for the keys below `prefix`."""
     return Order(prefix, period.deadline_ms, period)
 
 
 def read_request(op: SetVerification, next_token: int, now: int) -> Order:
-    """Return the order that an operator's request gives."""
+    """Convert an operator's request to start or shorten a verification period into an `Order`."""
     until = now + op.duration_ms
     period = VerificationPeriod(next_token, now, until, "operator", op.reason, op.operator)
     return Order(op.prefix, until, period if op.action == "start" else None)
 
 
 def period_of(orders: Sequence[Order], key: str, now: int) -> VerificationPeriod | None:
-    """Return the running period of a key, which is named after the last order that has started one."""
+    """Return the current verification period of a key, or None. Its details come from the last `Order` that started a period."""
     named: VerificationPeriod | None = None
     until = 0
     for order in orders:
@@ -54,7 +58,10 @@ def period_of(orders: Sequence[Order], key: str, now: int) -> VerificationPeriod
 
 
 def list_periods(orders: Sequence[Order], now: int) -> dict[str, VerificationPeriod | None]:
-    """Return the prefixes whose last character changes the period, each with its period, or None if it is exempt."""
+    """Return the prefixes whose verification period differs from the period of the next shorter prefix.
+
+    Each prefix maps to its period, or to None if its keys are exempt from verification.
+    """
     listed = {}
     for prefix in sorted({order.prefix for order in orders}):
         period = period_of(orders, prefix, now)

@@ -67,12 +67,12 @@ class ModelRequest:
     error: str | None = None
     """The class of the error with which the hold was released or completed."""
     period: int | None = None
-    """The number of the verification period in which this attempt was granted as the first at its key, or as a payment's."""
+    """The number of the verification period that applied at the grant. Set only for a key's first attempt, or for a payment."""
     granted_wall: int = 0
     taken: ModelClosure | None = None
     """The doubt or the done record that closed the key when this attempt was granted."""
     note: str | None = None
-    """The note that the last mark with one has left."""
+    """The most recent note that a mark of this attempt has stored."""
     redis: ModelRedisKey | None = None
     """Set if this is a key of the Redis port, which has no session."""
 
@@ -86,7 +86,7 @@ class ModelRequest:
 
 
 class ModelHoldEnd(NamedTuple):
-    """The end of one hold, as a key that is closed afterwards remembers it. `lost` is `expired` or `forced`."""
+    """The record that a closed key keeps about the end of one hold. If the hold was lost, `lost` is `expired` or `forced`."""
 
     at: int
     has_acted: bool = True
@@ -136,7 +136,10 @@ class ModelClosure:
 
     @property
     def note(self) -> str | None:
-        """The last note that an attempt has left. Without one it is empty if all attempts were a payment's, and otherwise None."""
+        """The last note that an attempt has stored on the key.
+
+        If no attempt stored a note, the value is an empty string when all attempts were payments, and otherwise None.
+        """
         if notes := [each.note for each in self.ends if each.note]:
             return notes[-1]
         return "" if self.ends and all(each.is_payment for each in self.ends) else None

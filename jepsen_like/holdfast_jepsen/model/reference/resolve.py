@@ -48,7 +48,7 @@ def reopen(table: Table, op: Resolve) -> Outcome:
 
 
 def reopen_as_not_done(table: Table, doubt: ModelClosure, owner: str | None) -> None:
-    """End a doubt whose lookup has found no effect. The history shows the owner of the lookup as the operator."""
+    """Reopen a key in doubt after a lookup has found no effect. The history shows the owner of the lookup as the operator."""
     op = Resolve(doubt.key, doubt.token, "recover found no effect", owner or "reconcile")
     _mark_resolved(table, op)
     table.keep_checkpoint(op.key, evictable=doubt.ended == "released")
@@ -109,7 +109,7 @@ def _log(
     context: str | None = None,
     results: tuple[str | None, str | None] = (None, None),
 ) -> None:
-    """Log a `resolved` event. From format level 8 on, its `mode` has the stored results before and after."""
+    """Log a `resolved` event. From format level 8 on, the event's `mode` holds the key's result before and after the resolution."""
     has_results = table.level >= doubts.LEVEL and results != (None, None)
     revision = table.revision + 1
     table.event_log.append(

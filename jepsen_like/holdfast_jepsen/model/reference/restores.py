@@ -1,4 +1,4 @@
-"""The reference model's rules for a restore from a backup, after which anything may have happened that the table does not know."""
+"""The reference model's rules for a restore from a backup, which loses everything that happened after the backup was taken."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def begin_incarnation(model: ReferenceModel, incarnation: int, *, keep_holds: bool) -> None:
-    """Turn the model of a backup into that of the cluster which is restored from it."""
+    """Change `model` from the state in a backup to the initial state of the cluster that is restored from that backup."""
     first = incarnation * TOKENS_PER_INCARNATION
     model.wall = model.event_log[-1].wall_ms if model.event_log else 0
     model.token = model.horizon = model.revisions_skipped = first

@@ -1,4 +1,4 @@
-"""The reference model's rules for the id of a cluster, and for clients that have used another one."""
+"""The reference model's rules for the id of a cluster, and for clients that have previously used a different cluster."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LEVEL: Final = 9
 
 
 def add_cluster_id(table: Table, op: OpenSession | RenewSession, outcome: Outcome) -> Outcome:
-    """Act on the cluster that a successful request names, and return its outcome with the id that the client is told."""
+    """Add this cluster's id to the outcome of a session open or renewal, and handle a client that names a different cluster."""
     if table.level < LEVEL or not isinstance(outcome, SessionOpened | Renewed):
         return outcome
     seed = f"{table.wall} {table.token} {op.session}".encode(errors="replace")

@@ -67,7 +67,7 @@ class Table:
     """How long a generation is kept."""
     kept_bytes_min: int = 1 << 20
     kept_bytes_per_key: int = 256
-    """Kept arguments may take this much for each key of `in_doubt_max`, and at least `kept_bytes_min`."""
+    """The bytes of stored call arguments allowed for each key of `in_doubt_max`. The total is at least `kept_bytes_min`."""
     orders: list[periods.Order] = field(default_factory=list)
     """Every start and every shortening of a verification period, oldest first."""
     period_ms: int = periods.DEFAULT_MS
@@ -164,7 +164,7 @@ class Table:
         return next((c for c in self.closures if c.key == key), None)
 
     def doubts_in_recovery(self) -> list[ModelClosure]:
-        """Return the doubts that running attempts have taken over."""
+        """Return the in-doubt records of the keys that running attempts are now recovering."""
         return [r.doubt for r in self.held() if r.doubt is not None]
 
     def generation(self, key: str) -> int | None:
@@ -172,7 +172,7 @@ class Table:
         return next((each.token for each in self.generations if each.key == key), None)
 
     def keep_generation(self, key: str, token: int | None) -> None:
-        """Keep `token` as the generation of `key` for the full period from now, unless it is None."""
+        """Store `token` as the idempotency key generation of `key`, and restart its retention period. Do nothing for None."""
         if token is not None:
             self.generations = [each for each in self.generations if each.key != key]
             self.generations.append(ModelGeneration(key, token, self.now + self.generation_ms))
@@ -229,7 +229,7 @@ class Table:
         )
 
     def summarize_closed_key(self, closure: ModelClosure) -> ClosedView:
-        """Build the `ClosedView` of a refusal. It has no details, and pending work stays pending in it when it is overdue."""
+        """Build the short `ClosedView` that a refusal carries. This view reports pending work as pending even if it is overdue."""
         left = None if closure.deadline is None else closure.deadline - self.now
         by: Any = "pending" if closure.is_pending else closure.by
         if self.level >= doubts.LEVEL and doubts.read_error_class(closure.result or ""):
@@ -282,12 +282,12 @@ class Table:
         return None
 
     def kept_bytes(self) -> int:
-        """Return the size of the arguments and notes that closed keys keep."""
+        """Return the total size in bytes of the call arguments and notes that are stored with closed keys."""
         kept = [*map(doubts.find_kept_arguments, self.closures), *(c.note for c in self.closures)]
         return sum(len(each.encode()) for each in kept if each)
 
     def room_for_kept_arguments(self) -> int:
-        """Return the size of kept arguments from which no further ones are accepted."""
+        """Return the total size in bytes of stored call arguments at which the table stops accepting more arguments."""
         return max(self.kept_bytes_min, self.kept_bytes_per_key * self.limits.in_doubt_max)
 
     def is_unfinished(self, key: str) -> bool:
@@ -388,7 +388,7 @@ class Table:
         return self.build_grant_response(request)
 
     def build_reopened_doubt(self, request: ModelRequest, done: ModelClosure) -> ModelClosure:
-        """Build the pending doubt that stands for a done record while a payment looks at its key again."""
+        """Build the pending record that replaces a done record while a payment checks whether its outcome has changed."""
         attempt = request.terms.attempt
         assert attempt is not None
         self.count("reopened after waiting" if request.status == "waiting" else "reopened")

@@ -27,7 +27,7 @@ TOKENS_PER_INCARNATION: Final = 2**40
 
 
 def export_records(table: Table) -> list[PortableRecord]:
-    """Return the records of all keys in order, as they would be if every running attempt expired now."""
+    """Return the records of all keys in key order, as they would be if every running attempt expired now."""
     closures = [each for each in table.closures if each.by != "delay"]
     for hold in [replace(each, ended="expired") for each in table.held() if each.terms.attempt]:
         if table.level < doubts.LEVEL:
@@ -80,7 +80,10 @@ def import_records(table: Table, op: ImportRecords) -> Outcome:
 
 
 def _choose_token(table: Table, floor: int) -> int:
-    """Return the token of an import. A floor that may leave few tokens in its incarnation leads to the next one."""
+    """Return the token for an import, which must be above `floor`.
+
+    If `floor` may leave few tokens in its incarnation's range, the token is taken from the range of the next incarnation.
+    """
     incarnation, used = divmod(floor, TOKENS_PER_INCARNATION)
     if floor <= table.token:
         return table.token + 1
@@ -100,7 +103,7 @@ def _order_period(table: Table, op: ImportRecords, token: int) -> periods.Order:
 
 
 def _find_obstacle(table: Table, record: PortableRecord) -> ImportOutcome | None:
-    """Return the outcome of a record that must leave its key alone, or None."""
+    """Return the import outcome for a record that must not change its key, or None if the record can be imported."""
     key = record.key
     ours, generation = table.closure(key), table.generation(key)
     is_done = ours is not None and ours.by == "done"
@@ -123,7 +126,7 @@ def _find_obstacle(table: Table, record: PortableRecord) -> ImportOutcome | None
 
 
 def _combine(table: Table, record: PortableRecord, token: int) -> ModelClosure | None:
-    """Return the closure that an accepted record gives its key, or None if it has only a generation."""
+    """Return the closed state of a key after `record` is imported, or None if the record has only an idempotency key generation."""
     key, ours, theirs, now = record.key, table.closure(record.key), record.doubt, table.now
     digest = record.digest or (ours.digest if ours else None)
     if record.retain_ms is not None:
@@ -150,7 +153,7 @@ def _combine(table: Table, record: PortableRecord, token: int) -> ModelClosure |
 
 
 def _recall_ends(doubt: PortableDoubt, now: int) -> tuple[ModelHoldEnd, ...]:
-    """Return ends of holds from which the model derives the details of an imported doubt."""
+    """Build the hold ends that stand for an imported doubt, because the model derives all details of a doubt from hold ends."""
     first = ModelHoldEnd(
         now - doubt.age_ms,
         wall=doubt.ended_wall_ms,
@@ -179,7 +182,7 @@ def _measure(table: Table) -> tuple[int, ...]:
 
 
 def _check_growth(table: Table, trial: Table) -> Refused | None:
-    """Refuse a batch that increases a usage beyond its limit. Kept arguments are accepted until their room is full."""
+    """Refuse an import batch that raises a usage beyond its limit. Call arguments are accepted until their limit is reached."""
     limits, kept = table.limits, table.kept_bytes()
     bounds = (
         ("in_doubt_max", limits.in_doubt_max),
@@ -196,7 +199,7 @@ def _check_growth(table: Table, trial: Table) -> Refused | None:
 
 
 def _summarize(table: Table, key: str) -> tuple[object, ...]:
-    """Return what an import may change about a key, other than the age of its doubt."""
+    """Return the fields of a key's state that an import may change, except the age of its doubt."""
     if (found := table.closure(key)) is None:
         return (table.generation(key),)
     kept = doubts.find_kept_arguments(found)

@@ -85,7 +85,7 @@ def is_wellformed(op: Operation, limits: Limits) -> bool:
 
 
 def is_record(record: PortableRecord) -> bool:
-    """Return whether a store could have exported a record: a result with its retention, a doubt, or only a generation."""
+    """Return whether an imported record is well-formed: it has a result with a retention time, a doubt, or only a generation."""
     fields = ("digest", "result", "retain_ms", "doubt", "generation")
     given = {name for name in fields if getattr(record, name) is not None}
     kinds = ({"result", "retain_ms"}, {"doubt"})
@@ -101,7 +101,10 @@ def is_record(record: PortableRecord) -> bool:
 
 
 def is_doubt(doubt: PortableDoubt, digest: str | None) -> bool:
-    """Return whether the details of a doubt are within their ranges. Only an attempt has arguments, retries or pending work."""
+    """Return whether the fields of an imported doubt are within their ranges.
+
+    Only a doubt that a `once` attempt left may have arguments, later attempts or pending work.
+    """
     of_attempt = doubt.arguments or doubt.later_attempts or doubt.check_after_ms is not None
     of_attempt = of_attempt or doubt.first_age_ms is not None or doubt.note is not None
     errors = (doubt.error or "", doubt.later_error or "")
@@ -117,7 +120,7 @@ def is_doubt(doubt: PortableDoubt, digest: str | None) -> bool:
 
 
 def is_note(note: str) -> bool:
-    """Return whether a payment may record this text."""
+    """Return whether `note` is a valid note for a payment: not empty, and within the size limit."""
     return note != "" and is_value(note, wire.NOTE_BYTES_MAX)
 
 

@@ -124,14 +124,14 @@ def closed_keys(model: ReferenceModel, by: str | None = None) -> list[ClosedView
 
 
 def keeps_arguments(model: ReferenceModel) -> bool:
-    """Return whether a waiter, a running attempt or a doubt has kept arguments. Nothing else may store them."""
+    """Return whether any waiter, running attempt or key in doubt stores call arguments. No other state may store arguments."""
     attempts = [r.terms.attempt for r in [*model.waiting(), *model.held()] if r.terms.attempt]
     closures = [*model.closures, *model.doubts_in_recovery()]
     return any(each.arguments for each in attempts) or any(map(find_kept_arguments, closures))
 
 
 def keeps_notes(model: ReferenceModel) -> bool:
-    """Return whether a running attempt or a doubt has a note. Nothing else may store one."""
+    """Return whether any running attempt or key in doubt stores a payment's note. No other state may store a note."""
     closures = [*model.closures, *model.doubts_in_recovery()]
     return any(each.note for each in model.held()) or any(each.note for each in closures)
 

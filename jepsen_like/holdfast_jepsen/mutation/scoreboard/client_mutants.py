@@ -1,4 +1,4 @@
-"""Deliberate client bugs (mutants) in hedged requests, the memory of the cluster, and the blocking client's connections.
+"""Deliberate client bugs (mutants) in hedged requests, the detection of a replaced cluster, and the blocking client's connections.
 
 Each mutant names the simulator scenario in `sim/reach/clients.py` that must detect it.
 """

@@ -37,7 +37,7 @@ _inherit_closed_key = table.inherit_closed_key  # type: ignore[attr-defined]
 
 
 def _without_marks(method: Callable[..., Flow]) -> Callable[..., Flow]:
-    """Return a method of `PaymentCall` that yields only marks, as a flow that omits them."""
+    """Wrap a method of `PaymentCall` that yields only marks, so that the method runs but sends none of its marks."""
 
     def run(*args: Any) -> Flow:
         yield from ()

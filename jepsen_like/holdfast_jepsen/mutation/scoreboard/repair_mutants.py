@@ -1,4 +1,4 @@
-"""Deliberate bugs (mutants) in the repair of a damaged store, which the scenarios of `sim.reach.repair` must expose."""
+"""Deliberate bugs (mutants) in the repair of a damaged record store, which the scenarios of `sim.reach.repair` must expose."""
 
 from __future__ import annotations
 

@@ -1,12 +1,13 @@
 """Checks the requests that the client library sends and the outcomes that it reports, even where a mistake did no harm.
 
-An attempt is one transmission of a request to one node. A hedge is an extra attempt, sent while an earlier one is unanswered.
+A try is one transmission of a request to one node. A hedge is an extra try, sent while an earlier try is unanswered.
 
-* Outcomes: an error may promise that a request had no effect only if every attempt definitely failed. An unknown outcome is
-  reported only after waiting long enough for the unanswered attempts. An acquire with an unknown outcome is cancelled before the
-  client lets the cluster forget its request id. An attempt that has reached a node is never reported as not sent. Marking a key
+* Outcomes: an error may promise that a request had no effect only if every try definitely failed. An unknown outcome is
+  reported only after waiting long enough for the unanswered tries. An acquire with an unknown outcome is cancelled before the
+  client lets the cluster forget its request id. A try that has reached a node is never reported as not sent. Marking a key
   as done succeeds only after the cluster has acknowledged it.
-* Forced releases: the client acknowledges none while the grant is still on its way, or the holder would never learn of the release.
+* Forced releases: the client acknowledges no forced release while the grant is still on its way. Otherwise the holder would
+  never learn of the release.
 * Hedges: a hedge goes to another node, and not before the hedge delay. While responses are fast, it is not late either.
 * Leases: a deadline never exceeds what an acknowledged request justifies, counted from its arrival at the node, with a margin for
   clock drift. Renewals begin on time.
@@ -43,13 +44,13 @@ SLOW_RESPONSE: Final = 0.17
 SLOW_RESPONSE_MEMORY: Final = 5.0
 """How long a response slower than `SLOW_RESPONSE` may lengthen the hedge delay."""
 PATIENCE: Final = 3.0
-"""How long an open attempt is awaited after a node has refused its hedge, unless the timeout is shorter or a second one refuses."""
+"""How long a client awaits an unanswered request after a node has refused its hedge. A timeout or second refusal ends the wait."""
 RENEWAL_TTL_FRACTION: Final = 1 / 3
 DRIFT_MARGIN: Final = 0.008
 """The fraction of a lease that is lost if the client's clock is 0.4 % slow, and the cluster's as much too fast."""
 TOLERANCE: Final = 0.03
 NO_EFFECT_CODES: Final = frozenset({Code.NO_LEADER, Code.OVERLOADED, Code.LIMIT_REACHED})
-"""The refusals that say nothing about the other attempts of a request."""
+"""The refusals that say nothing about the other tries of a request."""
 HEARTBEAT_SESSION: Final = re.compile("[0-9a-f]{64}")
 """The id of a reconciler's heartbeat, a session that holds no lock and whose lease no client relies on."""
 LEASE_REQUESTS: Final[dict[type, type]] = {
@@ -70,16 +71,16 @@ class _Attempt:
 
 @dataclass(slots=True)
 class _Call:
-    """One request to acquire a lock or to mark its key as done, with every attempt to send that request."""
+    """One request to acquire a lock or to mark its key as done, with every transmission of that request."""
 
     request: Any
     attempts: list[_Attempt] = field(default_factory=list)
     is_decided: bool = False
-    """Whether the lock table has responded to it or to its cancellation."""
+    """Whether the lock table has responded to this request or to its cancellation."""
     has_succeeded: bool = False
     limit_refusals: int = 0
     arrivals: Counter[str] = field(default_factory=Counter)
-    """The number of its attempts that each node has admitted."""
+    """The number of tries of this request that each node has admitted."""
 
     @property
     def is_in_doubt(self) -> bool:

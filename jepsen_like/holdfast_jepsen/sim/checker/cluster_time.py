@@ -31,7 +31,7 @@ class ClusterTimeChecker:
         self._stamps: dict[tuple[int, int], tuple[float, float]] = {}
         """The leader's clock and true time at each proposal, in milliseconds, by index and term."""
         self._lead_ms_min = float("inf")
-        """The least by which cluster time has led the fastest possible clock."""
+        """The smallest value so far of cluster time minus the time of the fastest allowed clock, in milliseconds."""
         self._term = -1
         self._clock_ms = self._expected_ms = 0.0
 

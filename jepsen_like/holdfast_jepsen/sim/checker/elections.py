@@ -29,7 +29,7 @@ class ElectionChecker:
         self._pre_voters: dict[tuple[str, int], set[str]] = {}
         """The nodes that granted a pre-vote, by candidate and term."""
         self._transfers: set[tuple[str, int]] = set()
-        """Each node that a leader asked to stand, with the term for which it may stand."""
+        """Each node that a leader has asked to start an election, with the term of that election."""
         self._requests: dict[tuple[str, int], VoteRequest] = {}
 
     def start(self) -> None:

@@ -1,4 +1,4 @@
-"""Checks each node's store, its on-disk database of key records and past events, against the reference model and its backups.
+"""Checks each node's record store, which holds key records and past events, against the reference model and the node's backups.
 
 * A search of the event history finds exactly the model's events from the oldest retained one on. An export of them verifies.
 * No event is deleted within the retention period, unless the size budget is used up and the event archive reports that.

@@ -1,4 +1,4 @@
-"""Faults that damage a node's snapshot or store, after which the node must repair itself from a peer.
+"""Faults that damage a node's snapshot or record store, after which the node must repair itself from a peer.
 
 A fault is skipped unless a healthy copy remains: no other node needs a repair, and another voter's log continues from the
 snapshot of the damaged node, which cannot send its own.
@@ -26,15 +26,15 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.node.server import Server
 
 STORE_READ_ERROR: Final = "store-read-error"
-"""A read fails in the middle of a log entry."""
+"""The fault in which a read from the record store fails while a log entry is being applied."""
 HANDLER_READ_ERROR: Final = "handler-read-error"
-"""A read fails between entries, as a request's does."""
+"""The fault in which a read from the record store fails between two log entries, as a read for a client's request would."""
 REPORTED_DAMAGE: Final = "reported-damage"
-"""The engine is told of damage at an arbitrary moment."""
+"""The fault that reports damage to the Raft engine at an arbitrary moment."""
 STORE_FLIP: Final = "store-flip"
-"""A bit flips in the snapshot or the records of a running node."""
+"""The fault that flips a bit in the snapshot or the records of a running node."""
 STORE_FLIP_AT_REST: Final = "store-flip-at-rest"
-"""The same happens while the node is down."""
+"""The fault that flips a bit in the snapshot or the records of a stopped node."""
 KINDS: Final = (
     STORE_READ_ERROR,
     HANDLER_READ_ERROR,
@@ -50,7 +50,7 @@ HAND_OVER_TIME: Final = 1_500 * MILLISECOND
 
 
 class DamageFaults:
-    """Injects damage into nodes that keep a store, and checks that they serve nobody until it is repaired."""
+    """Damages the snapshots and record stores of nodes, and checks that a damaged node serves no client until it is repaired."""
 
     def __init__(self, context: FaultContext) -> None:
         self._context = context
@@ -151,7 +151,7 @@ class DamageFaults:
     # Damage that the node has to find.
 
     def _flip(self, fault: Fault, rng: Rng) -> bool:
-        """Flip a bit in the newest snapshot or in its records. A node may lose events of its history, so that is left alone."""
+        """Flip a bit in a node's newest snapshot or in its records. The history is not damaged, because it cannot be repaired."""
         server = self._choose_node(rng)
         copies = self._count_copies(server)
         store = None if server.engine is None else server.engine.store
@@ -235,7 +235,7 @@ class DamageFaults:
 
 
 def _has_intact_files(server: Server) -> bool:
-    """Return whether every snapshot on the node's disk, with its store, matches its checksums."""
+    """Return whether every snapshot on the node's disk, with its record store, matches its checksums."""
     root: Any = MemoryPath(server.disk, DATA_DIR)
     try:
         if (store := server.engine and server.engine.store) and store.find_file_damage():

@@ -10,7 +10,7 @@ that spare its records.
     time 3  the faults end, except that one snapshot transfer is interrupted
     time 4  the remaining nodes must serve; then the lost nodes return, and must serve too
 
-Each choice comes from a shuffled deck, so that one run meets every harm.
+Each choice is drawn without replacement (`_deal`), so that one run covers every kind of damage.
 """
 
 from __future__ import annotations
@@ -48,7 +48,10 @@ RECOVERY_TIMEOUT: Final = 30 * SECOND
 
 
 class Disasters:
-    """Runs one disaster after another until the fault phase ends. It needs `StreamEngine` nodes with stores."""
+    """Injects combined damage into several nodes, repeatedly, until the fault phase ends.
+
+    The nodes must run `StreamEngine` and keep record stores.
+    """
 
     def __init__(self, context: FaultContext, scripts: ScriptRunner, damage: DamageFaults) -> None:
         self._context = context
@@ -58,7 +61,7 @@ class Disasters:
         self._may_forget_members = damage.may_forget_members
         self._decks: dict[str, list[Any]] = {}
         self._passing = contextlib.ExitStack()
-        """The ends of the faults that pass."""
+        """The callbacks that undo the temporary faults."""
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
@@ -66,7 +69,7 @@ class Disasters:
         return {DISASTERS: lambda fault, rng: self._scripts.submit(self._run_series(rng))}
 
     def _deal(self, deck: str, *cards: T) -> T:
-        """Return the next card of a shuffled deck, which is filled with `cards` whenever it is empty."""
+        """Draw one of `cards` without replacement for the choice named `deck`. Start again when all cards have been drawn."""
         if not self._decks.get(deck):
             self._decks[deck] = self._rng.sample(cards, len(cards))
         card: T = self._decks[deck].pop()
@@ -94,7 +97,7 @@ class Disasters:
             self._context.count(DISASTERS)
 
     def _lose_all_stores_of_young_cluster(self) -> Script:
-        """Damage every node's records while the journals still begin at the first entry, and so are a copy of the records."""
+        """Damage every node's records while the journals still begin at the first entry, so that the records can be rebuilt."""
         servers = self._cluster.servers
         compactors, config = (
             [_engine(each).compactor for each in servers],
@@ -166,7 +169,7 @@ class Disasters:
             cluster.begin_change(server, adds=adds)
 
     def _take_snapshots(self, keeper: Server) -> Script:
-        """Have the running nodes trim their journals, and wait until the keeper's log reaches all that any may still trim."""
+        """Make the running nodes trim their journals, and wait until `keeper` has every entry that another node may still trim."""
         running = [each for each in self._cluster.servers if each.actor]
         wanted = 3 + max(_engine(each).last_index for each in running)
         yield Step(
@@ -272,7 +275,7 @@ class Disasters:
         return self._rng.choice([file for each in folders for file in (store / each).glob("*.sst")])
 
     def _spoil(self, server: Server, path: MemoryPath) -> None:
-        """Flip a bit of a file for good, or remove the file."""
+        """Damage a file permanently, by flipping one of its bits or by removing it."""
         if self._deal("spoiled file", "flipped", "removed") == "flipped":
             self._flip(server, path)
             return
@@ -297,7 +300,7 @@ class Disasters:
     # Harm to what a node has in memory, and to a transfer.
 
     def _damage_rewritable_files(self, servers: list[Server]) -> Script:
-        """Damage the journal and a small file of each node, have them rewritten, and restart the node from them."""
+        """Damage the journal and one small file of each node, make the node rewrite both files, and then restart the node."""
         for server in servers:
             engine, root = _engine(server), _root(server)
             name = self._deal("small file", "vote", "vote", "peers", "boot", members_file.NAME)
@@ -324,7 +327,7 @@ class Disasters:
         yield 100 * MILLISECOND
 
     def _interrupt_transfer(self, server: Server) -> None:
-        """Crash a node while it receives a snapshot, and perhaps add a member and damage a file from which it will resume."""
+        """Crash a node while it receives a snapshot. Sometimes also add a member, and damage an already received file."""
 
         def restart() -> None:
             parts = _root(server) / snapshots.PARTS_NAME
@@ -372,7 +375,7 @@ def _stop_cleanly(server: Server) -> None:
 
 
 def _stop_and_start_if_running(server: Server, engine: object) -> None:
-    """Stop the process of `engine` cleanly if it still runs, so that no later kill meets its damaged journal."""
+    """Restart the node cleanly if `engine` still runs, so that the node rewrites its damaged journal before any later kill."""
     if server.engine is engine:
         _stop_cleanly(server)
         server.start()

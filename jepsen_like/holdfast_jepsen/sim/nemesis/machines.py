@@ -35,7 +35,7 @@ LONG_PAUSE_SHARE = 0.25
 """The share of the pauses at a crash point that last as long as a machine suspension."""
 WALL_JUMP_MS = 7 * 24 * 3600 * 1000
 STORE_CRASH, STORE_STALL = "crash-in-store", "stalled-store"
-"""The kinds of fault that need a node with a store."""
+"""The kinds of fault that need a node with a record store."""
 
 
 class MachineFaults:

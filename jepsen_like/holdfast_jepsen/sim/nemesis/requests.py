@@ -35,11 +35,11 @@ FAULTS: Final = (
 CUT_MS: Final = (150, 550, 550, 1_300, 2_900)
 """The durations of a cut link. With TCP's backoff, its packets arrive after 0.2, 0.6, 1.4 or 3 s."""
 STUCK_NS: Final = 4 * SECOND
-"""The duration of a cut that outlasts the client's wait for an attempt whose hedge was refused."""
+"""The duration of a cut that outlasts the client's wait for a request whose hedge was refused."""
 COMMIT_NS: Final = 30 * MILLISECOND
 """The time after which a healthy cluster has responded."""
 HEDGE_REFUSALS: Final = (None, None, Code.LIMIT_REACHED, Code.LIMIT_REACHED, Code.OVERLOADED)
-"""The responses to all later attempts of an acquire that was hit. With None they are served."""
+"""The possible refusals for all retries of an acquire that had a fault. None means that the retries are served."""
 
 
 class RequestNemesis:

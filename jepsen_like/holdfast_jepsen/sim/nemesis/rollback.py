@@ -26,7 +26,7 @@ COPY_AGES_MS: Final = (40, 150, 400, 700)
 COPY_LIFETIME: Final = 900 * MILLISECOND
 """How long a node runs on the copy. Its peers dial it several times, and it restarts once in between."""
 REPLACEMENT_INTERVAL: Final = 4
-"""Every so many rollbacks end with an empty disk."""
+"""One in this many rollbacks ends with the node getting an empty disk."""
 
 
 class Rollbacks:
@@ -50,7 +50,7 @@ class Rollbacks:
         """What happens after each copy, so that it lacks a term, only entries, or a run."""
         self._repairs = REPLACEMENT_INTERVAL // 2
         self.has_begun = False
-        """Whether a disk was copied, after which no other fault may destroy one."""
+        """Whether a disk has been copied for a rollback. From then on, no other fault may destroy a disk."""
 
     def inject(self, fault: Fault, rng: Rng) -> bool | None:
         """Copy a random node's disk now, and later restart the node on that outdated copy. The fault is counted at that restart."""

@@ -2,7 +2,7 @@
 
 An injected error counts as having happened only once a disk call has raised it. Files are corrupted while the node is down.
 A node that meets a disk error or corruption must stop itself with an error message, and the nemesis restarts it. Only a damaged
-snapshot or store is repaired instead.
+snapshot or record store is repaired instead.
 """
 
 from __future__ import annotations

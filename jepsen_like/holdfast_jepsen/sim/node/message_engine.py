@@ -259,7 +259,7 @@ class MessageEngine:
         return self._transmit(peer, "application", payload)
 
     def report_damage(self, reason: str) -> None:
-        """Start a repair, or raise `AttachmentsDamaged` if the Raft core is still starting."""
+        """Start the repair of this node's damaged files, or raise `AttachmentsDamaged` if the Raft core is still starting."""
         if self.kernel is None:
             raise AttachmentsDamaged(reason)
         self.kernel.report_damage(reason)

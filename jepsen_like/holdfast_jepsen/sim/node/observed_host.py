@@ -123,7 +123,7 @@ class ObservedHost:
         self._report_redis_grants(redis_grants, math.inf)
 
     def _may_be_lookup(self, token: int) -> bool:
-        """Return whether the current entry has granted `token` to a lookup, or has already ended that hold."""
+        """Return whether the hold with `token` may be a `once` attempt that only looks up its work. True if the hold has ended."""
         hold = self._node.machine.state.holds.get(token)
         if hold is None or (attempt := hold.terms.attempt) is None:
             return hold is None
@@ -182,7 +182,7 @@ class ObservedStoreHost(ObservedHost):
 
     @property
     def unstored_bytes(self) -> int:
-        """Return the memory of the node's records and events that are not yet in its store."""
+        """Return the bytes of memory used by the node's records and events that are not yet in its record store."""
         return self._node.unstored_bytes
 
     def use_attachments(self, directory: Path) -> None:

@@ -1,6 +1,7 @@
-"""Runs the product's scrub on the in-memory disk, in virtual time.
+"""Runs the product's scrub, the periodic verification of a node's files, on the in-memory disk and in virtual time.
 
-Only its reads and their threads are replaced. A node without a store has no scrub here, because its paths do not lead to its disk.
+Only the scrub's file reads and their threads are replaced. A simulated node without a record store runs no scrub, because its
+file paths do not refer to its in-memory disk.
 """
 
 from __future__ import annotations

@@ -70,9 +70,9 @@ class NodeSettings:
     """The number of log entries between snapshots, or 0 for no snapshots."""
     compact_keep: int = 20
     store: StoreSettings | None = None
-    """The settings of the store, or None to keep all records in memory and in the snapshot's payload."""
+    """The settings of the record store, or None to keep all records in memory and in the snapshot's payload."""
     scrub_seconds: float = SCRUB_SECONDS
-    """The interval between two scrubs of a store."""
+    """The interval between two scrubs of a node's files."""
     steps_per_turn: int = 512
     """The number of steps of one log entry that a node applies before it yields to its event loop."""
     limits: Limits = field(default_factory=lambda: Limits(ttl_ms_min=100))
@@ -177,7 +177,7 @@ class Server:
         self.is_damaged = False
         """Whether the node's files were corrupted, so that it may refuse to start."""
         self.has_store_damage = False
-        """Whether a fault has damaged the node's snapshot or store, and the node has not been seen intact since."""
+        """Whether a fault has damaged the node's snapshot or record store, and the node has not been seen intact since."""
         self.is_newcomer = False
         """Whether the node joins with an empty disk, and must be admitted by the cluster."""
         self.older_copy: OlderCopy | None = None
@@ -285,7 +285,7 @@ class Server:
 
     @property
     def needs_repair(self) -> bool:
-        """Return whether the node's snapshot or store is damaged, even if the node has not noticed."""
+        """Return whether the node's snapshot or record store is damaged, even if the node has not noticed."""
         return self.has_store_damage or self.is_in_repair
 
     def is_healthy_since(self, instant: int) -> bool:

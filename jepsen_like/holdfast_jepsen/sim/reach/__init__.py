@@ -1,7 +1,7 @@
 """Coverage goals for the simulator: rare situations that runs must reach, and preset run options (scenarios) that provoke them.
 
-There is one module for each area of the product. Odd seeds make all choices at random. Even seeds cycle through the scenarios, and
-the last odd seeds of a round take those that remain. So any `SEEDS_PER_ROUND` consecutive seeds cover every scenario.
+There is one module for each area of the product. Any `SEEDS_PER_ROUND` consecutive seeds cover every scenario. The scenarios are
+assigned to the even seeds first, and then to the last odd seeds of a round. All other seeds make their choices at random.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ def _start_request_faults_and_forces(cluster: Cluster, rng: Rng) -> None:
 
 
 def _payment_parameters(drawn: WorkloadParameters, rng: Rng) -> WorkloadParameters:
-    """Return payment workload parameters with leases longer than most faults, and a request timeout shorter than they are.
+    """Return payment workload parameters in which most faults outlast the request timeout, but not the leases.
 
     Acquires then time out with an unknown outcome, and the client must cancel them.
     """
@@ -120,14 +120,14 @@ def _was_pending(call: OnceCall) -> bool:
 
 
 def _is_verifying(hold: Any) -> bool:
-    """Return whether a hold is a payment's first attempt in the lookup that `verify=True` has asked for."""
+    """Return whether a hold is a payment's first attempt, and is now running the lookup that `verify=True` requires."""
     if hold is None or hold.verification is None or not hold.keys[0].startswith(PREFIX):
         return False
     return hold.stage == "lookup" and not hold.terms.attempt.lookup
 
 
 def _probe_failed_verification(situation: str, ending: str) -> Probe:
-    """Return a probe for the lookups before a first attempt that end with `ending` and leave the key free."""
+    """Return a probe that counts first attempts which end with `ending` during their verifying lookup, and leave the key free."""
     return Probe(
         situation,
         doubts,

@@ -32,7 +32,7 @@ CLUSTER_FAULTS: Final = (
 def _probe_advance(
     situation: str, applies: Callable[[Progress, Decision, Progress], object]
 ) -> Probe:
-    """Return a probe with a condition on the state of a payment, the outcome that is reported, and the state afterwards."""
+    """Return a probe that counts the calls of `Progress.advance` for which `applies(old state, outcome, new state)` is true."""
     return Probe(
         situation, Progress, "advance", after=lambda new, old, found, **_: applies(old, found, new)
     )

@@ -1,4 +1,4 @@
-"""Coverage counters for the repair of a damaged store, and the simulator preset that provokes it."""
+"""Coverage counters for the repair of a damaged record store, and the simulator presets that provoke such repairs."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ OTHER_FAULTS: Final = (
 )  # fmt: skip
 MEMBERSHIP_SHARE: Final = 0.4
 ALWAYS_FULL: Final = SHIPPED - 1
-"""A bound that a damaged node's log exceeds from the first moment, as on a full disk."""
+"""A size limit that a damaged node's log always exceeds, which simulates a full disk."""
 DISASTER_THRESHOLDS: Final = {
     "SNAPSHOT_CHUNK_BYTES": 3_000,
     "SMALL_FILE_BYTES": 100,
@@ -41,7 +41,7 @@ DISASTER_THRESHOLDS: Final = {
 
 
 def _draw_faults(rng: Rng, begin: int, end: int, pace: int) -> list[schedule.Fault]:
-    """Draw every kind of damage in turn, and independently of it other faults and, in some runs, membership changes."""
+    """Draw a schedule that cycles through every kind of damage, overlaid with other faults and sometimes membership changes."""
     schedules = [
         in_turn(500, *rng.sample(damage.KINDS, len(damage.KINDS))),
         in_turn(1_500, *rng.sample(OTHER_FAULTS, len(OTHER_FAULTS))),
@@ -52,7 +52,10 @@ def _draw_faults(rng: Rng, begin: int, end: int, pace: int) -> list[schedule.Fau
 
 
 def _build_disasters(skipped_bytes_max: int) -> RunOptions:
-    """Return the options of a long series of disasters under a light load, in which a damaged node's log is full at this size."""
+    """Return the options of a lightly loaded run in which several nodes are damaged at once, again and again.
+
+    A damaged node stops accepting entries when `skipped_bytes_max` bytes of entries wait to be applied.
+    """
     return RunOptions(
         settings=lambda drawn: replace(
             NodeSettings.at_pace(

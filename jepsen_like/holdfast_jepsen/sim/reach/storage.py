@@ -99,7 +99,7 @@ def in_turn(gap_ms: int, *kinds: str) -> Callable[..., list[schedule.Fault]]:
 def build_store_scenario(
     engine_class: type[Engine] | None, store: StoreSettings, **more: Any
 ) -> RunOptions:
-    """Return the options of a run whose nodes keep stores. Without an `engine_class`, the seed chooses one."""
+    """Return the options of a run whose nodes keep record stores. Without an `engine_class`, the seed chooses the engine."""
     return RunOptions(
         settings=_use_stores(engine_class, store),
         size=3,

@@ -78,7 +78,7 @@ def draw_next_step(rng: random.Random, model: ReferenceModel, key: str) -> Opera
 
 
 def draw_payment_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation:
-    """Draw the next request of a payment at `key`. Some also need another key, and so wait beside a result."""
+    """Draw the next request of a payment on `key`. Some acquires also need a second key, and so may wait while `key` is done."""
     holds, closure, chance = model.holding(key), model.closure(key), rng.random()
     completed = [each for each in model.endings if closure and each.token == closure.token]
     if completed and chance < 0.15:
@@ -117,12 +117,12 @@ def _draw_recovery_step(rng: random.Random, model: ReferenceModel, key: str) -> 
 
 
 def _may_use_level_8(rng: random.Random, model: ReferenceModel) -> bool:
-    """Decide whether to use what format level 8 has added. Below that level, where it is refused, this is rare."""
+    """Decide at random whether to use a feature of format level 8. Do so rarely at lower levels, which refuse such features."""
     return rng.random() < (0.6 if model.level >= DOUBT_DETAILS_LEVEL else 0.02)
 
 
 def _draw_doubt_step(rng: random.Random, model: ReferenceModel, key: str) -> Operation | None:
-    """Draw a mark, an end with an error or a new idempotency key, if the state of `key` invites one."""
+    """Draw an operation of format level 8 that fits the state of `key`: a mark, an end with an error, or a new idempotency key."""
     holds, closure, chance = model.holding(key), model.closure(key), rng.random()
     decline = rng.choice(DECLINES)
     if closure and chance < 0.1:

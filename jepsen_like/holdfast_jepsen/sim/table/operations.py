@@ -267,13 +267,16 @@ def as_extended_attempt(acquire: Acquire, pick: int) -> Acquire:
 
 
 def convert_to_payment(attempt: Attempt, rng: random.Random) -> Attempt:
-    """Return `attempt` with the fields of format levels 8 and 9. A few reopen without being a payment's, which is invalid."""
+    """Return `attempt` as the attempt of a payment, with random values in the fields of format levels 8 and 9.
+
+    A few results are deliberately invalid: they set `reopen` without `payment`.
+    """
     attempt = extend_attempt(attempt, rng)
     return replace(attempt, payment=rng.random() < 0.97, reopen=rng.random() < 0.6)
 
 
 def as_payment(acquire: Acquire, pick: int) -> Acquire:
-    """Return `acquire` like `as_attempt`, as the attempt of a payment."""
+    """Return `acquire` as a `payment` handler would send it. The random number `pick` selects the fields of the attempt."""
     terms = as_attempt(acquire, pick).terms
     assert terms.attempt is not None
     attempt = convert_to_payment(terms.attempt, random.Random(pick))
@@ -281,7 +284,7 @@ def as_payment(acquire: Acquire, pick: int) -> Acquire:
 
 
 def draw_note(rng: random.Random, session: str, token: int) -> MarkWithNote:
-    """Draw a mark with a note. A few are invalid."""
+    """Draw a `MarkWithNote` operation for the hold with `token`. A few of the drawn operations are deliberately invalid."""
     return MarkWithNote(session, token, *rng.choice(NOTED_MARKS), rng.choice(NOTES))
 
 

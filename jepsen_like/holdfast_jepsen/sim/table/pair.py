@@ -131,7 +131,7 @@ class Pair:
         self.limits = limits
         self.machine = Machine(limits)
         self.twin = Machine(limits)
-        """A replica that never has a store and never loads a snapshot."""
+        """A replica that never has a record store and never loads a snapshot."""
         self.model = ReferenceModel(
             limits,
             deletions_per_entry=done_records.EXPIRIES_PER_ENTRY,
@@ -143,12 +143,12 @@ class Pair:
             periods_max=verification.PERIODS_MAX,
         )
         self.built: MemoryRecordStore | None = None
-        """A store that is built and not yet attached."""
+        """A record store that is built and not yet attached."""
         self.sent = {"n1": (1, 0), "n2": (1, 0)}
         self.met: Counter[str] = Counter()
         self.read_up_to = 0
         self.outage_ms = 0
-        """What is added to the wall time of the next entries. Otherwise it runs backwards, so that no rule can rely on it."""
+        """The offset of the wall time of the next entries. Without it, wall time runs backwards, so no rule can rely on it."""
         self.may_drop_new_events = False
         """Whether the event log is so small that it may drop events before they are compared."""
         # Sessions from the start: most invented entries would otherwise only be refused.
@@ -209,7 +209,7 @@ class Pair:
         self.model.wall = 0  # a snapshot has no wall time
 
     def restore_from_backup(self, *, keep_holds: bool) -> None:
-        """Continue in the next incarnation, as a cluster that is restored from a backup of this moment."""
+        """Restore the lock table and the reference model from a backup of their current state, which starts a new incarnation."""
         self.restore()
         if self.machine.event_log.last_revision < self.machine.event_log.first_revision:
             self.model.event_log.clear()  # the backup has no event to take a wall time from

@@ -1,4 +1,4 @@
-"""Generates random verification requests and imports, on so few keys and values that they often meet what the table has."""
+"""Generates random verification requests and imports. They use few keys and values, so they often collide with existing records."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ INVALID_RECORDS: Final = (
 
 
 def draw_verification_request(rng: random.Random) -> SetVerification:
-    """Draw a request to start or shorten a period. A few are invalid."""
+    """Draw a request to start or shorten a verification period. A few of the drawn requests are deliberately invalid."""
     action = rng.choice(("start", "end"))
     prefix, duration_ms = rng.choice(PREFIXES), rng.choice(DURATIONS_MS)
     operator = "olga" if prefix else "holdfast found"
@@ -80,7 +80,10 @@ def draw_verification_request(rng: random.Random) -> SetVerification:
 
 
 def draw_record(rng: random.Random, key: str, payment_share: float = 0.0) -> PortableRecord:
-    """Draw a valid record: a result, a doubt or only a generation. `payment_share` of the doubts of attempts are a payment's."""
+    """Draw a valid record to import: a result, a doubt, or only an idempotency key generation.
+
+    `payment_share` is the probability that a doubt left by an attempt belongs to a payment.
+    """
     digest, generation = rng.choice((None, *("d1",) * 6, "d2")), rng.choice((*(None,) * 8, 2, 3))
     chance = rng.random()
     if chance < 0.1:
@@ -138,7 +141,7 @@ def draw_import(rng: random.Random, model: ReferenceModel, keys: Sequence[str]) 
 
 
 def _advance_note(rng: random.Random, record: PortableRecord) -> PortableRecord:
-    """Return an exported record. That of a payment may have a new note, as in a later export."""
+    """Return an exported record, sometimes with a newer note if it belongs to a payment, as a later export would have."""
     if record.doubt is None or record.doubt.note is None or rng.random() < 0.3:
         return record
     doubt = replace(record.doubt, check_after_ms=0, note=f"<note {rng.randrange(9)}>")

@@ -83,7 +83,7 @@ OUTCOMES: Final = ("failed", "unclean", "no_effect", "unused")
 EXTENDED_SHARE: Final = 0.6
 """The share of the attempts that draw the fields of format level 8."""
 PAYMENT_SHARE: Final = 0.4
-"""The share of those attempts, and of imported doubts, that are a payment's. They need format level 9."""
+"""The share of payments among the attempts with format level 8 fields, and among imported doubts. Payments need level 9."""
 NOTES: Final = ("paid", "paid", "reversed \N{SNOWMAN}", "")
 ARGUMENTS: Final = (None, "[1]", '["\N{SNOWMAN}"]')
 MARKS: Final[tuple[AttemptMark, ...]] = ("lookup", "lookup", "body", "body", "pending", "not_done")

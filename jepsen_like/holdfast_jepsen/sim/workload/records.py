@@ -24,7 +24,7 @@ BURST_MAX: Final = 4
 """The most keys in one burst. Their records often get the same deadline."""
 RETENTIONS_MS: Final = (100, 400, 400, 1_200, 4_000)
 DEADLINE_GRID_MS: Final = 800
-"""Half of the records aim at a multiple of this, so that records of different generations get equal deadlines."""
+"""Half of the records expire at a multiple of this interval, so that records from different snapshots get equal deadlines."""
 TTL_MS: Final = 200
 
 

@@ -60,7 +60,7 @@ BOOKING_FAILURE_CHANCE: Final = 0.1
 """The probability that a `book` fails before its commit while workers inject faults, and also that it fails after its commit."""
 TROUBLED_SHARE, TROUBLED_SHARE_BEFORE_REVERSAL = 0.15, 0.6
 TROUBLED_LIFETIMES: Final = 2
-"""For these shares of the orders, every `book` fails for this time after the first, so outcomes change while the key is open."""
+"""How long `book` keeps failing for a troubled order, in request lifetimes. Its outcome can then change while its key is open."""
 FAILED_BEFORE_COMMIT: Final = "bookings that failed before their commit"
 FAILED_AFTER_COMMIT: Final = "bookings that failed after their commit"
 
@@ -102,7 +102,7 @@ class Delivery:
 
 
 def compute_request_lifetime_ns(mix: WorkloadParameters) -> int:
-    """Return the time after the start of an attempt from which the provider drops its requests."""
+    """Return the nanoseconds after the start of an attempt at which the provider begins to drop that attempt's requests."""
     return REQUEST_LIFETIME_LEASES * mix.ttl_ms[0] * MILLISECOND
 
 
@@ -204,10 +204,10 @@ class Backend:
         return reference
 
     def prepare_for_loss(self) -> None:
-        """Take orders, with provider faults, but without the two faults against which only the record of an order protects.
+        """Resume orders and provider faults before a loss of records, except two faults that only a record protects against.
 
-        Without its record, a message with another amount is the first of its key, and a search that lags or misses a
-        pending payment lets the body run. Call this while no worker runs.
+        Once an order's record is lost, a duplicate with a different amount looks like a new order. A search that lags or misses a
+        pending payment would also let the body run again. Call this while no worker runs.
         """
         self._is_open = True
         self._records_until = self._now()
@@ -418,7 +418,10 @@ class Backend:
         return BOOKED
 
     def _list_unreported_changes(self) -> list[Order]:
-        """Return the checkouts and the orders with a changed outcome whose present status no caller has got since the last loss."""
+        """Return the orders whose current status no caller has received since the last loss of records.
+
+        Only orders that were paid on the provider's own page, or whose outcome has changed, are considered.
+        """
         checkouts, unreported = set(self._checkouts), []
         for key, order in self.queue.orders.items():
             has_news = order in checkouts or self.provider.has_changed_outcome(order)

@@ -42,7 +42,7 @@ class Declined(Exception):
 
 
 class RateLimited(Exception):
-    """The provider did not accept this request. An earlier one may still be in its queue."""
+    """Raised when the provider refuses a request because of its rate limit. An earlier request may still be in its queue."""
 
 
 class HandlerError(Exception):
@@ -122,7 +122,7 @@ class Handlers:
         return handle
 
     def build_once_function(self, *, is_reconciled: bool, recoverable: bool = True) -> OnceHandler:
-        """Return a `once` function that executes and books an order. Only for reconciled orders does it need format level 8."""
+        """Return a `once` function that executes and books an order. With `is_reconciled`, the function needs format level 8."""
 
         @self.library.once(
             KEY_TEMPLATE,

@@ -20,13 +20,13 @@ RECOVERABLE_SHARE: Final = 0.7
 ALTERED_SHARE: Final = 0.3
 """Share of the finished orders that are sent again with another amount."""
 UNRETURNED_SHARE: Final = 0.5
-"""The share of the reconciled orders whose two messages never return, however their deliveries end."""
+"""The share of the reconciled orders whose two messages are never redelivered, even after a failed delivery."""
 EARLY_WEBHOOK_SHARE: Final = 0.15
 """The share of the reconciled orders for which a webhook comes before the provider has a payment."""
 WEBHOOK_COPIES: Final = (0, 0, 0, 1, 2)
 """The choices of how often a webhook is sent: it may be lost or repeated."""
 CHANGE_WEBHOOK_COPIES: Final = (0, 2, 3)
-"""The same for an outcome that has changed. Its copies meet lookups that lag behind the change."""
+"""The choices of how often the webhook of a changed outcome is sent. Repeats race with lookups that lag behind the change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,13 +58,13 @@ class _Entry:
 
 
 class OrderQueue:
-    """Creates orders on demand, and redelivers a message until it is acknowledged, unless it is one that never returns."""
+    """A queue that creates orders on demand, and redelivers unacknowledged messages unless they are marked for one delivery."""
 
     def __init__(self, customers: tuple[str, ...], rng: Rng, *, redelivery_ns: int) -> None:
         self.orders: dict[str, Order] = {}
         """Every order by key, with its original amount."""
         self.is_reconciled = False
-        """Whether new orders are reconciled ones."""
+        """Whether new orders must be finished by webhooks and `reconcile`, without an operator."""
         self.counts: Counter[str] = Counter()
         self._customers = customers
         self._rng = rng
@@ -107,7 +107,7 @@ class OrderQueue:
             self._entries.append(_Entry(Message(replace(order, amount=order.amount + 1))))
 
     def stop_altering(self) -> None:
-        """Withdraw the messages with another amount, and send no further ones."""
+        """Remove the queued duplicates whose amount differs from their order's amount, and stop publishing such duplicates."""
         self._altered_share = 0.0
         self._entries = [
             each
@@ -116,11 +116,14 @@ class OrderQueue:
         ]
 
     def replay(self, messages: list[Message]) -> None:
-        """Publish old messages again, ahead of all others. A failed delivery of one is not repeated."""
+        """Publish old messages again, ahead of all other messages. A replayed message is not redelivered after a failure."""
         self._entries[:0] = [_Entry(each, is_redelivered=False) for each in messages]
 
     def publish_webhook(self, order: Order, *, is_change: bool = False) -> None:
-        """Lose a webhook, or publish copies of it ahead of all messages, so that it races with the call."""
+        """Publish a random number of copies of an order's webhook. Zero copies simulate a lost webhook.
+
+        The copies go ahead of all other messages, so that they race with the handler that is executing the order.
+        """
         copies = self._rng.choice(CHANGE_WEBHOOK_COPIES if is_change else WEBHOOK_COPIES)
         self.counts["webhooks sent" if copies else "webhooks lost"] += copies or 1
         self._entries[:0] = [_Entry(Message(order, is_webhook=True)) for _ in range(copies)]

@@ -54,25 +54,25 @@ class Behaviour:
     timeout_after: float = 0.15
     request_lifetime_ns: int = 1
     queued: float = 0.25
-    """The request times out, and is executed later within its lifetime."""
+    """The probability that a request times out, and is executed later within its lifetime."""
     rate_limit: float = 0.05
     rate_limit_while_queued: float = 0.8
     outage: float = 0.01
     """The probability that an outage begins, in which requests and searches time out for up to one request lifetime."""
     pending: float = 0.3
     bounce: float = 0.4
-    """For each pending payment: it ends as declined."""
+    """The probability that a pending payment ends as declined."""
     unlisted: float = 0.7
-    """A search misses a pending payment that is in `Provider.may_be_unlisted`."""
+    """The probability that a search misses a pending payment that is in `Provider.may_be_unlisted`."""
     search_timeout: float = 0.0
     authentication: float = 0.0
-    """For each decline: the payment succeeds later."""
+    """The probability that a declined payment succeeds later."""
     reversal: float = 0.0
-    """For each payment: it is reversed later."""
+    """The probability that a payment is reversed later."""
     lag: float = 0.0
-    """A search sees the state of `LAG_LIFETIMES` ago, even if an earlier one saw a newer state."""
+    """The probability that a search sees the state of `LAG_LIFETIMES` ago, even if an earlier search saw a newer state."""
     unreachable: float = 0.0
-    """For each order: its requests are lost until the provider is healed."""
+    """The probability that all requests of an order are lost until the provider is healed."""
 
 
 class Provider:
@@ -123,7 +123,7 @@ class Provider:
             action(due_at)
 
     def heal(self) -> None:
-        """Answer every further request at once. Queued requests and pending payments keep their times; no outcome changes."""
+        """End the provider's faults. Queued requests and pending payments still finish on schedule, but no outcome changes."""
         self._outage_ends_at = 0
         self._behaviour = replace(
             self._behaviour,
@@ -147,7 +147,10 @@ class Provider:
         )
 
     def forget_keys(self) -> None:
-        """Forget each idempotency key so far once it is a request lifetime old. Until then, a request in flight may need it."""
+        """Make the provider forget each known idempotency key as soon as the key is older than `request_lifetime_ns`.
+
+        Younger keys are kept, because a request in flight may still need them.
+        """
         lifetime_ns = self._behaviour.request_lifetime_ns
         self._responses = {
             key: (response, given_at, min(forgotten_at, given_at + lifetime_ns))
@@ -216,7 +219,7 @@ class Provider:
     def _refuse_or_queue(
         self, order: Order, idempotency_key: str, token: int, now: int, began_at: int
     ) -> str:
-        """Return the response to a request that is not executed now, or an empty string."""
+        """Return the provider's response if it refuses or queues a request, or an empty string if it executes the request now."""
         behaviour, rng = self._behaviour, self._rng
         expires_at = began_at + behaviour.request_lifetime_ns
         if self._is_down(now) or now >= expires_at:
@@ -249,7 +252,7 @@ class Provider:
         return now < self._outage_ends_at
 
     def _occurs(self, chance: float) -> bool:
-        """Draw a fault. One that is switched off draws nothing, so that it does not change the runs of other workloads."""
+        """Return True with probability `chance`. A chance of 0 draws no random number, so it does not affect other workloads."""
         return chance > 0 and self._rng.chance(chance)
 
     def _respond(self, order: Order, idempotency_key: str, token: int, now: int) -> str:

@@ -77,7 +77,7 @@ PASS_PAUSE_LIFETIMES: Final = (0.1, 1.0)
 OLDER_THAN_LIFETIMES: Final = 0.1
 CHECK_AFTER_LIFETIMES: Final = 0.5
 REOPEN_AFTER_LIFETIMES: Final = 1.05
-"""These four are multiples of the provider's request lifetime. This one exceeds it by more than the drift of the clocks."""
+"""The `reopen_after` of `reconcile`, in request lifetimes of the provider. The margin above 1 covers the drift of the clocks."""
 LATE_REQUEST_LIFETIMES: Final = REOPEN_AFTER_LIFETIMES * (1 + LAG_LIFETIMES)
 """The stand-in for the hour after which `payment` declines an unfound order. By then a request has arrived, and searches see it."""
 PROCESSING_LIFETIMES_MAX: Final = 1.5
@@ -312,7 +312,7 @@ class Worker:
     async def _settle_reopened_keys(
         self, library: holdfast.AsyncClient, messages: list[Message]
     ) -> None:
-        """Repeat each webhook whose `settle` has left a finished key pending. `reconcile` would take it only after a minute."""
+        """Redeliver each webhook whose `settle` has left a finished key pending. `reconcile` would skip such a key for a minute."""
         orders = {each.order.key: each.order for each in messages}
         webhooks = [
             Message(orders[each.key], is_webhook=True)
@@ -323,7 +323,10 @@ class Worker:
             await self._deliver_first(library, webhooks)
 
     async def _reconcile_until_finished(self, library: holdfast.AsyncClient) -> None:
-        """Repeat passes until no key with kept arguments is open. The checker reports the keys that remain after the patience."""
+        """Repeat `reconcile` until every key with stored call arguments is finished, or until the time limit has passed.
+
+        The checker reports any keys that remain open.
+        """
         client = self._client
         finished_at = client.true_time
         while client.true_time < finished_at + PATIENCE_LIFETIMES * self._lifetime * SECOND:
@@ -336,7 +339,7 @@ class Worker:
             await asyncio.sleep(PASS_PAUSE_LIFETIMES[0] * self._lifetime)
 
     async def _reconcile(self, library: holdfast.AsyncClient) -> holdfast.Reconciliation | None:
-        """Run one pass, and return its result, or None if the cluster did not serve it."""
+        """Run one pass of `reconcile` and return its result, or None if the cluster was unavailable."""
         is_payment = self._client.mix.name == PAYMENT
         caller: Caller = "reconcile with rerun" if self._reruns else "reconcile"
         with self._client.lock_context(is_one_call=False) as context:
@@ -357,7 +360,7 @@ class Worker:
                 return None
 
     def _check_failure(self, report: ReconciledKey, *_: int) -> None:
-        """Fail the run if `reconcile` has caught an error that would have failed it in a delivery."""
+        """Fail the run if `reconcile` has caught an unexpected error, as the same error in a message's handler would."""
         # The simulator closes the coroutines of a dead process, which makes their cleanup fail.
         if report.outcome == "failed" and not self._client.is_dead:
             expected = [Declined, *RETRYABLE_ERRORS, *holdfast.Refused.__subclasses__()]
