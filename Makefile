@@ -89,8 +89,8 @@ bench-publish: ## the same on a quiet machine; rewrites the figures of the pages
 	$(OPTIMIZED_VENV)/bin/python bench/run.py --publish $(ARGS)
 
 bench-harness: $(VENV)/.ready-to-develop ## virtual hours of the simulator an hour of one core, and what the checker decides how fast
-	$(BIN)/python bench/simulator.py
-	$(BIN)/python bench/checker.py
+	$(BIN)/python bench/in_process/simulator.py
+	$(BIN)/python bench/in_process/checker.py
 
 mutants: $(VENV)/.ready-to-develop ## change the core at random places; count what the quick tests and the simulator find (ARGS="--count 60")
 	$(BIN)/python -m holdfast_jepsen mutants $(ARGS)

@@ -18,7 +18,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any, Final
 
-from payment_workers import start_workers
+from drivers.payment_workers import start_workers
 
 import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster

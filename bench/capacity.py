@@ -24,9 +24,9 @@ from typing import Any, Final
 
 import aiohttp
 import bulk_load
+from drivers.payment_workers import compare_windows, start_workers, use_checkout
 from joining import Load, Operator, join
 from measuring import FOLDER, family, parser, say
-from payment_workers import compare_windows, start_workers, use_checkout
 
 import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster

@@ -29,7 +29,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import report
-import wrk
+from drivers import wrk
 from measuring import FOLDER, answer, parser
 from peers import PACKAGES, Server, etcd, holdfast_cluster, postgres_server, redis_server
 from rounds import Contender, Shape, compare, start_workers

@@ -24,6 +24,7 @@ from typing import Any, Final
 
 import aiohttp
 import uvloop
+from drivers.payment_workers import KEY, RETAIN_SECONDS, charge_async, payments
 from measuring import (
     answer,
     busy_seconds,
@@ -33,7 +34,6 @@ from measuring import (
     say,
     tree_cpu_seconds,
 )
-from payment_workers import KEY, RETAIN_SECONDS, charge_async, payments
 
 import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, Final
 
-from clients import TTL_SECONDS
+from drivers.clients import TTL_SECONDS
 from measuring import FOLDER
 from peers.holdfast_cluster import Server
 from rounds import (
@@ -37,7 +37,7 @@ async def start_node_worker(endpoints: list[str], tasks: int) -> AsyncIterator[L
     arguments = (BUILD, ",".join(endpoints), str(TTL_SECONDS * 1000), str(tasks))
     pipe = asyncio.subprocess.PIPE
     process: Any = await asyncio.create_subprocess_exec(
-        "node", FOLDER / "typescript_worker.mjs", *arguments, stdin=pipe, stdout=pipe
+        "node", FOLDER / "drivers/typescript_worker.mjs", *arguments, stdin=pipe, stdout=pipe
     )
 
     async def run_window(seconds: float) -> Window:

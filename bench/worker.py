@@ -22,7 +22,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from clients import CLIENTS, AsyncCycle, Cycle
+from drivers.clients import CLIENTS, AsyncCycle, Cycle
 
 WARM_UP_CYCLES = 20
 """Blocking cycles before the first window, in which a client opens its connections and imports what it needs."""

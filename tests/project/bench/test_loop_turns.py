@@ -6,7 +6,9 @@ import gc
 import runpy
 from pathlib import Path
 
-MEASURE = runpy.run_path(str(Path(__file__).parents[3] / "bench" / "loop_turns.py"))["measure"]
+MEASURE = runpy.run_path(str(Path(__file__).parents[3] / "bench" / "in_process" / "loop_turns.py"))[
+    "measure"
+]
 HEARTBEAT_MS = 100
 
 

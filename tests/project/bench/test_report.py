@@ -73,7 +73,7 @@ def test_payment_cycle_fails_if_a_stored_outcome_spares_it_the_work(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.syspath_prepend(str(BENCH))
-    import clients
+    from drivers import clients
 
     with holdfast.connect_sync(f"sqlite:///{tmp_path}/locks.db") as client:
         monkeypatch.setattr(clients, "_connect_cluster_or_sql", lambda _: client)

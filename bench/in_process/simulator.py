@@ -1,6 +1,6 @@
 """How fast the simulator is: virtual hours for each hour of one core.
 
-    python bench/simulator.py [--seeds 6] [--pace 20]
+    python bench/in_process/simulator.py [--seeds 6] [--pace 20]
 
 Figures are of CPU time, so that other work on the machine hardly changes them. A part's cost is what the same seeds
 take less without it: the faults are such as need no volatile disk, or the run without it would be another one. A run that found

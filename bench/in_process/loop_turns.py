@@ -1,6 +1,6 @@
 """The longest turn of a node's event loop under the largest request of each kind: the time for which it hears no heartbeat.
 
-    python bench/loop_turns.py --locks 100000
+    python bench/in_process/loop_turns.py --locks 100000
 
 Rule: CPU time of the loop's thread, so that a busy machine spoils nothing. The node, its lock table and its HTTP side are the real
 ones; the log is a scripted one in memory, and each turn of the loop applies what is there. The client is a thread of its own.

@@ -36,7 +36,11 @@ async def _run_wrk(url: str, session: str, seconds: float) -> Window:
     cpu_before = _children_cpu_seconds()
     process = await asyncio.create_subprocess_exec(
         *("wrk", "--threads=1", f"--connections={CONNECTIONS}", "--timeout=10s"),
-        *(f"--duration={max(1, round(seconds))}s", f"--script={FOLDER / 'wrk_cycle.lua'}", url),
+        *(
+            f"--duration={max(1, round(seconds))}s",
+            f"--script={FOLDER / 'drivers/wrk_cycle.lua'}",
+            url,
+        ),
         env=os.environ | {"SESSION": session},
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.STDOUT,

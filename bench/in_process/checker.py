@@ -1,7 +1,7 @@
 """How long the checker takes: 10,000 operations on 20 keys, alone and with keys that requests join; and one hot key with 2,000
 operations of which a tenth has no answer.
 
-    python bench/checker.py
+    python bench/in_process/checker.py
 
 The histories are what clients of a real lock would see, each operation acting at one moment between its call and its return;
 twelve clients ask for each key. Beside each, the same with one answer made wrong: it has to be found. CPU seconds; steps are the

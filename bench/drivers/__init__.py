@@ -1,0 +1,1 @@
+"""The clients that generate the load of a benchmark."""
