@@ -284,3 +284,13 @@ def test_listed_equivalent_mutants_match_source_and_have_reasons() -> None:
         lines = " ".join(sources[path].split())
         assert before in lines, f"{path}: {before}"
         assert all(reasons.values())
+
+
+def test_every_file_that_the_mutation_targets_name_exists() -> None:
+    named = {
+        *targets.FILES,
+        *targets.EXCLUDED_FILES,
+        *targets.NOT_SIMULATED_FILES,
+        *targets.SEVERITY,
+    }
+    assert [each for each in named if not (targets.ROOT / each).is_file()] == []
