@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import hdrs, web
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
+    from importlib.resources.abc import Traversable
 
 INDEX_FILE: Final = "index.html"
 CONTENT_TYPES: Final = {
@@ -74,11 +75,7 @@ class ConsoleHandlers:
 
     def __init__(self, nodes: Callable[[], Iterable[str]]) -> None:
         self._nodes = nodes
-        self._files = {
-            each.name: _prepare_static_file(each.name, each.read_bytes())
-            for each in importlib.resources.files(__package__).joinpath("static").iterdir()
-            if each.name.rpartition(".")[2] in CONTENT_TYPES
-        }
+        self._files = dict(_load_static_files(importlib.resources.files(__package__) / "static"))
 
     def routes(self) -> list[web.RouteDef]:
         """Return the HTTP routes of the web console."""
@@ -86,7 +83,7 @@ class ConsoleHandlers:
             web.get("/", _redirect_to_console),
             web.get("/ui", _redirect_to_console),
             web.get("/ui/", self.serve_file),
-            web.get("/ui/{file}", self.serve_file),
+            web.get("/ui/{file:(?:[a-z_]+/)?[^/]+}", self.serve_file),  # at most one folder deep
         ]
 
     async def serve_file(self, request: web.Request) -> web.Response:
@@ -115,7 +112,12 @@ async def _redirect_to_console(request: web.Request) -> web.Response:
     return web.Response(status=307, headers={"Location": "ui/", "Cache-Control": "no-store"})
 
 
-def _prepare_static_file(name: str, body: bytes) -> StaticFile:
-    digest = hashlib.blake2b(body, digest_size=12).hexdigest()
-    gzipped = gzip.compress(body, 9, mtime=0)
-    return StaticFile(body, gzipped, CONTENT_TYPES[name.rpartition(".")[2]], f'W/"{digest}"')
+def _load_static_files(folder: Traversable, prefix: str = "") -> Iterator[tuple[str, StaticFile]]:
+    for each in folder.iterdir():
+        if each.is_dir():
+            yield from _load_static_files(each, f"{prefix}{each.name}/")
+        elif content_type := CONTENT_TYPES.get(each.name.rpartition(".")[2]):
+            body = each.read_bytes()
+            digest = hashlib.blake2b(body, digest_size=12).hexdigest()
+            gzipped = gzip.compress(body, 9, mtime=0)
+            yield prefix + each.name, StaticFile(body, gzipped, content_type, f'W/"{digest}"')

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import re
+from urllib.parse import urljoin
 
 from holdfast_coordinator.http import create_app
 
@@ -45,8 +46,8 @@ async def test_every_referenced_file_is_served_and_revalidated(caller):
         assert answer.status == 200, name
         total += len(gzip.compress(answer.raw))
         text = answer.raw.decode()
-        named = set(re.findall(r'(?:from |href=|src=)"(?:\./)?([\w.]+)"', text))
-        left |= named - files
+        named = re.findall(r'(?:from |href=|src=)"([\w./]+)"', text)
+        left |= {urljoin(name, each) for each in named} - files
         again = await caller.send(
             "GET", f"/ui/{name}", headers={"If-None-Match": answer.headers["ETag"]}
         )
@@ -59,7 +60,8 @@ async def test_every_referenced_file_is_served_and_revalidated(caller):
 
 async def test_unknown_files_and_path_traversal_are_refused(caller):
     """Least of all those outside of the folder."""
-    for name in ("nothing.js", "..%2f__init__.py", "%2e%2e/cluster.yml", "__init__.py"):
+    nested = ("screens", "screens/", "screens/nothing.js", "screens/..%2f..%2f__init__.py")
+    for name in ("nothing.js", "..%2f__init__.py", "%2e%2e/cluster.yml", "__init__.py", *nested):
         assert (await caller.get(f"/ui/{name}")).status in (400, 404)
 
 

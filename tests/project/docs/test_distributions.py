@@ -49,6 +49,7 @@ def test_wheel_contains_product_and_no_test_code(wheel: zipfile.ZipFile) -> None
         "bundles/files/install.sh",
         "http/openapi.yaml",
         "console/static/main.js",
+        "console/static/screens/lock.js",
     ):
         assert f"holdfast_coordinator/{read}" in names
 

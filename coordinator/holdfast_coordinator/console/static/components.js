@@ -1,6 +1,6 @@
 // UI components shared by several screens.
 import { a, button, code, div, form, input, label, p, pre, section, span, h2 } from "./elements.js";
-import { STATES, getState, parseErrorResult } from "./closed_keys.js";
+import { STATES, getState, parseErrorResult } from "./closed_keys/closed_keys.js";
 import { assessLease } from "./leases.js";
 import { buildHash } from "./routes.js";
 import { duration, formatOwner } from "./format.js";

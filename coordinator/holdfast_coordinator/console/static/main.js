@@ -8,12 +8,12 @@ import { Poller } from "./poller.js";
 import { actionDialog } from "./action_dialog.js";
 import { badge, notice, errorNotice } from "./components.js";
 import { buildHash, parseRoute } from "./routes.js";
-import * as closed from "./screen_closed.js";
-import * as cluster from "./screen_cluster.js";
-import * as lock from "./screen_lock.js";
-import * as locks from "./screen_locks.js";
-import * as session from "./screen_session.js";
-import * as sessions from "./screen_sessions.js";
+import * as closed from "./screens/closed.js";
+import * as cluster from "./screens/cluster.js";
+import * as lock from "./screens/lock.js";
+import * as locks from "./screens/locks.js";
+import * as session from "./screens/session.js";
+import * as sessions from "./screens/sessions.js";
 import { loadPeriods, verificationNotice } from "./verification.js";
 import { pluralize, duration, formatTime } from "./format.js";
 

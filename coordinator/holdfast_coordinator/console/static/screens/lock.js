@@ -1,17 +1,17 @@
 // The screen for one lock: holders, their liveness, waiters, suggested actions and history.
-import { readLocal } from "./api.js";
-import { forceRelease } from "./actions.js";
-import { getState, hasResult, parseErrorResult } from "./closed_keys.js";
-import { describeAge, describeDueTime, describeError, describeLaterAttempts } from "./closed_table.js";
-import { describeRecordsBelow, loadRecordsBelow, recordsBelow } from "./records_below.js";
-import { markDone, resolutions } from "./resolutions.js";
-import { a, button, code, dd, details, div, dl, dt, form, h1, input, label, li, ol, p, span, strong, summary, table, tbody, td, th, thead, tr } from "./elements.js";
-import { loadHistory, loadPast, extractHolds } from "./holds.js";
-import { badge, empty, isRecent, key, leaseBadge, lockLink, notice, person, titledSection, sessionLink, task, clientText, describeResult } from "./components.js";
-import { buildHash } from "./routes.js";
-import { ENDINGS, timeline } from "./timeline.js";
-import { medianHoldMs, diagnoseLock, describeStaleLock } from "./verdicts.js";
-import { count, duration, formatDateTime, formatTime, formatOwner } from "./format.js";
+import { readLocal } from "../api.js";
+import { forceRelease } from "../actions.js";
+import { getState, hasResult, parseErrorResult } from "../closed_keys/closed_keys.js";
+import { describeAge, describeDueTime, describeError, describeLaterAttempts } from "../closed_keys/closed_table.js";
+import { describeRecordsBelow, loadRecordsBelow, recordsBelow } from "../closed_keys/records_below.js";
+import { markDone, resolutions } from "../closed_keys/resolutions.js";
+import { a, button, code, dd, details, div, dl, dt, form, h1, input, label, li, ol, p, span, strong, summary, table, tbody, td, th, thead, tr } from "../elements.js";
+import { loadHistory, loadPast, extractHolds } from "./lock_holds.js";
+import { badge, empty, isRecent, key, leaseBadge, lockLink, notice, person, titledSection, sessionLink, task, clientText, describeResult } from "../components.js";
+import { buildHash } from "../routes.js";
+import { ENDINGS, timeline } from "./lock_timeline.js";
+import { medianHoldMs, diagnoseLock, describeStaleLock } from "./lock_verdicts.js";
+import { count, duration, formatDateTime, formatTime, formatOwner } from "../format.js";
 
 const HOLDS_LISTED = 15;
 const TIMELINE_HOLDS_MIN = 3;

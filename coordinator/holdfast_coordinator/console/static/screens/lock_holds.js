@@ -1,5 +1,5 @@
 // Reconstructs a lock's holds from its history.
-import { readLocal } from "./api.js";
+import { readLocal } from "../api.js";
 
 const RECORDS_MAX = 200;
 const ATTEMPT_ENDING = /^(failed|declined|pending|no_effect|lookup)(?:: (.*))?$/s; // the `reason` of an event, with the class of its error

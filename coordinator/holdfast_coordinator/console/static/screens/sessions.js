@@ -1,8 +1,8 @@
 // The screen that lists sessions with their held and awaited locks.
-import { readLocal } from "./api.js";
-import { div, form, h1, input, label, p, table, tbody, td, th, thead, tr } from "./elements.js";
-import { empty, leaseBadge, lockLink, sessionLink } from "./components.js";
-import { count, pluralize } from "./format.js";
+import { readLocal } from "../api.js";
+import { div, form, h1, input, label, p, table, tbody, td, th, thead, tr } from "../elements.js";
+import { empty, leaseBadge, lockLink, sessionLink } from "../components.js";
+import { count, pluralize } from "../format.js";
 
 const ROWS_MAX = 50;
 const KEYS_SHOWN = 3;

@@ -1,9 +1,9 @@
 // The cluster screen: leader, members, reconcilers, load and health findings.
-import { stepDown } from "./actions.js";
-import { a, button, code, dd, div, dl, dt, h1, li, p, span, strong, table, tbody, td, th, thead, tr, ul } from "./elements.js";
-import { badge, empty, titledSection } from "./components.js";
-import { buildHash } from "./routes.js";
-import { count, duration } from "./format.js";
+import { stepDown } from "../actions.js";
+import { a, button, code, dd, div, dl, dt, h1, li, p, span, strong, table, tbody, td, th, thead, tr, ul } from "../elements.js";
+import { badge, empty, titledSection } from "../components.js";
+import { buildHash } from "../routes.js";
+import { count, duration } from "../format.js";
 
 const STATES = {
   leader: ["good", "leader"],

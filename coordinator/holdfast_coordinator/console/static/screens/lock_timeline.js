@@ -1,6 +1,6 @@
 // A timeline chart of a lock's recent holds.
-import { div, rect, span, svg, title } from "./elements.js";
-import { duration, formatTime } from "./format.js";
+import { div, rect, span, svg, title } from "../elements.js";
+import { duration, formatTime } from "../format.js";
 
 const WIDTH = 1000;
 const HEIGHT = 16;

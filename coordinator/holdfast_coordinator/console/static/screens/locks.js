@@ -1,9 +1,9 @@
 // The screen that lists locks, most contended first.
-import { readLocal } from "./api.js";
-import { button, code, div, h1, p, span, table, tbody, td, th, thead, tr } from "./elements.js";
-import { assessLease } from "./leases.js";
-import { badge, empty, isRecent, keySearch, leaseBadge, lockLink, sessionLink } from "./components.js";
-import { count, pluralize, duration, formatTime } from "./format.js";
+import { readLocal } from "../api.js";
+import { button, code, div, h1, p, span, table, tbody, td, th, thead, tr } from "../elements.js";
+import { assessLease } from "../leases.js";
+import { badge, empty, isRecent, keySearch, leaseBadge, lockLink, sessionLink } from "../components.js";
+import { count, pluralize, duration, formatTime } from "../format.js";
 
 const ROWS_MAX = 50;
 const REFUSED_SHOWN = 3;

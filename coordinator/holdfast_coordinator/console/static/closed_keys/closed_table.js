@@ -1,8 +1,8 @@
 // The table of closed keys, and the parts of a row that the page of a key also shows.
 import { getErrorClass, hasResult } from "./closed_keys.js";
-import { describeResult, excerpt, lockLink, person, stateBadge, task } from "./components.js";
-import { div, span, table, tbody, td, th, thead, tr } from "./elements.js";
-import { duration, formatTime, pluralize } from "./format.js";
+import { describeResult, excerpt, lockLink, person, stateBadge, task } from "../components.js";
+import { div, span, table, tbody, td, th, thead, tr } from "../elements.js";
+import { duration, formatTime, pluralize } from "../format.js";
 
 const ENDINGS_WITHOUT_ERROR = { expired: "lease expired", forced: "ended by force", released: "not reported" };
 

@@ -1,9 +1,9 @@
 // The actions that resolve one closed key, or a selection of them. `actions.js` describes the form of an action.
-import { ApiError, NoResponseError, callApi, isOutcomeUnknown } from "./api.js";
+import { ApiError, NoResponseError, callApi, isOutcomeUnknown } from "../api.js";
 import { STATES, buildErrorResult, countStates, getState, hasResult, isSameRecord, parseJson } from "./closed_keys.js";
-import { clientText, describeResult, excerpt, key, stateBadge } from "./components.js";
-import { div, li, p, ul } from "./elements.js";
-import { count, list, pluralize } from "./format.js";
+import { clientText, describeResult, excerpt, key, stateBadge } from "../components.js";
+import { div, li, p, ul } from "../elements.js";
+import { count, list, pluralize } from "../format.js";
 
 const RETAIN_DAYS_MAX = 30;
 const DAY_MS = 86_400_000;

@@ -1,13 +1,13 @@
 // The screen for closed keys, which are not held but cannot be acquired. It selects, exports and resolves them.
-import { ApiError, NoResponseError, readLocal } from "./api.js";
-import { encodeRows, saveCsv } from "./closed_csv.js";
-import { isSameRecord, readPages } from "./closed_keys.js";
-import { closedTable } from "./closed_table.js";
-import { button, div, h1, input, p, span } from "./elements.js";
-import { empty, keySearch, titledSection } from "./components.js";
-import { selectionResolutions } from "./resolutions.js";
-import { buildHash } from "./routes.js";
-import { count, formatTime, pluralize } from "./format.js";
+import { ApiError, NoResponseError, readLocal } from "../api.js";
+import { encodeRows, saveCsv } from "../closed_keys/closed_csv.js";
+import { isSameRecord, readPages } from "../closed_keys/closed_keys.js";
+import { closedTable } from "../closed_keys/closed_table.js";
+import { button, div, h1, input, p, span } from "../elements.js";
+import { empty, keySearch, titledSection } from "../components.js";
+import { selectionResolutions } from "../closed_keys/resolutions.js";
+import { buildHash } from "../routes.js";
+import { count, formatTime, pluralize } from "../format.js";
 
 const ROWS_MAX = 50;
 const READS_PER_PAGE_MAX = 5; // declined keys are picked from the done ones, of which there may be millions

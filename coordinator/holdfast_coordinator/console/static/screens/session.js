@@ -1,10 +1,10 @@
 // The screen for one session: its lease, held locks and pending acquires.
-import { readLocal } from "./api.js";
-import { endHolds } from "./actions.js";
-import { button, code, div, h1, p, table, tbody, td, th, thead, tr } from "./elements.js";
-import { assessLease } from "./leases.js";
-import { empty, lockLink, titledSection, task } from "./components.js";
-import { count, pluralize, duration, formatOwner } from "./format.js";
+import { readLocal } from "../api.js";
+import { endHolds } from "../actions.js";
+import { button, code, div, h1, p, table, tbody, td, th, thead, tr } from "../elements.js";
+import { assessLease } from "../leases.js";
+import { empty, lockLink, titledSection, task } from "../components.js";
+import { count, pluralize, duration, formatOwner } from "../format.js";
 
 export const name = () => "Session";
 export const everyMs = 2000;

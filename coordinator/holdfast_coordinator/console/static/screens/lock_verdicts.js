@@ -1,9 +1,9 @@
 // Diagnoses a lock's state in plain language and suggests a safe action.
-import { getErrorClass, getState } from "./closed_keys.js";
-import { getClosureCause } from "./holds.js";
-import { assessLease } from "./leases.js";
-import { ENDINGS } from "./timeline.js";
-import { pluralize, duration, list, formatOwner } from "./format.js";
+import { getErrorClass, getState } from "../closed_keys/closed_keys.js";
+import { getClosureCause } from "./lock_holds.js";
+import { assessLease } from "../leases.js";
+import { ENDINGS } from "./lock_timeline.js";
+import { pluralize, duration, list, formatOwner } from "../format.js";
 
 const MUCH_LONGER = 10; // times the usual hold
 const USUAL_HOLDS_MIN = 3;

@@ -1,11 +1,11 @@
 // The closed and held keys below a key, such as payments/1234/collect below payments/1234.
-import { readLocal } from "./api.js";
+import { readLocal } from "../api.js";
 import { STATES, countStates, getState } from "./closed_keys.js";
 import { closedTable } from "./closed_table.js";
-import { key, lockLink, sessionLink, titledSection } from "./components.js";
-import { a, li, p, ul } from "./elements.js";
-import { buildHash } from "./routes.js";
-import { count, duration, list } from "./format.js";
+import { key, lockLink, sessionLink, titledSection } from "../components.js";
+import { a, li, p, ul } from "../elements.js";
+import { buildHash } from "../routes.js";
+import { count, duration, list } from "../format.js";
 
 const ROWS_MAX = 20;
 const KEY_BYTES_MAX = 512;

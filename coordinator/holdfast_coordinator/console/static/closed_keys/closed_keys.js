@@ -1,6 +1,6 @@
 // The states of closed keys, their stored errors, and how to read a list of any length.
-import { ApiError, NoResponseError, callApi } from "./api.js";
-import { count } from "./format.js";
+import { ApiError, NoResponseError, callApi } from "../api.js";
+import { count } from "../format.js";
 
 const PAGE_ROWS = 1000;
 const PAGE_TRIES = 4; // outlasts a leader election
