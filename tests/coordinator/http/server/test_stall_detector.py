@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import importlib.util
+
 import pytest
 
 from holdfast.protocol.stalls import StallCause
-from holdfast_coordinator.stalls.calls import BlockingCall
+from holdfast_coordinator.stalls.calls import _DISK_MODULES, BlockingCall
 from holdfast_coordinator.stalls.detector import (
     SAMPLE_SECONDS,
     SLOW_CALL_MEMORY_SECONDS,
@@ -73,3 +75,9 @@ def test_non_storage_call_has_longer_stall_threshold():
     timeline, call = Timeline(), BlockingCall(StallCause.OTHER, "apply")
     assert timeline.run(2.9, call) == (False, False)
     assert timeline.run(0.3, call) == (True, True)
+
+
+@pytest.mark.parametrize("module", _DISK_MODULES)
+def test_module_whose_stalls_are_blamed_on_the_disk_exists(module: str) -> None:
+    """The modules are named in strings, which a move would leave behind without an error."""
+    assert importlib.util.find_spec(module) is not None
