@@ -28,7 +28,6 @@ from holdfast_ledger.arguments import (
 )
 from holdfast_ledger.audit import check_books
 from holdfast_ledger.bookings import post_booking, post_reversal, read_bookings, read_page
-from holdfast_ledger.currencies import ISO_4217
 from holdfast_ledger.database import LOCK_WAIT_MS, Database, Target
 from holdfast_ledger.rules import find_booking, refundable_amount
 from holdfast_ledger.schema import CAPTURE, REFUND, Books, Payment, entries, payments
@@ -46,6 +45,19 @@ log: Final = logging.getLogger("holdfast")
 
 PAGE_SIZE: Final = 1000
 """Default number of bookings per page, which keeps each read transaction short."""
+
+_ISO_4217_CODES: Final = (
+    "AED AFN ALL AMD AOA ARS AUD AWG AZN BAM BBD BDT BHD BIF BMD BND BOB BOV BRL BSD BTN BWP BYN "
+    "BZD CAD CDF CHE CHF CHW CLF CLP CNY COP COU CRC CUP CVE CZK DJF DKK DOP DZD EGP ERN ETB EUR "
+    "FJD FKP GBP GEL GHS GIP GMD GNF GTQ GYD HKD HNL HTG HUF IDR ILS INR IQD IRR ISK JMD JOD JPY "
+    "KES KGS KHR KMF KPW KRW KWD KYD KZT LAK LBP LKR LRD LSL LYD MAD MDL MGA MKD MMK MNT MOP MRU "
+    "MUR MVR MWK MXN MXV MYR MZN NAD NGN NIO NOK NPR NZD OMR PAB PEN PGK PHP PKR PLN PYG QAR RON "
+    "RSD RUB RWF SAR SBD SCR SDG SEK SGD SHP SLE SOS SRD SSP STN SVC SYP SZL THB TJS TMT TND TOP "
+    "TRY TTD TWD TZS UAH UGX USD USN UYI UYU UYW UZS VED VES VND VUV WST XAD XAF XAG XAU XBA XBB "
+    "XBC XBD XCD XCG XDR XOF XPD XPF XPT XSU XTS XUA XXX YER ZAR ZMW ZWG "  # codespell:ignore
+)
+ISO_4217: Final = frozenset(_ISO_4217_CODES.split())
+"""The currency codes of ISO 4217, list one, as of 2026-01-01. The list changes, so other codes cause only a warning."""
 
 
 class Ledger:

@@ -29,8 +29,11 @@ import structlog
 from aiohttp import StreamReader, web
 from aiohttp.http_parser import HttpRequestParser
 
-from holdfast_coordinator.http.server import plaintext_rejection
-from holdfast_coordinator.http.server.fast_path import FAST_PATH_REQUEST_LINES
+from holdfast import wire
+from holdfast.protocol.problems import bad_request
+from holdfast.protocol.wrong_port import looks_like_http
+from holdfast_coordinator.http.server import problem_responses
+from holdfast_coordinator.http.server.fast_path import FAST_PATH_REQUEST_LINES, encode_http_response
 
 if TYPE_CHECKING:
     import ssl
@@ -69,6 +72,9 @@ REASON_PER_PEER_LIMIT: Final = "connections_per_peer_max"
 REASON_TLS_FAILED: Final = "tls_failed"
 REASON_HEADER_TIMEOUT: Final = "head_read_ms_max"
 REASON_WRITE_TIMEOUT: Final = "answer_not_taken"
+
+PLAINTEXT_DISCARD_BYTES_MAX: Final = 64 * 1024
+"""Bytes of a plain HTTP request discarded before closing, because unread data causes a reset that can overtake the response."""
 
 
 class ConnectionLimiter:
@@ -474,7 +480,7 @@ class ConnectionListener:
         try:
             if certificate is None:
                 await loop.connect_accepted_socket(lambda: connection, raw)
-            elif await plaintext_rejection.reject_if_plaintext(raw, TLS_HANDSHAKE_TIMEOUT_SECONDS):
+            elif await _reject_if_plaintext(raw, TLS_HANDSHAKE_TIMEOUT_SECONDS):
                 self._limiter.on_dropped(REASON_TLS_FAILED)
             else:
                 self.tls_context = certificate.contexts()
@@ -507,3 +513,45 @@ def _reset_socket(raw: socket.socket) -> None:
     """Close a socket with a TCP reset by setting a linger time of zero."""
     with raw:
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+
+async def _reject_if_plaintext(raw: socket.socket, seconds: float) -> bool:
+    """Send an error and close the socket if the client speaks plain HTTP, and return whether that happened.
+
+    The error suggests https; after a bare disconnect, the client would retry until its deadline. The first bytes are only peeked
+    at, so they remain in the socket for the TLS handshake.
+
+    Raises:
+        OSError: The socket failed or stayed silent for `seconds`. The socket has been closed.
+    """
+    try:
+        first = await _peek_first_bytes(raw, seconds)
+    except BaseException:
+        raw.close()
+        raise
+    if not looks_like_http(first):
+        return False
+    with raw, contextlib.suppress(OSError):  # the client may have disconnected
+        raw.recv(PLAINTEXT_DISCARD_BYTES_MAX)
+        raw.send(_encode_tls_required_response())
+    return True
+
+
+async def _peek_first_bytes(raw: socket.socket, seconds: float) -> bytes:
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
+    loop.add_reader(raw, readable.set)
+    try:
+        async with asyncio.timeout(seconds):
+            await readable.wait()
+    finally:
+        loop.remove_reader(raw)
+    return raw.recv(4, socket.MSG_PEEK)
+
+
+def _encode_tls_required_response() -> bytes:
+    problem = bad_request("address", "uses plain HTTP, but this port speaks TLS; write https://")
+    headers = f"Content-Type: {wire.MEDIA_PROBLEM}\r\nConnection: close\r\n"
+    return encode_http_response(
+        problem.status, headers.encode(), problem_responses.encode_error_body(problem)
+    )

@@ -39,7 +39,6 @@ from holdfast_coordinator.http.auth.ownership import (
 from holdfast_coordinator.http.auth.rights import authorize
 from holdfast_coordinator.http.routes.holds import SESSION_AND_HOLD_PATHS
 from holdfast_coordinator.http.server import media, problem_responses
-from holdfast_coordinator.http.server.wait_hint import cap_retry_delay
 from holdfast_coordinator.node.types import Submission, Unknown, overload_refusal
 
 if TYPE_CHECKING:
@@ -234,7 +233,7 @@ class HttpFastPath:
         )
 
     def _reject_as_overloaded(self, after_ms: int, data: bytes, *, is_msgpack: bool) -> bytes:
-        after_ms = cap_retry_delay(after_ms, data, is_msgpack=is_msgpack)
+        after_ms = _cap_retry_delay(after_ms, data, is_msgpack=is_msgpack)
         metrics = self.context.metrics
         metrics.count_rejected(_OVERLOADED_CODE)
         metrics.observe_acquire(_OVERLOADED_CODE, 0.0)
@@ -371,3 +370,23 @@ def encode_overloaded_response(retry_after_ms: int) -> bytes:
         b"Retry-After: %d\r\n"
         b"Content-Length: %d\r\n\r\n%b"
     ) % (-(-retry_after_ms // 1000), len(problem), problem)
+
+
+class _AcquireWaitTime(msgspec.Struct):
+    wait_ms: int | None = None
+
+
+_decode_wait_json: Final = msgspec.json.Decoder(_AcquireWaitTime).decode
+_decode_wait_msgpack: Final = msgspec.msgpack.Decoder(_AcquireWaitTime).decode
+
+
+def _cap_retry_delay(after_ms: int, data: bytes, *, is_msgpack: bool) -> int:
+    """Return an overloaded node's retry delay, shortened to the `wait_ms` of the request body if that is a positive integer.
+
+    Any other body leaves the delay unchanged; its error is reported once the node has capacity.
+    """
+    try:
+        wait_ms = (_decode_wait_msgpack if is_msgpack else _decode_wait_json)(data).wait_ms
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return after_ms
+    return wait_ms if wait_ms is not None and 0 < wait_ms < after_ms else after_ms
