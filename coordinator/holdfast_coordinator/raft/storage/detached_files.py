@@ -32,16 +32,18 @@ class DetachedFileWatch:
 
     def check(self) -> None:
         """Compare the open files with their paths, and rewrite them if they differ; called about once a second."""
-        path = self._directory.path
+        path, files = self._directory.path, self._directory.files
+        is_locked = not isinstance(files, OsDirectory) or files.is_still_at_path()
         opened = [each for each in self._journal.open_files if isinstance(each, OsFile)]
-        if all(each.is_at_path(path / each.name) for each in opened):
+        if is_locked and all(each.is_at_path(path / each.name) for each in opened):
             self._logged_failure = None
             return
         reason = f"the open journal or vote in {path} was removed or replaced"
         if self._logged_failure is None:
             log.error("file_damaged", extra={"reason": reason})
         try:
-            self._lock_replaced_directory()
+            if not is_locked:
+                self._lock_replaced_directory()
             for file in self._journal.list_rewritable_files():
                 file.rewrite()
             self._journal.rewrite()
@@ -56,10 +58,9 @@ class DetachedFileWatch:
             log.info("file_rewritten", extra={"file": str(path)})
 
     def _lock_replaced_directory(self) -> None:
-        """Lock the copy that has taken the directory's place, if any. Raise `OSError` if something else is there."""
+        """Lock the directory that is now at the data directory's path, or raise `OSError` if it has another directory id."""
         files = self._directory.files
-        if isinstance(files, OsDirectory) and not files.is_still_at_path():
-            if self._directory.id.encode() not in read_file(files, datadir.IDENTITY_FILE):
-                raise OSError("another data directory is there")
-            files.close()
-            datadir.lock_directory(files)
+        if self._directory.id.encode() not in read_file(files, datadir.IDENTITY_FILE):
+            raise OSError("another data directory is there")
+        files.close()
+        datadir.lock_directory(files)

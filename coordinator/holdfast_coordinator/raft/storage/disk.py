@@ -267,8 +267,8 @@ class OsDirectory:
         return descriptor
 
     def is_still_at_path(self) -> bool:
-        """Return whether `path` still leads to the locked directory, which an operator may have moved away."""
-        return _leads_to(self.path, self._locks[self.path])
+        """Return whether the directory is locked and `path` still leads to it; an operator may have moved the directory away."""
+        return self.path in self._locks and _leads_to(self.path, self._locks[self.path])
 
     def close(self) -> None:
         """Release the directory lock, if held."""
