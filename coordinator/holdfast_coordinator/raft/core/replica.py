@@ -187,10 +187,7 @@ class Replica:
         """Return whether the local log matches the leader's up to the entry with this index and term."""
         if index <= self.raft.commit_index:
             return True
-        log = self.journal
-        return (
-            index <= message_filter.last_index(log) and message_filter.term_at(log, index) == term
-        )
+        return message_filter.has_entry(self.journal, index, term)
 
     def adopt_term(self, peer: str, term: int) -> None:
         """Move to a higher term as a follower, without casting a vote.
