@@ -47,7 +47,7 @@ def id_text(value: str | UUID) -> str:
 
 
 def validate_id(field: str, value: str | UUID) -> str:
-    """Return the text of an id or a reference that the ledger can store."""
+    """Return an id or a provider's reference as text, or raise `TypeError` or `ValueError` if the ledger cannot store it."""
     text = id_text(value)
     if not isinstance(text, str):
         raise TypeError(f"{field}: a string or a UUID is needed, not {value!r}")

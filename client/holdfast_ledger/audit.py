@@ -77,7 +77,10 @@ def _check_entry_pairs_balance(connection: Connection, *, of_reversals: bool) ->
 
 
 def _check_refund_totals(connection: Connection) -> None:
-    """Compare the standing refunds with all captures: one that is reversed now may have covered a refund before."""
+    """Raise `Unbalanced` if the unreversed refunds of a payment exceed its captures.
+
+    Reversed captures count too, because a capture may have been reversed after it was refunded.
+    """
     signed = case(
         (payments.c.action == CAPTURE, payments.c.amount),
         (_IS_REVERSED, 0),

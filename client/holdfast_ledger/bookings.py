@@ -148,7 +148,10 @@ def _identify(row: Payment) -> dict[str, str]:
 def _warn_if_booked_under_other_keys(
     connection: Connection, earlier: Payment, keys: Sequence[str]
 ) -> None:
-    """Report a possible second transfer. It is not an error, because a webhook may repeat a booking under a key of its own."""
+    """Warn if a duplicate booking shares no lock key with the `earlier` booking, because money may have moved twice.
+
+    This is not an error, because a webhook may repeat a booking under a lock key of its own.
+    """
     stored = connection.scalar(select(payments.c.lock_keys).filter_by(**_identify(earlier)))
     if stored is not None and set(keys).isdisjoint(json.loads(stored)):
         log.warning(
@@ -164,7 +167,10 @@ def _warn_if_booked_under_other_keys(
 
 
 def _warn_if_only_the_id_is_new(booked: Sequence[Payment], row: Payment) -> None:
-    """Report a possible repeat of a capture from before the application passed ids. It may be an equal second part instead."""
+    """Warn if the new capture `row` equals an earlier capture that has no capture id.
+
+    The new capture may repeat one from before the application passed ids, or it may be a second part of the same amount.
+    """
     twin = find_booking(booked, CAPTURE, None)
     if twin and twin.net_amount == row.net_amount and None in (twin.reference, row.reference):
         log.warning(
@@ -176,7 +182,7 @@ def _warn_if_only_the_id_is_new(booked: Sequence[Payment], row: Payment) -> None
 
 
 def _adopt_reference(connection: Connection, earlier: Payment, reference: str | None) -> Payment:
-    """Return `earlier`, after storing `reference` if the booking has none."""
+    """Store `reference` for the `earlier` booking unless that booking already has one, and return the booking."""
     if earlier.reference is not None:
         return earlier
     adopted = replace(earlier, reference=reference)
@@ -185,7 +191,7 @@ def _adopt_reference(connection: Connection, earlier: Payment, reference: str | 
 
 
 def _insert_reference(connection: Connection, row: Payment) -> None:
-    """Store the reference of `row`, if any. The unique constraint decides between writers of different payments."""
+    """Store the provider's reference of the booking `row`, if any, or raise `Duplicate` if another booking has that reference."""
     if row.reference is None:
         return
     statement = (

@@ -65,7 +65,7 @@ _TRANSIENT_SQLSTATES: Final = frozenset({"40001", "40P01"})
 Result = TypeVar("Result")
 
 Target = str | Path | SqlUrl | SqlEngine
-"""What names the database of a ledger."""
+"""The ways to name a ledger's database: a SQLite path, or a SQLAlchemy URL or engine."""
 
 
 class Database:
@@ -114,7 +114,7 @@ class Database:
 
     @property
     def engine(self) -> Engine:
-        """The engine, with the connections of this process."""
+        """The SQLAlchemy engine. In a forked child, the engine never reuses the parent's connections."""
         forks.count_forks()
         return self._engine
 

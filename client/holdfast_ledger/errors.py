@@ -65,7 +65,7 @@ class RefundRefused(HoldfastError):
 
 
 class NotYetRefundable(NotCaptured, RefundRefused):
-    """The refund exceeds the captures so far, and may have overtaken a further one; retry a limited number of times.
+    """The refund exceeds the captures booked so far, but another capture may still arrive; retry a limited number of times.
 
     It is raised only if a capture of the payment has an id or was reversed. Handle `NotCaptured` before `RefundRefused`.
     """

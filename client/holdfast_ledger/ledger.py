@@ -63,7 +63,7 @@ ISO_4217: Final = frozenset(_ISO_4217_CODES.split())
 class Ledger:
     """A double-entry payment ledger in one database. Every method blocks for one transaction.
 
-    Threads may share it, and a forked child opens connections of its own.
+    Threads may share a ledger, and a forked child opens connections of its own.
     """
 
     def __init__(
@@ -247,8 +247,8 @@ class Ledger:
             payment: The id of the payment.
             fence: The fence of `key`. Omit it with a grant.
             capture_id: The id of the capture. None means the one without an id, or the one that has `reference`.
-            reference: The provider's id of the capture, not of its reversal. A capture that has none adopts it, if
-                `capture_id` names it or it is the payment's only one.
+            reference: The provider's id of the capture, not of its reversal. A capture without a reference adopts this one, if the
+                capture is named by `capture_id` or is the payment's only capture.
             exist_ok: Return a capture that is already reversed instead of raising `Duplicate`.
 
         Returns:
@@ -282,8 +282,8 @@ class Ledger:
             payment: The id of the payment.
             fence: The fence of `key`. Omit it with a grant.
             refund_id: The id of the refund. None means the one without an id, or the one that has `reference`.
-            reference: The provider's id of the refund, not of its reversal. A refund that has none adopts it, if
-                `refund_id` names it or it is the payment's only one.
+            reference: The provider's id of the refund, not of its reversal. A refund without a reference adopts this one, if the
+                refund is named by `refund_id` or is the payment's only refund.
             exist_ok: Return a refund that is already reversed instead of raising `Duplicate`.
 
         Returns:
@@ -426,7 +426,7 @@ class Ledger:
     def bookings(
         self, *, after: Payment | None = None, limit: int = PAGE_SIZE
     ) -> tuple[Payment, ...]:
-        """List one page of all captures and refunds, for a comparison with the provider. Each page is a snapshot of its own.
+        """List one page of all captures and refunds, for a comparison with the provider. Each page is read in its own transaction.
 
         Args:
             after: The last booking of the previous page.

@@ -1,4 +1,4 @@
-"""Creation of the ledger's tables, and migration of those of earlier releases.
+"""Creation of the ledger's tables, and migration of the tables of earlier releases.
 
 Everything here runs in one transaction, and both databases roll DDL back: an interrupted migration leaves the old tables. The
 columns show the version. Every new column has a default, so workers of earlier releases can still insert.
@@ -66,7 +66,10 @@ def build_creation_script(schema: str, roles: Sequence[str]) -> str:
 
 
 def choose_ledger_schema(connection: Connection, named: str | None) -> namespaces.Placement:
-    """Choose the PostgreSQL schema of the ledger. A search path in the address that has no ledger names its first schema."""
+    """Choose the PostgreSQL schema of the ledger.
+
+    If the URL names no schema but sets a `search_path` on which no ledger exists, the first schema of that path is chosen.
+    """
     if named is None and connection.execute(_PATH_IS_IN_ADDRESS).scalar_one():
         path = namespaces.read_search_path(connection)
         if path and namespaces.find_schemas(connection, TABLE_SET.markers).keys().isdisjoint(path):
@@ -90,7 +93,7 @@ def prepare_tables(connection: Connection, placement: namespaces.Placement | Non
 
 
 def _choose_fences_schema(connection: Connection, placement: namespaces.Placement) -> str:
-    """Return the schema of `fences`. A ledger may share that of the application's guards and triggers, in another schema."""
+    """Return the schema of the `fences` table, which the ledger may share with the application's guards in another schema."""
     found = namespaces.find_schemas(connection, {fences.name: fences.c.keys()})
     if placement.schema in found:
         return placement.schema
@@ -168,7 +171,7 @@ def _add_columns(connection: Connection, columns: tuple[Column[Any], ...]) -> No
 
 
 def _copy_postgresql_privileges(connection: Connection) -> None:
-    """Give each role its privileges on `payments` for the new tables too; without them its workers could no longer book."""
+    """Copy each role's privileges on `payments` to the tables of references and reversals, so that its workers can still book."""
     for privilege, role in connection.execute(_PRIVILEGES).all():
         connection.exec_driver_sql(
             f"GRANT {privilege} ON {references.name}, {reversals.name} TO {role}",

@@ -1,4 +1,4 @@
-"""The rules for a new booking, as pure functions of the bookings that its payment already has."""
+"""The rules for accepting a new booking, as pure functions of the existing bookings of the same payment."""
 
 from __future__ import annotations
 

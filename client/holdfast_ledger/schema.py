@@ -41,7 +41,7 @@ CAPTURE: Final = "capture"
 REFUND: Final = "refund"
 
 NO_BOOKING_ID: Final = ""
-"""The stored id of a capture or refund without one. A column of a primary key cannot be NULL."""
+"""The id stored for a capture or refund that has no id, because a column of a primary key cannot be NULL."""
 
 REVENUE: Final = "revenue"
 CUSTOMERS: Final = "customers/"

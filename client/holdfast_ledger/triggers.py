@@ -9,7 +9,8 @@ SQLite has one writer at a time. On PostgreSQL a writer takes an advisory lock o
 need the UPDATE privilege, which the role of an append-only ledger may lack.
 
 A worker of an earlier release sees neither reversals nor capture ids, and its rows have no `lock_keys`. Under the same lock, the
-triggers refuse its refund above the cap, and its capture of a payment whose captures have ids, which may repeat one of them.
+triggers refuse such a worker's refund if it exceeds the captures. They also refuse the worker's capture if the payment already has
+captures with ids, because the new capture may be a duplicate.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ def create_triggers(connection: Connection) -> None:
 
 
 def build_trigger_ddl(dialect: str) -> Iterator[str]:
-    """Yield the statements that create or replace the triggers, on the `payments` of the search path."""
+    """Yield the statements that create or replace the triggers, on the `payments` table that the search path finds."""
     for name, action, condition, message in _RULES:
         trigger = (
             f"CREATE TRIGGER {name} BEFORE INSERT ON payments FOR EACH ROW "

@@ -5,8 +5,8 @@ repr, error or log line shows a secret. All nodes must have the same `cluster` a
 also the same `limits` and `quotas`. The environment is passed in as a parameter.
 
 `file` parses the YAML and `values` normalizes single values. `nodes`, `bounds`, `secrets`, `quotas`, `http_settings` and
-`exposure` validate the sections, and `empty_settings` what is present but empty. `concerns` finds valid settings that deserve a
-warning. `types` defines the result.
+`exposure` validate the sections, and `empty_settings` rejects settings that are present but empty. `concerns` finds valid settings
+that deserve a warning. `types` defines the result.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Detection of valid settings that cannot mean what their author intended, or that leave the cluster exposed.
 
-A cluster may already run with them, so loading the file never fails because of one. `cli.placeholder_check` keeps a new cluster
-from starting with a placeholder, and `reloading` keeps one from being added.
+A cluster may already run with such settings, so they never make loading the file fail. `cli.placeholder_check` keeps a new cluster
+from starting with a placeholder as its secret or token, and `reloading` keeps a reload from adding one.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def find_placeholder_secret(setting: str, secret: Secret | None) -> Iterator[Con
 
 
 def find_in_access(access: AccessSettings | None) -> Iterator[Concern]:
-    """Yield the concerns about the tokens and prefixes of all identities."""
+    """Yield a `Concern` for each placeholder token and each suspicious key prefix in the `access` section."""
     for number, identity in enumerate(() if access is None else access.identities):
         where = f"$.access.identities[{number}]"
         for digest in (each.strip().lower() for each in identity.bearer_sha256):

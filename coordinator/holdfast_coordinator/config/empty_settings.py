@@ -50,7 +50,7 @@ _INDEX: Final = re.compile(r"\[\d+\]")
 
 
 def reject_empty_settings(path: Path, document: Any, unused: Collection[str]) -> None:
-    """Raise `ConfigError` for the first empty setting of a valid document that is not harmless.
+    """Raise `ConfigError` for the first empty setting in a validated document, unless `HARMLESS_IF_EMPTY` lists the setting.
 
     `unused` names the settings that may be empty because another source, such as the environment, overrides them.
     """

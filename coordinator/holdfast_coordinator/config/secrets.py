@@ -46,7 +46,7 @@ def load_secret(
     environ: Mapping[str, str],
     setting: Literal["secret", "secondary_secret"] = "secret",
 ) -> LoadedSecret:
-    """Load the value of `setting`, or raise `ConfigError`."""
+    """Load the secret named `setting` from the environment, a secret file or cluster.yml, or raise `ConfigError`."""
     variable = f"HOLDFAST_{setting.upper()}"
     file_variable = f"{variable}_FILE"
     try:

@@ -92,12 +92,12 @@ class Concern:
     """The path of the setting, or the environment variable."""
     detail: str
     placeholder: Secret | None = None
-    """The secret, or the digest of the token, if that is a placeholder."""
+    """The placeholder that this concern is about, if any: a secret, or the digest of a token."""
     line: int | None = None
 
     @property
     def name(self) -> str:
-        """The setting as it is named outside errors, without the `$.` of its path."""
+        """The setting's path without the leading `$.`, which only error messages show."""
         return self.setting.removeprefix("$.")
 
 
@@ -292,9 +292,9 @@ class ClusterConfig:
     history: HistorySettings = field(default_factory=HistorySettings)
     """The retention and the disk budget of the lock history."""
     concerns: tuple[Concern, ...] = ()
-    """The problems that `holdfast doctor` reports too, unlike `warnings`."""
+    """The valid but unsafe or ineffective settings. Unlike `warnings`, these are also reported by `holdfast doctor`."""
     needs_restart: tuple[str, ...] = ()
-    """The settings that had another value in the file at the last reload, and change only with a restart."""
+    """The settings that the last reload found changed in the file, but that take effect only after a restart."""
 
     def list_warnings(self) -> list[str]:
         """Return `warnings`, and the concerns with their file, line and setting."""
@@ -307,7 +307,7 @@ class ClusterConfig:
         ]
 
     def summarize_concerns(self) -> dict[str, list[str]]:
-        """Return the names of the first settings with each kind of concern, and of those that wait for a restart."""
+        """Map each kind of concern, and `needs_restart`, to the names of up to `REPORTED_SETTINGS_MAX` affected settings."""
         names = {"needs_restart": list(self.needs_restart)}
         for each in self.concerns:
             names.setdefault(each.kind, []).append(each.name)
@@ -346,7 +346,7 @@ class ClusterConfig:
         return found
 
     def check_local_certificates(self) -> list[str]:
-        """Verify the TLS files of every node that has some on this machine, and return warnings.
+        """Verify the TLS files of every node whose certificate is on this machine, and return warnings.
 
         If TLS is configured, the files of at least one node must be present, except in the operator's bundle.
         """

@@ -1,7 +1,7 @@
 """Normalization of single values in cluster.yml, with correction hints for common mistakes.
 
-A null setting gets its default here, and `empty_settings` decides whether it may. Enum values are case-insensitive. Numbers
-that YAML reads in a surprising base (010, 10:00) are rejected. Ranges are checked elsewhere.
+A null setting gets its default here, and `empty_settings` decides whether null is allowed. Enum values are case-insensitive.
+Numbers that YAML reads in a surprising base (010, 10:00) are rejected. Ranges are checked elsewhere.
 """
 
 from __future__ import annotations

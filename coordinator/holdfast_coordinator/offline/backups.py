@@ -68,7 +68,7 @@ class RestoreResult:
     changed_limits: dict[str, str] = dataclasses.field(default_factory=dict)
     """The limits that cluster.yml sets to other values than the backup had, as "old -> new"."""
     warnings: tuple[str, ...] = ()
-    """What the restored history lacks, as sentences for the operator."""
+    """Messages for the operator about damage and gaps in the restored lock history."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +96,7 @@ EMPTY_ORIGIN: Final = Origin(seeding.START_INDEX_MIN, 1, 0, "")
 
 
 def read_origin(path: Path, on_progress: Progress | None = None) -> Origin:
-    """Verify what a restore needs of a backup and return its origin, or raise `BackupError`."""
+    """Verify the parts of a backup that a restore needs, and return the backup's `Origin`, or raise `BackupError`."""
     backup = _read_backup(path, on_progress, rescue=True)
     info, machine = backup.header.info, _load_state_machine(backup, NO_LIMITS)
     index = max(info.index, seeding.START_INDEX_MIN)
@@ -132,8 +132,8 @@ def restore(
 ) -> RestoreResult:
     """Write the data directories of `nodes` (all nodes if empty) from a backup.
 
-    `data_dir` overrides the configured directory. The directories share files with the backup only if it `is_temporary`. A damaged
-    history is salvaged, with a warning. Raises `BackupError`, or `ConfigError` for an unknown node.
+    `data_dir` overrides the configured directory. The directories share files with the backup only if `is_temporary` is set. A
+    damaged history is salvaged, with a warning. Raises `BackupError`, or `ConfigError` for an unknown node.
     """
     backup = _read_backup(path, on_progress, rescue=True)
     warnings: list[str] = []

@@ -81,7 +81,7 @@ class SourceSummary:
 
 @dataclass(frozen=True, slots=True)
 class ReplayedDirectory:
-    """A temporary snapshot file, with its store beside it, that holds everything in a data directory."""
+    """A temporary snapshot file, with its record store beside it, that holds everything in a data directory."""
 
     snapshot: Path
     cluster: str
@@ -89,7 +89,7 @@ class ReplayedDirectory:
     summary: SourceSummary
 
     def write_backup(self, out: IO[bytes], on_progress: Progress) -> None:
-        """Write the snapshot and its store to `out` as one backup file, or raise `OSError`."""
+        """Write the snapshot and its record store to `out` as one backup file, or raise `OSError`."""
         store = snapshots.SnapshotStore(
             OsDirectory(self.snapshot.parent), cluster=self.cluster, life=0
         )
@@ -153,7 +153,7 @@ def _replay_or_explain(
 
 
 def _suggest_snapshot(source: Path) -> str:
-    """Return a sentence on what can be rescued from a data directory whose journal is unusable, or nothing."""
+    """Return advice on restoring the snapshot of a data directory whose journal is unusable, or "" if there is no snapshot."""
     store = snapshots.SnapshotStore(OsDirectory(source), cluster="", life=0)
     if not (indices := store.snapshot_indices()):
         return ""
@@ -234,7 +234,7 @@ def _choose_initial_limits(source: Path, configured: Limits | None) -> tuple[Lim
 def _copy_store(
     directory: StoppedDirectory, manifest: attachments.Manifest, target: Path, on_progress: Progress
 ) -> None:
-    """Copy and verify the snapshot's store, whose history may be damaged. Hard links would tie a restored node to the source."""
+    """Copy and verify the snapshot's record store, tolerating a damaged history. Hard links would tie the copy to its source."""
     assert directory.snapshot is not None  # noqa: S101 - the manifest is that of the snapshot
     name = snapshots.attachments_name(snapshots.file_name(directory.snapshot.info.index))
     source = directory.files.path / name

@@ -13,14 +13,14 @@ from typing import Final
 
 MAPPED_BLOCK_BYTES_MIN: Final = 2 << 20
 KEPT_HEAP_END_BYTES_MAX: Final = 8 << 20
-"""The free end of the heap that is not returned. With glibc's 128 KiB, network buffers would cause page faults on every use."""
+"""The free memory that glibc may keep at the top of the heap. With the default 128 KiB, network buffers would page-fault often."""
 
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 
 
 def tune_allocator() -> bool:
-    """Apply the settings to this process. Return False if it has another C library, or a Python built without `ctypes`."""
+    """Set glibc's malloc thresholds for this process. Return False with another C library, or a Python built without `ctypes`."""
     if platform.libc_ver()[0] != "glibc" or importlib.util.find_spec("_ctypes") is None:
         return False
     import ctypes

@@ -1,6 +1,7 @@
 """Raises the process's file descriptor limit and caps client connections to fit it.
 
-Clients can never exhaust the descriptors that the node needs for its journal, its store, its peers and an operator's connection.
+Clients can never exhaust the descriptors that the node needs for its journal, its record store, its peers and an operator's
+connection.
 """
 
 from __future__ import annotations
@@ -18,10 +19,10 @@ RESERVED_DESCRIPTORS: Final = 256
 """File descriptors reserved for the journal, snapshots, connections to up to nine peers, and the interpreter."""
 
 DESCRIPTORS_PER_STORE_FILE: Final = 5
-"""Every file is open in two generations at a switch, in transfers to two peers, and in a backup."""
+"""Descriptors reserved per record store file: for the old and the new generation, for transfers to two peers, and for a backup."""
 
 STORE_GROWTH_DESCRIPTORS: Final = 4_096
-"""The reserve for files that the store gains while the node runs: some 50 GiB. It takes a quarter of the limit at most."""
+"""Descriptors reserved for about 50 GiB of growth of the record store. The reserve is at most a quarter of the process's limit."""
 
 LOW_CONNECTION_LIMIT: Final = 2_000
 """The connection limit below which a node logs a warning, since two busy clients could reach it."""
@@ -51,14 +52,14 @@ def raise_open_file_limit() -> int:
 
 
 def count_store_files(data_dir: Path) -> int:
-    """Return the number of distinct table files in a data directory's store."""
+    """Return the number of distinct SST files in a data directory's record store."""
     return len({path.parts[-2:] for path in data_dir.glob("store-*/*/*.sst")})
 
 
 def cap_connection_limits(limits: HttpLimits, descriptors: int, store_files: int = 0) -> HttpLimits:
     """Return `limits` with the connection limits reduced to fit the available file descriptors.
 
-    A process with very few descriptors keeps half for itself, and more only for the store's existing files. After a
+    A process with very few descriptors keeps half for itself, and more only for the record store's existing files. After a
     reduction, one client address gets at most half of the connections.
     """
     growth = min(STORE_GROWTH_DESCRIPTORS, descriptors // 4)

@@ -36,7 +36,7 @@ RELOADED_SETTINGS: Final = (
     *("nodes", "epoch", "access", "secret", "secondary_secret", "rates", "quota_labels"),
     *("machine_limits", "initial_limits"),  # only compared with the replicated limits
 )
-"""Settings that a reload takes over. Changes to all others, also to those added later, are reported as needing a restart."""
+"""The settings that a reload applies. A change to any other setting is reported as needing a restart."""
 
 
 class ConfigReloader:
@@ -66,7 +66,7 @@ class ConfigReloader:
         self._lock = asyncio.Lock()
 
     async def reload(self) -> ConfigReloadedView:
-        """Reload the file, and return its epoch and the settings of it that are not in force.
+        """Reload cluster.yml, and return its epoch and the names of the settings that have not taken effect.
 
         Raises:
             AdminRefused: The file is invalid, or a running node may not change to it. Nothing has changed.
@@ -136,7 +136,7 @@ class ConfigReloader:
 
 
 def log_config_warnings(config: ClusterConfig) -> None:
-    """Log what `holdfast config check` warns of, except for the certificates."""
+    """Log the same warnings as `holdfast config check`, except for the warnings about certificates."""
     for warning in config.list_warnings():
         log.warning("config_warning", reason=warning)
 

@@ -103,7 +103,7 @@ def _verify_hostnames(files: HttpsCertificateFiles, text: str) -> frozenset[str]
 
 
 def _normalize_host(host: str) -> str:
-    """Return one spelling for each host; OpenSSL writes `::1` as `0:0:0:0:0:0:0:1`."""
+    """Return the canonical form of a host name or IP address, for comparison; OpenSSL writes `::1` as `0:0:0:0:0:0:0:1`."""
     try:
         return str(ipaddress.ip_address(host))
     except ValueError:

@@ -23,7 +23,7 @@ _MODULE_BY_NAME = {
     "EngineFailure": "errors",
     "EngineStats": "engine_stats",
 }
-"""Imported at first use, because the snapshot subprocess needs this package but not the engine."""
+"""The module of each exported name. Imports are lazy, because the snapshot subprocess needs this package but not the engine."""
 
 
 def __getattr__(name: str) -> object:

@@ -37,7 +37,7 @@ BACKUP_SYNC_TIMEOUT_SECONDS = 3.0
 """Time that a backup waits for the applied entries to become durable on this node."""
 
 BACKUP_ATTEMPTS = 3
-"""Snapshot attempts for one backup; a snapshot that is already in progress may cover too few entries."""
+"""The maximum number of snapshots for one backup; a snapshot that is already in progress may cover too few entries."""
 
 
 class AdminCommands:
@@ -60,7 +60,7 @@ class AdminCommands:
         self._request_number = 0
 
     def begin_founding(self, registry: PeerRegistry) -> None:
-        """Begin the bootstrap, and end the handshakes in which this node has introduced itself as a newcomer."""
+        """Begin to bootstrap a new cluster, and drop all peer connections, whose handshakes presented this node as a newcomer."""
         with self._stop_engine_on_failure():
             registry.begin_founding()
         if (network := self._resources.network) is not None:

@@ -89,7 +89,7 @@ class Engine:
 
     @property
     def registry(self) -> PeerRegistry:
-        """The record of the members' data directories, to be read only; available after `start`."""
+        """The registry of the members' data directory ids, which callers must not modify; available after `start`."""
         assert self._resources.book is not None  # noqa: S101 - narrows the type
         return self._resources.book
 
@@ -215,7 +215,7 @@ class Engine:
 
     @property
     def backlog(self) -> BacklogStatus:
-        """The memory that snapshots have yet to free; zero if this node takes none."""
+        """The memory held by applied entries that no snapshot covers yet; zero if this node takes no snapshots."""
         compactor = self._resources.compactor
         if compactor is None or self._scheduler.running_kernel is None:
             return BacklogStatus()
@@ -252,7 +252,7 @@ class Engine:
         await self._resources.close()
 
     def set_paused_nodes(self, names: frozenset[str]) -> None:
-        """Name the nodes that accept no entries until their snapshots have caught up; this node may be one."""
+        """Set which nodes, possibly including this one, accept no entries until snapshots have reduced their backlog."""
         if (kernel := self._scheduler.running_kernel) is not None:
             kernel.set_paused_nodes(names)
 
@@ -325,7 +325,7 @@ class Engine:
         """Take a snapshot of all applied entries now, and compact the journal.
 
         Returns:
-            None if nothing was applied since the last snapshot, the attempt failed (and was logged), or snapshots are disabled.
+            None if nothing was applied since the last snapshot, the snapshot failed (and was logged), or snapshots are disabled.
         """
         return await self._admin.take_snapshot()
 
@@ -334,7 +334,7 @@ class Engine:
         return await self._admin.open_backup()
 
     def report_damage(self, reason: str) -> None:
-        """Suspend the host until a peer's snapshot has replaced its damaged one.
+        """Suspend the state machine until a peer's snapshot has replaced this node's damaged snapshot.
 
         Raises:
             AttachmentsDamaged: The engine is still starting, and begins the repair itself.

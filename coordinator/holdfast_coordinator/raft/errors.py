@@ -9,7 +9,7 @@ REPLACEMENT_ADVICE: Final = (
     "only while `holdfast status` shows a ready majority without this node, move its data directory away and "
     "replace the node, starting it with an empty data directory" + RESCUE_ADVICE
 )
-"""The last resort for a node that cannot start. Without a majority, its directory may hold the only copy of a grant."""
+"""Advice on replacing a node that cannot start. Without a healthy majority, its directory may hold the only copy of a grant."""
 
 
 class EngineFailure(Exception):
@@ -49,7 +49,7 @@ class SnapshotError(EngineFailure):
 
 
 class NoRoomError(SnapshotError):
-    """The leader's snapshot does not fit on the disk. If a write has failed for that reason, it is the `__cause__`."""
+    """The leader's snapshot does not fit on this node's disk. If a write failed, its `OSError` is the `__cause__`."""
 
 
 class SnapshotFileError(ValueError):
@@ -57,11 +57,11 @@ class SnapshotFileError(ValueError):
 
 
 class AttachmentsDamaged(SnapshotError):
-    """This node's snapshot, or a file attached to it, is missing or corrupt, so the node needs a peer's (snapshot/repair.py)."""
+    """This node's snapshot or an attached file is missing or corrupt, so the node needs a peer's snapshot (snapshot/repair.py)."""
 
     @classmethod
     def because(cls, cause: object) -> AttachmentsDamaged:
-        """Build the error for a cause."""
+        """Build the error that reports a damaged record store, with `cause` in its message."""
         return cls(f"the store of done records is damaged: {cause}")
 
 

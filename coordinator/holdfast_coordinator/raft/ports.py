@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.membership.configuration import Member
 
 COPYING: Final = "copying the leader's snapshot"
-"""The start of `StorageStatus.transfer` during a transfer. The rest of the text changes only with its progress."""
+"""The prefix of `StorageStatus.transfer` during a snapshot transfer. The rest of the text changes only as the transfer advances."""
 REPLAYING: Final = "catching up"
-"""The start of a node's reason for not being ready while it applies the leader's log. The position follows, up to a comma."""
+"""The prefix of a node's not-ready reason while it applies the leader's log. The log position follows, ending at a comma."""
 
 
 @dataclass(frozen=True, slots=True)
 class BacklogStatus:
-    """The memory that a node's snapshots have yet to free (snapshot/steps.py).
+    """A node's snapshot backlog: the memory held by applied entries that no snapshot covers yet (snapshot/steps.py).
 
     The diagnostic report includes it unchanged, so its fields are part of the HTTP API.
 
@@ -40,7 +40,7 @@ class BacklogStatus:
 
     @property
     def percent(self) -> int:
-        """The size in percent of `due_bytes`."""
+        """The size of the backlog as a percentage of `due_bytes`."""
         return 100 * self.size_bytes // self.due_bytes if self.due_bytes else 0
 
 
@@ -54,14 +54,14 @@ class StorageStatus:
         log_entries: Maximum number of entries that a restart would replay.
         snapshot_index: Last log index of the newest snapshot, or 0.
         snapshot_bytes: Size of the newest snapshot, or 0.
-        snapshots: Snapshot attempts since the start, by outcome.
+        snapshots: Snapshots begun since the node started, by outcome.
         snapshots_sent: Snapshots sent to followers since the start.
         snapshots_installed: Snapshots received from a leader since the start.
         store_bytes: Size of the newest snapshot's attachments: done records, unclean ends and history.
         refused_directories: The members whose data directory is refused, each with the handshake verdict.
         is_without_cluster: Whether the data directory is new, and the node has seen no cluster that could admit it.
         damage: What is damaged, while the node needs a peer's snapshot; otherwise None.
-        is_store_removed: Whether `damage` only means that the node has removed its outdated store to make room.
+        is_store_removed: Whether `damage` only means that the node has removed its outdated record store to make room.
         is_waiting_for_copy: Whether the node is damaged, and no peer is sending it a snapshot.
         transfer: The progress of a snapshot transfer to the node, or why it cannot start; otherwise None.
         repairs: Repairs finished since the start.
@@ -186,12 +186,12 @@ class AttachmentHost(Protocol):
 
     @property
     def unstored_bytes(self) -> int:
-        """An estimate of the memory that the attachments of a snapshot of all applied entries would free."""
+        """An estimate of the memory that a snapshot taken now would free by moving state into its attached files."""
 
 
 @runtime_checkable
 class RepairableHost(Protocol):
-    """A host that survives damage to its snapshot (snapshot/repair.py). With any other host, damage stops the engine."""
+    """A state machine that can recover from a damaged snapshot (snapshot/repair.py). With other hosts, damage stops the engine."""
 
     def suspend(self, reason: str) -> None:
         """Stop serving, and discard the state. No entry is applied or proposed until the state is loaded or rebuilt."""
@@ -211,7 +211,7 @@ class RepairableHost(Protocol):
         """Return whether a connected peer's version understands a request for a repair."""
 
     def on_attachment_damaged(self, path: str, reason: str) -> None:
-        """Handle a damaged file that the scrub has found; call `EnginePort.report_damage` if the state needs it."""
+        """Handle a damaged file that the scrub has found; call `EnginePort.report_damage` if the state needs the file."""
 
 
 class SnapshotPayloadReader(Protocol):
@@ -290,7 +290,7 @@ class EnginePort(Protocol):
 
     @property
     def backlog(self) -> BacklogStatus:
-        """The memory that snapshots have yet to free."""
+        """The memory held by applied entries that no snapshot covers yet."""
 
     @property
     def timing(self) -> TimingStatus:
@@ -323,10 +323,10 @@ class EnginePort(Protocol):
         """Return the header and a payload reader of a snapshot that covers every applied entry."""
 
     def report_damage(self, reason: str) -> None:
-        """Suspend the host until a peer's snapshot has replaced its damaged one."""
+        """Suspend the state machine until a peer's snapshot has replaced this node's damaged snapshot."""
 
     def set_paused_nodes(self, names: frozenset[str]) -> None:
-        """Name the nodes that accept no entries until their snapshots have caught up; this node may be one."""
+        """Set which nodes, possibly including this one, accept no entries until snapshots have reduced their backlog."""
 
     def request_round(self) -> None:
         """Request a call of `Host.next_entry_payload` soon, if this node is the leader."""

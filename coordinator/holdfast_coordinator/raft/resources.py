@@ -66,7 +66,7 @@ class EngineResources:
         self.file_watch: DetachedFileWatch | None = None
         self.scrubber: Scrubber | None = None
         self._file_owners: list[FileOwner] = []
-        """The owners of the small files, from a successful start until `close`."""
+        """The components that can rewrite their metadata files from memory; set from a successful start until `close`."""
         self.healthy_kernel: Kernel | None = None
         """The kernel, or None once the engine has failed and must process no more messages."""
 
@@ -168,7 +168,7 @@ class EngineResources:
         return stats
 
     async def stop_compactor(self) -> None:
-        """Stop taking and scrubbing snapshots, including one that is in progress."""
+        """Stop the compactor and the scrubber, cancelling any snapshot or scrub in progress."""
         scrubber, self.scrubber = self.scrubber, None
         if scrubber is not None:
             await scrubber.stop()

@@ -1,4 +1,4 @@
-"""An ordered map from bytes to bytes in one RocksDB directory. No other module imports the library.
+"""An ordered map from bytes to bytes in one RocksDB directory. No other module imports the `rocksdict` library.
 
 Every block has a checksum, so damage raises `StoreDamaged` and never reads as an absent key. The library runs in raw mode, in
 which it never unpickles. There is no write-ahead log: a writer's changes count only once it has been closed.
@@ -52,18 +52,18 @@ From format 6 on, a block's checksum depends on its file and offset, which revea
 COMPACTION_POLL_SECONDS: Final = 0.005
 
 _WORDS_OF_FAILED_READS: Final = ("Corruption", "While pread")
-"""The words by which the library's errors tell a writer's failed read from a failed write."""
+"""The substrings of a RocksDB error message that show that a read failed, rather than a write."""
 
 _SET_ASIDE_FOLDER: Final = "lost"
-"""The folder into which the library's repair moves the files that it does not use."""
+"""The folder into which RocksDB's repair moves the files that it does not use."""
 
 
 class StoreDamaged(Exception):
-    """A file of the store is missing, unreadable or corrupt."""
+    """A file of the record store is missing, unreadable or corrupt."""
 
 
 class Database:
-    """An open RocksDB database. Its methods raise `StoreDamaged`, or `OSError` for another cause, such as a full disk.
+    """An open RocksDB database. Its methods raise `StoreDamaged` for corruption, and `OSError` for failures such as a full disk.
 
     Attributes:
         on_damage: A callback that receives each `StoreDamaged` before it is raised.
@@ -217,7 +217,7 @@ class Database:
 def _open_database(
     path: Path, options: rocksdict.Options, access: rocksdict.AccessType
 ) -> rocksdict.Rdict:
-    """Open a database, whatever has happened to its files without data."""
+    """Open a RocksDB database, even if its CURRENT file or its scratch files are missing or damaged."""
     # Without `column_families`, the library takes an existing database's options from its files, less the filter.
     families = {"default": options}
     if path.is_dir():
@@ -232,7 +232,7 @@ def _open_database(
 
 
 def _restore_pointer(path: Path) -> None:
-    """Make the pointer file name the only MANIFEST file. It is never verified, so it must not lead to an outdated one."""
+    """Point RocksDB's CURRENT file at the only MANIFEST file. CURRENT is never verified, and must not name an outdated MANIFEST."""
     names = [each.name for each in path.glob("MANIFEST-*") if each.name.partition("-")[2].isdigit()]
     if not names:
         return  # the library reports that
@@ -248,7 +248,7 @@ def _restore_pointer(path: Path) -> None:
 
 
 def _remove_scratch_files(path: Path) -> bool:
-    """Remove the files that the library does not need, and return whether there were any."""
+    """Remove the files that RocksDB does not need, and return whether there were any."""
     found = [each for each in path.iterdir() if SCRATCH_NAME_PATTERN.fullmatch(each.name)]
     for each in found:
         each.unlink(missing_ok=True)
@@ -256,11 +256,11 @@ def _remove_scratch_files(path: Path) -> bool:
 
 
 def rebuild_from_tables(path: Path, kind: DatabaseKind) -> None:
-    """Make a database of a directory that has only table files. This reads them all, and removes the unreadable ones.
+    """Rebuild a RocksDB database in a directory that has only SST files. This reads every file, and removes unreadable files.
 
     Raises:
-        StoreDamaged: The library cannot make a database of them.
-        OSError: There is another cause, such as a full disk.
+        StoreDamaged: RocksDB cannot rebuild a database from the files.
+        OSError: The rebuild failed for a reason other than damage, such as a full disk.
     """
     try:
         rocksdict.Rdict.repair(str(path), _build_options(kind, create=False))
@@ -272,7 +272,7 @@ def rebuild_from_tables(path: Path, kind: DatabaseKind) -> None:
 
 
 def _has_cause_without_damage(error: Exception) -> bool:
-    """Return whether an error of the library, which has only a message, comes from a lack of resources or rights."""
+    """Return whether the message of a RocksDB error shows a lack of resources or permissions, rather than damage."""
     message = str(error)
     return isinstance(error, MemoryError) or any(
         os.strerror(number) in message for number in ERRNOS_WITHOUT_DAMAGE

@@ -1,4 +1,4 @@
-"""One generation of the store: the databases in the directory that belongs to one snapshot."""
+"""One generation of the record store: the databases in the directory that belongs to one snapshot."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class StoreGeneration:
-    """The open databases of one generation. A writable one is created if its directory is empty.
+    """The open databases of one snapshot's version of the record store. If `writable`, an empty directory gets new databases.
 
     Damage in the history raises no `StoreDamaged`: a reader finds it in `archive.damage`, and a writer salvages the history.
 
@@ -131,7 +131,7 @@ class StoreGeneration:
         self.archive = HistoryArchive(self._history)
 
     def list_history_warnings(self) -> list[str]:
-        """Return a sentence for the operator on a salvage by this writer, and on each gap in the history."""
+        """Return warnings for the operator: one if this writer salvaged a damaged history, and one for each gap in the history."""
         warnings = [
             str(parse_history_gap(msgspec.structs.asdict(gap))) for gap in self.archive.gaps
         ]

@@ -35,7 +35,7 @@ _NO_CAP: Final = INTEGER_MAX
 
 
 def archive_events(database: Database, machine: Machine, parameters: Mapping[str, Any]) -> None:
-    """Append and index the machine's sealed blocks that the archive lacks, then prune by age and size.
+    """Append and index the lock table's sealed event blocks that the archive lacks, then prune by age and size.
 
     Args:
         database: The `history` database of a new generation, open for writing.
@@ -48,7 +48,7 @@ def archive_events(database: Database, machine: Machine, parameters: Mapping[str
 def create_writer(
     database: Database, parameters: Mapping[str, Any], catalog: layout.Catalog | None = None
 ) -> HistoryWriter:
-    """Create a writer with the limits in a snapshot job's `parameters`."""
+    """Create a history writer with the retention and size limits from a snapshot job's `parameters`."""
     settings = parameters.get("history") or {}
     if settings.get("keeps_all"):
         return HistoryWriter(database, INTEGER_MAX, INTEGER_MAX, catalog)
@@ -58,7 +58,7 @@ def create_writer(
 
 
 def finish_archive(writer: HistoryWriter, machine: Machine) -> None:
-    """Append the machine's sealed blocks that the writer's archive lacks, and finish it."""
+    """Append the lock table's sealed event blocks that the archive lacks, and then call `writer.finish`."""
     before, blocks = machine.event_log.copy_blocks_in_memory(writer.catalog.last_revision)
     for block in blocks:
         writer.append_block(before, block)

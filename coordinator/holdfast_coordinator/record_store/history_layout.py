@@ -71,7 +71,7 @@ class Segment(msgspec.Struct, array_like=True, gc=False):
     last_wall_ms: int = 0
     blocks: int = 0
     size_bytes: int = 0
-    """The total size of the segment's values, by which a salvage knows that none is missing or outdated."""
+    """The total size of the segment's values, which a salvage checks to detect missing or outdated values."""
 
 
 class Catalog(msgspec.Struct):
@@ -85,20 +85,20 @@ class Catalog(msgspec.Struct):
     evicted_wall_ms: int | None = None
     """The wall time of the newest event that the size budget removed, until that time leaves the retention."""
     gaps: list[EventGap] = []
-    """The events lost to damage. Earlier versions ignore this and the next fields, and export from `chain_first_revision`."""
+    """The ranges of events lost to damage. Older releases ignore this and later fields, and export from `chain_first_revision`."""
     export_first_revision: int | None = None
-    """The first revision after the newest missing link that no gap explains, if that is not `chain_first_revision`."""
+    """The first revision after the newest break in the hash chain that `gaps` does not list; None means `chain_first_revision`."""
     salvaged_index: int = 0
-    """The log index of the last generation that was salvaged, which tells a node that damage found in it is gone."""
+    """The log index of the last generation whose history was salvaged. Damage that a node found in that generation is repaired."""
 
     @property
     def first_expected_revision(self) -> int:
-        """The revision of the oldest event that is archived or in a gap."""
+        """The revision of the oldest event that is either archived or recorded as lost in `gaps`."""
         return min([self.first_revision, *(gap.first_revision for gap in self.gaps[:1])])
 
     @property
     def first_exportable_revision(self) -> int:
-        """The revision from which no block is missing, other than those in gaps."""
+        """The first revision from which the history is complete, apart from the losses recorded in `gaps`."""
         first = self.export_first_revision
         return self.chain_first_revision if first is None else first
 
@@ -112,7 +112,7 @@ _decode_catalog: Final = msgspec.msgpack.Decoder(Catalog).decode
 
 
 def read_catalog(database: Database) -> Catalog:
-    """Read the catalog, which has the highest key, or raise `StoreDamaged`. A new database has an empty one."""
+    """Read the catalog, which has the highest key, or raise `StoreDamaged`. A new database has an empty catalog."""
     found = database.last_before(AFTER_ALL_KEYS)
     if found is not None and len(found[0]) != REVISION_BYTES:
         raise StoreDamaged(f"{database.path} has no catalog")

@@ -5,7 +5,7 @@
 3. Any other segment is written again from the blocks that match their hash, in the new database or in the damaged one.
 4. The newest events are appended from the lock table's memory. Each break in the hash chain is recorded as a gap.
 
-One flipped bit therefore usually costs one block of events, and a lost table file the events in it.
+One flipped bit therefore usually costs one block of events, and a lost table file costs the events in that file.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from holdfast.table.event_log import SealedEventBlock
 
 REWRITE_BYTES_MAX: Final = 1 << 30
-"""The most that one salvage writes again, before compression, which bounds its time and space. Newer segments come first."""
+"""The maximum uncompressed bytes that one salvage rewrites, which bounds its time and disk space. Newer segments have priority."""
 
 SCAN_ITEMS: Final = 64
-"""The values per read of a scan, which bounds its memory."""
+"""The number of values that a scan of the history reads at a time, which bounds the scan's memory."""
 
 _DAMAGED_FOLDER: Final = "history-damaged"
 
@@ -46,7 +46,7 @@ def describe_damage(marked: Mapping[str, str]) -> str:
 def salvage_history(
     directory: Path, machine: Machine, parameters: Mapping[str, Any], base_index: int
 ) -> Database:
-    """Replace a generation's closed history by a sound one that has the machine's sealed blocks, and return it open for writing.
+    """Rebuild a generation's damaged history database, which must be closed, add the newest events, and return it for writing.
 
     Args:
         directory: The generation, whose damage file is removed.
@@ -154,7 +154,7 @@ class _Salvage:
         self._writer = history.create_writer(database, parameters, self._catalog)
 
     def run(self, machine: Machine) -> None:
-        """Keep or rewrite each segment up to the events in the machine's memory, append those, and write the catalog."""
+        """Keep or rewrite each archived segment, append the newer events from the lock table's memory, and write the catalog."""
         event_log, sizes = machine.event_log, _measure_segments(self._sources[0])
         end = event_log.first_revision_in_memory
         # The machine has the newest events, even if the catalog says that they were pruned.
@@ -219,7 +219,7 @@ class _Salvage:
         catalog.gaps.append(EventGap(catalog.last_revision + 1, first - 1, from_ms, wall_ms))
 
     def _read_blocks(self, first: int, end: int) -> Iterator[tuple[bytes, SealedEventBlock]]:
-        """Yield the readable blocks of a segment that follow those already taken and precede revision `end`."""
+        """Yield the readable blocks of the segment at revision `first` that are not yet salvaged and precede revision `end`."""
         for number in range(1 << layout.BLOCK_NUMBER_BITS):
             found = self._read_block(first, number)
             if found is not None and self._catalog.last_revision < found[1].first < end:

@@ -4,7 +4,7 @@
     stream.py           ordering and flow control of one connection
     protocol.py         RESP2 and RESP3 parsing and encoding
     connection.py       command dispatch of one client; handshake.py and transactions.py hold its state
-    command_table.py         the table of key commands, which values.py, expiry.py, listing.py and redisson.py implement
+    commands/           the commands that read and write keys, listed in command_table.py
     scripts.py, lua/    the script cache and the Lua sandbox
     view.py             Redis keys on top of the lock table; reads and writes become one conditional operation
     requests.py         submission and retry of commands, pipelined ones together

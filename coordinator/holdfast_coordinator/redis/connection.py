@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 _UNCHECKED_BEFORE_EXEC: Final = frozenset({b"EVAL", b"EVALSHA", b"KEYS", b"SCAN"})
-"""The commands that are too costly, or depend too much on the table, for a trial run when they are queued."""
+"""The commands that get no dry run when MULTI queues them, because they are too costly or depend on the lock table's contents."""
 
 _EMPTY_TABLE: Final = State(Limits())
 _EMPTY_TABLE.level = HIGHEST_LEVEL
@@ -161,7 +161,7 @@ class CommandDispatcher:
             return convert_to_error_reply(error)
 
     def _refuse_early(self, command: Command) -> None:
-        """Raise `RequestRefused` for a name, size or right that fails even on an empty table.
+        """Dry-run a command that MULTI queues on an empty table; raise `RequestRefused` for a bad name or size or a missing right.
 
         phpredis raises an error in place of QUEUED, but cannot read one in response to EXEC.
         """

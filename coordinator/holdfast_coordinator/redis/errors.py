@@ -1,7 +1,8 @@
 """The two ways in which a Redis command fails. Each message starts with an error code.
 
-`ERR` is only for errors that Redis reports too. phpredis returns `false` for it, which lock libraries read as "the lock is held".
-The port's own codes are `REFUSED` (no effect) and `UNKNOWN` (may have taken effect): clients raise them, and do not retry them.
+`ERR` is only for errors that Redis reports too. phpredis returns `false` for `ERR`, which lock libraries read as "the lock is
+held". The port's own codes are `REFUSED` (no effect) and `UNKNOWN` (may have taken effect): clients raise them, and do not retry
+them.
 """
 
 

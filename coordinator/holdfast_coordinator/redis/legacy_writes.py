@@ -5,10 +5,10 @@
     TTL changed          SetLease
     value changed        ReplaceHold
 
-Each of them is conditional on one hold. A transaction that needs more has to wait for the upgrade.
+Each operation is conditional on one hold. A transaction that needs more has to wait for the upgrade.
 
-The exception is the unlock by which Redisson frees a lock. It is done without its latch key, because a resent one finds nothing of
-its owner's to free. The unlock of a re-entered lock does need that key, and is refused.
+Redisson's final unlock is an exception: it runs without writing the latch key that detects a resend, because a resent final unlock
+finds no lock of its owner to free. The unlock of a re-entered lock does need the latch key, and is refused.
 """
 
 from __future__ import annotations

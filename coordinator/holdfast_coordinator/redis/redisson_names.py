@@ -23,7 +23,7 @@ _DERIVED_KEY_BYTES_MAX: Final = wire.KEY_BYTES_MAX - len(add_database_prefix(DAT
 
 
 def list_channel_locks(channel: bytes) -> list[bytes]:
-    """Return the names of the locks that may use a channel; none if it is not Redisson's."""
+    """Return the names of the locks whose release Redisson announces on `channel`, or an empty list for any other channel."""
     if not channel.startswith(CHANNEL_PREFIX):
         return []
     name = channel.removeprefix(CHANNEL_PREFIX)
@@ -32,7 +32,7 @@ def list_channel_locks(channel: bytes) -> list[bytes]:
 
 
 def has_prefix(name: str, prefixes: tuple[str, ...]) -> bool:
-    """Return whether a name, or that of the lock from which Redisson derived it, starts with one of `prefixes`."""
+    """Return whether `name`, or the lock name from which Redisson derived `name`, starts with one of `prefixes`."""
     if name.startswith(prefixes):
         return True
     if not name.startswith(_DERIVED_KEY_PREFIXES):

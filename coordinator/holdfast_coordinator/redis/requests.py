@@ -44,10 +44,10 @@ if TYPE_CHECKING:
 _log = structlog.get_logger("holdfast.redis")
 
 CONFLICTS_MAX: Final = 64
-"""Maximum attempts per command when other clients change the same keys. Each round of rivals has a winner."""
+"""Maximum tries per command when other clients change the same keys. Each round of rivals has a winner."""
 
 COUNTER_CONFLICTS_MAX: Final = 1_024
-"""The same for a command that increments a counter. Unlike the losers of a lock, all its rivals write again."""
+"""Maximum tries for a command that increments a counter: higher than for a lock, because every client that loses writes again."""
 
 _CONFLICT_CODES: Final = frozenset(
     {
@@ -114,7 +114,7 @@ class PendingCommands(Submission):
 
     An item of `commands` that is not callable is a reply that is already known. After `begin`, `on_replies` receives all replies
     in order, in one or more calls and possibly synchronously. No group starts while `writable` is cleared. The same object is
-    submitted for each attempt.
+    submitted for each try.
     """
 
     def __init__(
@@ -148,7 +148,7 @@ class PendingCommands(Submission):
         self._waiting: asyncio.Task[None] | None = None
 
     def begin(self) -> None:
-        """Start an attempt at the next group, first waiting for a partly applied log entry to finish."""
+        """Try the next group of commands, first waiting for a partly applied log entry to finish."""
         if self.abandoned:
             return
         if self._services.node.is_damaged:
@@ -173,7 +173,7 @@ class PendingCommands(Submission):
             self._services.node.abandon(self)
 
     def respond(self, outcome: Outcome | Unknown) -> None:
-        """Handle the outcome of an attempt by replying, failing or retrying."""
+        """Handle the outcome of a submitted operation by replying, failing or retrying."""
         self.is_answered = True
         self._services.batcher.returning.count += 1
         if type(outcome) is Closed and not outcome.released:
@@ -208,7 +208,7 @@ class PendingCommands(Submission):
             error = _describe_failure(failure, has_written=self.operation is not _BARRIER)
         errors = [error] * len(self._replies)
         if isinstance(failure, Unknown):
-            # The node may still deliver this attempt's outcome, so there is no further attempt.
+            # The node may still deliver this operation's outcome, so there is no retry.
             not_run = _describe_failure(failure, has_written=False)
             errors += [not_run] * (len(self._commands) - len(errors))
         self._replies = [

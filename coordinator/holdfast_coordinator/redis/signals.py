@@ -25,7 +25,7 @@ LOCK_PREFIX: Final = b"lock:"
 SIGNAL: Final = b"1"
 
 LockName = tuple[int, tuple[str, ...]]
-"""A database number and the names in it that a waiter may mean. Redisson's channel does not tell `k` from `{k}`."""
+"""A database number and the lock names that a waiter may be waiting for; Redisson uses one channel for both `k` and `{k}`."""
 
 CHECK_INTERVAL_SECONDS: Final = 0.005
 """Minimum interval between checks of the awaited keys, however many entries are applied."""
@@ -75,7 +75,7 @@ class ReleaseNotifier:
         self._woken_at: dict[LockName, float] = {}
         """The time of the latest wake-up of each key, kept for the grace period."""
         self._seen_held: dict[LockName, set[str]] = {}
-        """The names that were held at some check since the latest wake-up."""
+        """For each awaited lock, the candidate names that were seen held since a waiter was last woken."""
         self._applied = asyncio.Event()
         self._unsubscribe = node.on_applied(self._applied.set)
         self._watch_task: asyncio.Task[None] | None = None

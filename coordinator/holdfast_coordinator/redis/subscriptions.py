@@ -46,7 +46,7 @@ class Subscriptions:
     ) -> list[PushMessage]:
         """Subscribe to `channels` and return one confirmation for each.
 
-        `key_of` adds the database to the names of a lock, and raises `RequestRefused` if the caller may read none.
+        `key_of` adds the database to a channel's lock names, and raises `RequestRefused` if the caller may read none of the locks.
         """
         keys = {}
         for channel in channels:

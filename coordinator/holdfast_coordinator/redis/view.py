@@ -48,7 +48,7 @@ WORK_PER_NEW_KEY: Final = 40
 VALUE_BYTES_PER_WORK: Final = 64
 
 TRANSACTION_BYTES_MAX: Final = 224 * 1024
-"""The maximum size of a request's reads and writes, besides one large value. Both must fit into a log entry (512 KiB)."""
+"""The maximum size of a request's reads and writes, excluding one large value. With that value they fit a log entry (512 KiB)."""
 
 BYTES_PER_READ_OR_WRITE: Final = 36
 """An upper bound for the encoded size of a read or a write, without its key and value."""
@@ -93,7 +93,7 @@ class WatchedKey(ImmutableRecord, frozen=True):
 
 
 class KeyspaceView:
-    """The keys as one attempt at some Redis commands sees them, with its buffered writes.
+    """The Redis keyspace as one execution of a request's commands sees it: the lock table plus the commands' buffered writes.
 
     Attributes:
         state: The node's replica of the lock table, which must not be modified.
@@ -101,7 +101,7 @@ class KeyspaceView:
         unix_ms: The wall time at which the commands arrived, for converting an absolute expiry time into a TTL.
         needs_fresh_table: Whether a result depends on something that a transaction cannot check, such as the cluster time.
         has_incremented: Whether a command has changed a counter.
-        acquired: The names of the locks that the commands begin.
+        acquired: The names of the locks that the commands acquire.
         announced_releases: For each signal or unlock message of the running command, the names that its lock may have.
         script_usage: What the Lua scripts have used and logged, or None if none has run.
         script_operation: The operation of a SCRIPT command, which runs alone.
@@ -265,7 +265,7 @@ class KeyspaceView:
         return True
 
     def check_announced_releases(self) -> None:
-        """Raise `RequestRefused` if the last command has signalled a lock that stays held, since no waiter would be told."""
+        """Raise `RequestRefused` if the last command announced the release of a lock that stays held: no waiter would wake."""
         for names in self.announced_releases:
             readable = [n.encode() for n in select_readable_names(self._caller.identity, names)]
             keys = [self._resolved.get((self.database, name), "") for name in readable]
@@ -411,7 +411,7 @@ def require_right(identity: Identity, name: str, *, is_write: bool) -> None:
 
 
 def select_readable_names(identity: Identity, names: list[bytes]) -> tuple[str, ...]:
-    """Return those names that are valid and that `identity` may read, or raise the first one's `RequestRefused` if none is."""
+    """Return the valid `names` that `identity` may read. If there are none, raise the `RequestRefused` of the first name."""
     readable, refusals = [], []
     for name in names:
         try:

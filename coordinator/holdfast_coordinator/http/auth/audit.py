@@ -1,9 +1,9 @@
 """The audit log: one line for each request that changes the cluster or another client's lock.
 
 A line has the authenticated identity, the route, the stated operator and reason, and the outcome, including denials.
-Lock keys are omitted because they may be personal data; the logged tokens lead to them in the lock history. The
+Lock keys are omitted because they may be personal data; the logged tokens identify the keys in the lock history. The
 authentication middleware writes the line for every route marked as audited, so a handler cannot forget to; handlers
-only add fields. The successful calls of an export or import, of which there may be thousands, share lines.
+only add fields. The successful calls of an export or import, of which there may be thousands, are summed up in a few lines.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 ANONYMOUS_IDENTITY_LABEL: Final = "(no identity is asked for)"
 SERIES_INTERVAL_SECONDS: Final = 10.0
-"""The time for which the calls that repeat a logged one are collected in one line."""
+"""How long repeats of a logged export or import call are collected before one audit line sums them up."""
 
 _SUMMED_FIELDS: Final = ("calls", "records")
 _log = structlog.get_logger("holdfast.audit")
@@ -33,7 +33,7 @@ _log = structlog.get_logger("holdfast.audit")
 
 @dataclass(slots=True)
 class _Series:
-    """The calls that have repeated a logged one. `subject` has the fields that they share, and `line` their totals."""
+    """Repeats of a logged call that will share one audit line. `subject` has their common fields, and `line` has their totals."""
 
     subject: dict[str, Any]
     timer: asyncio.TimerHandle
@@ -41,7 +41,7 @@ class _Series:
 
 
 class AuditLog:
-    """The writer of a node's audit lines. It holds back at most one line for each identity and route."""
+    """The writer of a node's audit log. For each identity and route, it buffers at most one line that sums up repeated calls."""
 
     def __init__(self) -> None:
         self._series: dict[tuple[str, str], _Series] = {}
@@ -72,7 +72,7 @@ class AuditLog:
                 _log.warning("audit", **line)
 
     def flush(self) -> None:
-        """Write the lines that are held back."""
+        """Write the buffered audit lines that sum up repeated calls."""
         for key in list(self._series):
             self._end_series(key)
 

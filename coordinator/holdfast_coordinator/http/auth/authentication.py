@@ -40,7 +40,7 @@ _STREAM_CALL: Final = "GET /v1/stream"
 
 
 class _NamedKeys(msgspec.Struct, frozen=True):
-    """The fields by which any request names keys."""
+    """The fields in which a request to any route can name lock keys."""
 
     key: str | None = None
     keys: list[str] | None = None
@@ -120,7 +120,7 @@ async def _authorize_route(
 
 
 async def _read_named_keys(request: web.Request, read_body: BodyReader) -> _NamedKeys:
-    """Return the keys that a request names, or none if it is malformed: a missing right is reported first."""
+    """Return the lock keys that a request names. A malformed request names no keys, so that its caller still gets the 403."""
     if request.method != hdrs.METH_POST:
         return _NamedKeys(request.query.get("key"), prefix=request.query.get("prefix"))
     try:

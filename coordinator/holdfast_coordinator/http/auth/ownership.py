@@ -56,7 +56,8 @@ def derive_scoped_session_id(identity: Identity, session: str) -> str:
 def scope_session_id(identity: Identity, operation: O) -> O:
     """Return the operation with the client's session id replaced by the identity-scoped id.
 
-    The report of another cluster is confined to the keys that the identity may acquire.
+    A `ReopenSession`, by which a client reports that it has used another cluster, is limited to the keys that the identity may
+    acquire.
     """
     if identity.name is None or not isinstance(operation, _SESSION_OPERATION_TYPES):
         return operation

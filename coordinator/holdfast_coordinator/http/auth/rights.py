@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
 QUOTED_KEY_CHARS_MAX: Final = 240
-"""The length at which a refusal cuts a key short, so that the remedy still fits into the error's `detail`."""
+"""The length to which a 403 error truncates a key, so that the remedy still fits into the error's `detail`."""
 
 
 class AccessScope(Enum):
@@ -200,7 +200,8 @@ def is_authorized_for_all_keys(identity: Identity, call: str) -> bool:
 class ReadableKeys(NamedTuple):
     """The keys that a listing or an event stream may show: those under `prefixes` that pass `permits`.
 
-    The prefixes are sorted and do not overlap. They alone cannot express a name in every Redis database.
+    The prefixes are sorted and do not overlap. `permits` is needed because a right on a name applies in every Redis database, which
+    prefixes cannot express.
     """
 
     identity: Identity
@@ -211,7 +212,7 @@ class ReadableKeys(NamedTuple):
         return not key.startswith(DATABASE_PREFIX) or self.identity.can_access(Right.READ, key)
 
     def includes(self, key: str) -> bool:
-        """Return whether any key may be shown."""
+        """Return whether `key` may be shown. Unlike `permits`, this also checks that the key is under `prefixes`."""
         return key.startswith(self.prefixes) and self.permits(key)
 
 
@@ -250,9 +251,10 @@ def find_readable_prefixes(identity: Identity, prefix: str) -> tuple[str, ...]:
 
 
 def list_force_prefixes(identity: Identity, keys: Iterable[str]) -> tuple[str, ...]:
-    """Return the prefixes of the right `force`, with their forms in the Redis databases of `keys`.
+    """Return the prefixes on which `identity` has the right `force`, plus their equivalents in the Redis databases of `keys`.
 
-    The lock table compares a hold's keys with these as plain text. The additions are bounded, because they go into the log.
+    The lock table compares a hold's keys with the prefixes as plain text. Their number is bounded, because they go into the Raft
+    log.
     """
     granted = identity.rights[Right.FORCE]
     in_databases = {
@@ -266,7 +268,7 @@ def list_force_prefixes(identity: Identity, keys: Iterable[str]) -> tuple[str, .
 
 
 def quote_key(key: str) -> str:
-    """Quote a key of a request for a message. A long one is cut short."""
+    """Quote a requested key for an error message, truncated to `QUOTED_KEY_CHARS_MAX` characters."""
     quoted = repr(key[:QUOTED_KEY_CHARS_MAX])
     return quoted if len(quoted) <= QUOTED_KEY_CHARS_MAX else f"{quoted[:QUOTED_KEY_CHARS_MAX]}..."
 

@@ -1,1 +1,1 @@
-"""The HTTP server: application, connections, limits and metrics."""
+"""The HTTP server below the route handlers: the application, connections, rate limits, response encoding and metrics."""

@@ -83,7 +83,7 @@ _ROUTES_WITHOUT_LOCK_TABLE: Final = frozenset(
         "openapi.yaml",
     )
 )
-"""The API routes that a damaged node still serves."""
+"""The API routes that need no lock table, and so are still served while the node's snapshot or record store is damaged."""
 
 _UNMATCHED_ROUTE_LABEL: Final = "(none)"
 

@@ -1,8 +1,8 @@
 """The heartbeat that shows when `holdfast backup` last confirmed a backup.
 
-Like a reconciler's, it is a session without locks, so it is replicated at every format level. Its id holds the cluster time of the
-backup, and names the incarnation, so that a restored cluster begins without a backup. Under access control, no client can choose
-such an id. The leader renews the newest heartbeat, so the age can exceed the longest lease.
+Like a reconciler's heartbeat, it is a session without locks, so it is replicated at every format level. The session id holds the
+cluster time of the backup, and names the incarnation, so that a restored cluster begins without a backup. Under access control, no
+client can choose such an id. The leader renews the newest heartbeat, so the age of the backup can exceed the longest lease.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class BackupSummary(msgspec.Struct, frozen=True):
 
 
 class _Heartbeats(msgspec.Struct, frozen=True):
-    """The cluster times of the heartbeats, newest first."""
+    """The cluster times of the backups that have a heartbeat session, newest first."""
 
     times_ms: list[int]
 
@@ -56,7 +56,7 @@ class _HeartbeatScan:
 
 
 class BackupMonitor(SummaryMonitor[_Heartbeats]):
-    """The reader and writer of the heartbeat of backups."""
+    """The reader and writer of the heartbeat session that records the time of the last confirmed backup."""
 
     def _count_records(self, state: State) -> int:
         return len(state.sessions)
@@ -75,7 +75,7 @@ class BackupMonitor(SummaryMonitor[_Heartbeats]):
         return BackupSummary(max(0, now_ms - times_ms[0]) if times_ms else None)
 
     async def write_heartbeat(self) -> Outcome | Unknown:
-        """Replace the heartbeat with a new one, and return the outcome of opening its session."""
+        """Record a backup at the current time by replacing the heartbeat session, and return the outcome of opening the new one."""
         earlier = (await self.read_summary()).times_ms
         machine = await self._node.table_for_diagnostics()
         now_ms = machine.cluster_time_ms
@@ -87,7 +87,7 @@ class BackupMonitor(SummaryMonitor[_Heartbeats]):
         return outcome
 
     async def keep_heartbeat(self, app: object) -> AsyncIterator[None]:
-        """Renew the newest heartbeat whenever this node leads; a cleanup context of the application."""
+        """Renew the newest backup heartbeat whenever this node is the leader. This generator is an aiohttp cleanup context."""
         task = asyncio.create_task(self._renew_while_leading(), name="renew the backup heartbeat")
         yield
         task.cancel()

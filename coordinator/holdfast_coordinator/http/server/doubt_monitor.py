@@ -1,4 +1,4 @@
-"""The summary of doubts that metrics, node reports and findings share, and the monitor behind such summaries.
+"""Cached summaries of the lock table, such as the count of keys in doubt, which metrics, node reports and health checks share.
 
 A small table is counted for each request. A large one is counted in time slices, by one scan at a time, and its summary is reused,
 so that any number of scrapers and consoles cost about one percent of the event loop.
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from holdfast_coordinator.node.types import NodePort
 
 REFRESH_SECONDS_PER_KEY: Final = 1e-5
-"""A summary is renewed after this time for each key, about a hundred times as long as its scan: 10 s for a million."""
+"""How long a cached summary stays fresh, per key in the table: 10 s for a million keys, about 100 times the scan's duration."""
 
 AGE_SECONDS_MAX: Final = 20.0
-"""The age up to which a summary is returned while the next is computed. Waiting would disturb the clock check of `doctor`."""
+"""The maximum age of a cached summary that is served during a new scan. Waiting for the scan would skew `doctor`'s clock check."""
 
 Summary_co = TypeVar("Summary_co", covariant=True)
 
@@ -34,7 +34,7 @@ class _Scan(Protocol[Summary_co]):
 
 
 class SummaryMonitor(ABC, Generic[Summary_co]):
-    """The source of a summary of a node's lock table. `now` returns monotonic seconds."""
+    """The base class of monitors that scan a node's lock table and cache a summary of it. `now` returns monotonic seconds."""
 
     def __init__(
         self, node: NodePort, time_slices: TimeSliceScheduler, now: Callable[[], float]
@@ -94,7 +94,7 @@ class SummaryMonitor(ABC, Generic[Summary_co]):
 
 
 class DoubtMonitor(SummaryMonitor[DoubtSummary]):
-    """The source of a node's summary of doubts."""
+    """The monitor that counts the keys in doubt in a node's lock table, and caches the result."""
 
     def _create_scan(self, state: State) -> DoubtScan:
         return DoubtScan(state)

@@ -77,11 +77,11 @@ class Metrics:
         self.usage_sources: list[Callable[[], Mapping[str, tuple[int, int]]]] = []
         """Callbacks that return the usage and the maximum of this node's own limits, by limit name."""
         self.doubts = DoubtSummary(0, 0, 0, 0)
-        """The summary of doubts, which is set before each scrape because counting may take several time slices."""
+        """The counts of keys in doubt, which are set before each scrape because counting may take several event loop turns."""
         self.reconcilers = ReconcilerSummary()
-        """The summary of reconcilers, which is set before each scrape too."""
+        """The summary of the reconcilers' heartbeats, which is set before each scrape."""
         self.backups: BackupSummary | None = BackupSummary()
-        """The age of the last backup, likewise; None while the node is not ready, because its cluster time stands still."""
+        """The age of the last backup, set before each scrape; None while the node is not ready, because its cluster time stops."""
         self.registry = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self.registry)
         counter = partial(Counter, registry=self.registry)

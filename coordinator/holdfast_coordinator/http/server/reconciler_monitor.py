@@ -1,4 +1,4 @@
-"""The summary of reconcilers that metrics, node reports and findings share."""
+"""The cached summary of the reconcilers' heartbeats, which metrics, node reports and health checks share."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class ReconcilerScan:
-    """An incremental search of a lock table for heartbeats, and then for the `once` keys that none of them covers."""
+    """An incremental scan of a lock table for reconcilers' heartbeats, and then for `once` keys that no reconciler covers."""
 
     def __init__(self, state: State) -> None:
         self._sessions = list(state.sessions.values())
@@ -30,7 +30,7 @@ class ReconcilerScan:
         self._uncovered = 0
 
     def step(self) -> ReconcilerSummary | None:
-        """Examine the next sessions or keys, and return the summary if they were the last."""
+        """Examine the next batch of sessions or keys. Return the summary once the scan is complete, and None until then."""
         count = doubt_summary.KEYS_PER_STEP
         self._ages_ms += [
             (each.owner, self._now_ms - (each.deadline_ms - each.ttl_ms))
@@ -52,7 +52,7 @@ class ReconcilerScan:
 
 
 class ReconcilerMonitor(SummaryMonitor[ReconcilerSummary]):
-    """The source of a node's summary of reconcilers."""
+    """The monitor that scans a node's lock table for reconcilers' heartbeats, and caches the result."""
 
     def _count_records(self, state: State) -> int:
         return super()._count_records(state) + len(state.sessions)

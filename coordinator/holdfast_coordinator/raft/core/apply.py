@@ -83,7 +83,7 @@ class EntryApplier:
                 self._apply_internal_entry(index, command)
 
     def _apply_internal_entry(self, index: int, command: bytes) -> None:
-        """Apply an entry of the engine itself, which may be repeated after a restart or a repair."""
+        """Apply an admission, membership or no-op entry. The same entry may be applied again after a restart or a repair."""
         if command[:1] == messages.ENTRY_ADMIT:
             name, directory = messages.decode_directory_admission_entry(command)
             self._admission.on_entry_committed(name, index, directory)

@@ -50,7 +50,7 @@ That candidate probably loses. If it wins, its first entry takes one sync.
 """
 
 DAMAGED_TIMEOUT_FACTOR = 5
-"""The factor on a damaged node's election timeout, with which it leads only if no other node can (snapshot/repair.py)."""
+"""The multiplier of a damaged node's election timeout, so that the node leads only if no other node can (snapshot/repair.py)."""
 
 YIELD_DELAYS = 6
 """Number of message delays for which a candidate yields after a split vote: enough for a pre-vote and a vote request."""

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.membership.reconfiguration import Membership
 
 SKIPPED_BYTES_MAX = 128 << 20
-"""The memory of unapplied entries at which a damaged node accepts no more, because it cannot compact its log."""
+"""The total size of unapplied entries above which a damaged node stops accepting entries, because it cannot compact its log."""
 
 
 @dataclass(eq=False, repr=False)
@@ -153,7 +153,10 @@ class Follower:
 
 
 def _is_log_full(damage: Damage | None, append: Append) -> bool:
-    """Return whether a damaged node takes no more entries. It always helps to commit those that its repair must include."""
+    """Return whether a damaged node must reject new entries for lack of memory or disk space.
+
+    The node always accepts entries until the leader has committed `damage.index_min`, because the repair needs that entry.
+    """
     if damage is None or append.commit_index < damage.index_min:
         return False
     return damage.is_disk_full or damage.skipped_bytes > SKIPPED_BYTES_MAX

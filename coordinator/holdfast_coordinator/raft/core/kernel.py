@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 __all__ = ["Kernel", "KernelConfig", "KernelStats"]
 
 PAUSED_HANDOVER_SECONDS = 5.0
-"""The interval between a paused leader's attempts to hand over, each of which holds back all proposals."""
+"""The interval between leadership transfers by a leader that its snapshot backlog has paused. Each transfer blocks proposals."""
 
 
 class Kernel:
@@ -242,7 +242,7 @@ class Kernel:
         )
 
     def has_joiner_behind_index(self, index: int) -> bool:
-        """Return whether a follower that is copying a snapshot, or just has, still needs log entries before `index`."""
+        """Return whether a follower that is receiving or has just installed a snapshot still needs log entries before `index`."""
         is_joining = self._replication.is_joining
         return any(
             match < index - 1 and is_joining(name) for name, match in self.match_index.items()
@@ -284,7 +284,7 @@ class Kernel:
 
     @property
     def damage(self) -> str | None:
-        """What is damaged, while this node waits for a peer's snapshot; otherwise None."""
+        """A description of the damage for which this node needs a peer's snapshot, or None if the node is healthy."""
         damage = self._replica.damage
         return None if damage is None else damage.reason
 
@@ -295,7 +295,7 @@ class Kernel:
 
     @property
     def is_store_removed(self) -> bool:
-        """Whether `damage` only means that this node has removed its outdated store to make room."""
+        """Whether `damage` is set only because this node deleted its outdated record store to make room for a snapshot."""
         return self._replica.damage is not None and self._replica.damage.is_voluntary
 
     @property
@@ -305,12 +305,12 @@ class Kernel:
 
     @property
     def transfer_status(self) -> str | None:
-        """A description of the snapshot transfer to this node, or of what keeps it from starting; otherwise None."""
+        """The progress of the snapshot transfer to this node, or the reason why it cannot start; None if there is no transfer."""
         return self._installer.transfer_status
 
     @property
     def wanted_snapshot_index(self) -> int:
-        """The index that this leader's next snapshot must reach because a peer waits for it, or 0."""
+        """The minimum log index of the snapshot that a peer is waiting for this leader to take, or 0 if no peer is waiting."""
         return self._replication.wanted_snapshot_index
 
     @property
@@ -516,7 +516,7 @@ class Kernel:
         return None
 
     def run_housekeeping(self) -> None:
-        """Let an idle journal seal its last write, log a change of the timeouts, and tend transfers; call this once a second."""
+        """Seal an idle journal's last write, log changed timeouts, and clean up snapshot transfers; call this once a second."""
         # Waiting for a slow peer is not being idle, and the seal would block this node for another sync.
         if self._slow_leader.probe_deadline is None and not self._syncs.is_just_after_slow_sync:
             self._write_and_measure(self._journal.onOneSecondTimer)
@@ -529,14 +529,14 @@ class Kernel:
         self._election.postpone_election()
 
     def set_paused_nodes(self, names: frozenset[str]) -> None:
-        """Name the nodes that accept no entries. If this leader is one, it starts to hand over its leadership."""
+        """Set which nodes accept no entries due to their snapshot backlog. A leader that is among them transfers leadership."""
         self._replica.paused, now = names, self._clock()
         if self.config.node in names and self.is_leader and now >= self._paused_handover_at:
             self._paused_handover_at = now + PAUSED_HANDOVER_SECONDS
             self.transfer_leadership()
 
     def report_damage(self, reason: str) -> None:
-        """Suspend the host until a peer's snapshot has replaced this node's, or raise `SnapshotError` if it cannot be."""
+        """Suspend the state machine until its damaged snapshot is repaired, or raise `SnapshotError` if repair is unsupported."""
         self._is_tick_due = True
         self._replication.cancel_snapshot_transfers()
         self._repair.begin(reason)

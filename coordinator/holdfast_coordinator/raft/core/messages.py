@@ -239,7 +239,7 @@ class SnapshotResponse:
 
 @dataclass(frozen=True, slots=True)
 class RepairRequest:
-    """A damaged follower's request for a snapshot of entry `index_min` or later, repeated like a heartbeat; 0 withdraws it."""
+    """A damaged follower's periodic request for a snapshot at log index `index_min` or later; `index_min=0` cancels the request."""
 
     term: int
     index_min: int
@@ -272,7 +272,7 @@ _SNAPSHOT_OFFER, _SNAPSHOT_CHUNK, _SNAPSHOT_RESPONSE = 10, 11, 12
 _MEMBERS, _CHANGE_REQUEST, _CHANGE_RESPONSE = 14, 15, 16
 """Kinds of the membership messages, which are sent only once every node supports format level 4."""
 _REPAIR_REQUEST = 17
-"""Sent only to a peer that has said that it knows this kind."""
+"""The message kind of `RepairRequest`, which is sent only to peers that have announced support for it."""
 
 REFUSAL_CHARS_MAX = 2_000
 """Maximum length of the code or detail text in a refused membership change."""

@@ -93,13 +93,13 @@ class Damage:
     index_min: int
     """The lowest index of a snapshot that can replace the damaged state."""
     skipped_index: int
-    """The last committed entry that was passed over. Of these entries, only changes of the membership take effect."""
+    """The index of the last committed entry that the node skipped. Among skipped entries, only membership changes take effect."""
     knows_members: bool = True
     """False if the snapshot's membership is unreadable, so that this node must not lead."""
     skipped_bytes: int = 0
-    """The memory that the entries passed over occupy."""
+    """The memory used by the committed entries that the node has skipped instead of applying."""
     is_voluntary: bool = False
-    """True if nothing is damaged: the node has removed its outdated store to make room (snapshot/disk_room.py)."""
+    """True if nothing is damaged: the node has removed its outdated record store to make room (snapshot/disk_room.py)."""
     is_disk_full: bool = False
     """Whether further entries would fill the disk, or take the room that the leader's snapshot needs."""
 
@@ -140,7 +140,7 @@ class Replica:
         self.bytes_since_snapshot = 0
         """The total size of the entries applied since the newest snapshot."""
         self.paused: frozenset[str] = frozenset()
-        """The nodes that accept no entries until their snapshots have caught up; this node may be one."""
+        """The nodes, possibly including this one, that accept no entries until snapshots have reduced their backlog."""
         self.damage: Damage | None = None
         self.damaged_peers: set[str] = set()
         """The followers that have asked this leader for a repair."""

@@ -205,7 +205,7 @@ class PeerRegistry:
         return registry
 
     def begin_founding(self) -> None:
-        """Begin the bootstrap of a running node that `is_without_cluster`."""
+        """Begin to bootstrap a new cluster on this running node; `is_without_cluster` must be true."""
         self.is_founded_by_command = True
         self._begin_bootstrap()
         self._save()
@@ -465,7 +465,7 @@ class PeerRegistry:
         )
 
     def list_rewritable_files(self) -> list[RewritableFile]:
-        """Return the `peers` file, for the scrub. An older version may have written it, so only its checksum counts."""
+        """Return the `peers` file, for the scrub. An older version may have written it, so only its checksum is verified."""
         file = RewritableFile.with_contents(self._files, PEERS_FILE_NAME, self._encode())
         return [file._replace(is_intact=lambda data: verify_peers_file(data) is not None)]
 

@@ -12,7 +12,7 @@ The payload of such a snapshot begins with the manifest, so the payload's SHA-25
 The files in `EXPENDABLE_FOLDER` are not replicated state, so their damage stops neither a start, a snapshot nor a rescue. A copy of
 the directory then has a `DAMAGE_FILE`, which tells the host to salvage that folder before the copy is sealed.
 
-Some listed files have no data (`AttachedFile.has_data`). They are never verified or copied, and only keep their place in a stream.
+RocksDB can recreate some listed files (`AttachedFile.has_data`). These are never verified or copied, and only pad a transfer.
 """
 
 from __future__ import annotations
@@ -58,24 +58,24 @@ SMALL_FILE_BYTES: Final = 1 << 20
 
 EXPENDABLE_FOLDER: Final = "history"
 DAMAGE_FILE: Final = "history-damage"
-"""The file that marks the expendable folder as damaged. In a copy, it has a line "path: reason" for each damaged file."""
+"""The file that marks the history folder as damaged. In a copied directory, it has a line "path: reason" for each damaged file."""
 
 ERRNOS_WITHOUT_DAMAGE: Final = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.ENOSPC, errno.EDQUOT}
     | {errno.EFBIG, errno.EACCES, errno.EPERM, errno.EROFS}
 )
-"""The reasons why a sound file cannot be used: a lack of resources or rights. Even a reader of the store writes one small file."""
+"""The errno values that mean a lack of resources or permissions, not damage. Even a read-only RocksDB needs space for one file."""
 
 TABLE_SUFFIX: Final = ".sst"
-"""The ending of the files that the host never writes again. Any other may be replaced by one of the same name and size."""
+"""The suffix of RocksDB's immutable SST files. Any other file may be replaced by a different file of the same name and size."""
 
 POINTER_FILE: Final = "CURRENT"
-"""The file that names the MANIFEST file of its folder. The host writes it again if it is wrong."""
+"""RocksDB's file that names the current MANIFEST file. The record store rewrites this pointer if it is wrong."""
 
 SCRATCH_NAME_PATTERN: Final = re.compile(
     r"\d+\.log|IDENTITY|OPTIONS-\d+|LOCK|LOG(\.old\.\d+)?|rocksdict-config\.json"
 )
-"""The files that RocksDB creates and does not need; its write-ahead logs stay empty. Snapshots of release 0.2.0 list some."""
+"""The files that RocksDB creates and does not need; its write-ahead logs stay empty. Snapshots of release 0.2.0 list such files."""
 
 _PATH_PATTERN: Final = re.compile(r"[\w-]{1,64}/[\w-][\w.-]{0,63}", re.ASCII)
 
@@ -94,7 +94,7 @@ class AttachedFile(NamedTuple):
 
     @property
     def has_data(self) -> bool:
-        """Whether anything is lost with this file."""
+        """Whether this file holds data, unlike RocksDB's CURRENT file and scratch files, which can be recreated."""
         name = self.path.partition("/")[2]
         return name != POINTER_FILE and not SCRATCH_NAME_PATTERN.fullmatch(name)
 
@@ -166,7 +166,7 @@ def empty_files(payload: bytes, files: frozenset[AttachedFile]) -> bytes:
 
 
 def verify_directory(directory: Path, manifest: Manifest) -> None:
-    """Check that a directory has the attached files that are not expendable. Of large files, only the size is checked.
+    """Verify the attached files in a directory, except for the expendable history. Large files are checked only by size.
 
     Raises:
         AttachedFileError: A file is missing, unreadable or different.
@@ -179,7 +179,7 @@ def verify_directory(directory: Path, manifest: Manifest) -> None:
 def find_damage(
     directory: Path, files: Iterable[AttachedFile], *, thoroughly: bool
 ) -> dict[str, str]:
-    """Return what is wrong with each damaged file, by path, or raise `OSError`. Large files are hashed only `thoroughly`."""
+    """Map each damaged file's path to its problem, or raise `OSError`. Large files are hashed only if `thoroughly` is set."""
     damage = {}
     for each in files:
         if not each.has_data:
@@ -197,14 +197,14 @@ def find_damage(
 
 
 def describe_unreadable_file(error: OSError) -> str:
-    """Describe a failed read as damage, or raise it again if it has another cause."""
+    """Return a description of a read error that indicates damage. Re-raise an error that means a lack of resources or rights."""
     if error.errno in ERRNOS_WITHOUT_DAMAGE:
         raise error
     return f"cannot be read: {error.strerror}"
 
 
 def _raise_for_damage(directory: Path, damage: Mapping[str, str]) -> None:
-    """Raise `AttachedFileError` for the first damaged file that is not expendable, or else for the first one."""
+    """Raise `AttachedFileError` if any file is damaged, preferring to name a file that the snapshot cannot do without."""
     if damage:
         path = min(damage, key=is_expendable)
         remark = "; only the history is damaged, and `holdfast restore` can do without it"
@@ -216,8 +216,8 @@ def _raise_for_damage(directory: Path, damage: Mapping[str, str]) -> None:
 def clone_directory(source: Path, manifest: Manifest, target: Path) -> None:
     """Create `target` with the attached files of `source`. Large files are hard links, which must not be modified.
 
-    The copies are verified, because `seal_directory` would give a damaged one a new, matching digest. If an expendable file is
-    damaged, or `source` is marked so, all expendable files are hashed and `target` gets a `DAMAGE_FILE`.
+    The copies are verified, because `seal_directory` would give a damaged copy a new, matching digest. If an expendable file is
+    damaged, or `source` has a `DAMAGE_FILE`, all expendable files are hashed and `target` gets a `DAMAGE_FILE`.
 
     Raises:
         AttachmentsDamaged: A file that is not expendable is damaged.
@@ -245,13 +245,13 @@ def clone_directory(source: Path, manifest: Manifest, target: Path) -> None:
 
 
 def mark_damage(directory: Path, damage: Mapping[str, str]) -> None:
-    """Write the `DAMAGE_FILE` of a directory, with what is wrong with each file that is known to be damaged."""
+    """Write a directory's `DAMAGE_FILE`, which lists the path and the problem of each damaged file."""
     lines = (f"{path}: {reason}\n" for path, reason in damage.items())
     (directory / DAMAGE_FILE).write_bytes("".join(lines).encode())
 
 
 def read_marked_damage(directory: Path) -> dict[str, str] | None:
-    """Return what `mark_damage` has written, or None if the directory is not marked."""
+    """Return the problem of each file listed in a directory's `DAMAGE_FILE`, by path, or None if there is no `DAMAGE_FILE`."""
     if not (directory / DAMAGE_FILE).exists():
         return None
     lines = (directory / DAMAGE_FILE).read_bytes().decode("utf-8", "replace").splitlines()
@@ -259,7 +259,7 @@ def read_marked_damage(directory: Path) -> dict[str, str] | None:
 
 
 def link_or_copy(old: Path, new: Path) -> None:
-    """Create `new` as a hard link to a large file, and as a copy of a small one or where links are impossible."""
+    """Hard-link `new` to `old` if the file is large. Copy the file if it is small or cannot be linked."""
     if old.stat().st_size <= SMALL_FILE_BYTES or not _try_to_link(old, new):
         shutil.copy(old, new)
 
@@ -341,9 +341,9 @@ class AttachmentReader:
 
 
 def _read_or_substitute(directory: Path, file: AttachedFile, manifest: Manifest) -> bytes:
-    """Return the contents of a file without data as far as they are known.
+    """Return the bytes to send for RocksDB's CURRENT file or a scratch file: reconstructed, read from disk, or else empty.
 
-    Only release 0.2.0 verifies them. If such a peer refuses them, it gets a later snapshot, which has no scratch files.
+    Only release 0.2.0 verifies these files. If such a peer refuses them, it gets a later snapshot, which has no scratch files.
     """
     for each in manifest if file.path.endswith(POINTER_FILE) else ():
         pointer = f"{each.path.partition('/')[2]}\n".encode()
@@ -357,28 +357,29 @@ def _read_or_substitute(directory: Path, file: AttachedFile, manifest: Manifest)
 
 
 class FileSource(Protocol):
-    """The files that a receiver has already; received_parts.py describes the methods."""
+    """A source of attached files that a follower already has and need not download; `ReceivedParts` implements it."""
 
     def prepare(self, manifest: Manifest) -> None:
-        """Begin a transfer."""
+        """Begin the transfer of a snapshot whose attached files are listed in `manifest`."""
 
     def reuse(self, file: AttachedFile, target: Path) -> int:
-        """Create `target` with the known start of `file` and return its size, or return 0."""
+        """Create `target` with the leading bytes of `file` that exist locally, and return their number, or 0 if there are none."""
 
     def keep(self, file: AttachedFile, path: Path) -> None:
-        """Remember a newly created file."""
+        """Keep the file being downloaded to `path`, so that a later transfer can reuse it."""
 
     def on_received(self, file: AttachedFile, *, is_intact: bool) -> None:
-        """Take the verdict on a file that was received whole."""
+        """Record whether a fully downloaded file matched its SHA-256."""
 
     def on_reused(self, file: AttachedFile) -> None:
-        """Take over the verification of a complete file that was reused."""
+        """Schedule the verification of a complete file that was wholly or partly reused instead of downloaded."""
 
 
 class AttachmentWriter:
     """A writer that splits a stream into the attached files and verifies each. Without a directory, it only verifies.
 
-    What `source` has is skipped, so `position` in the stream may advance by more than was written. The source verifies those files.
+    Bytes that `source` already has are skipped, so `position` in the stream may advance by more than was written. The source
+    verifies the reused files.
     """
 
     def __init__(
@@ -526,7 +527,10 @@ def _create_copy(
 def _read_pieces(
     path: Path, start: int | None, attached: AttachedFile, damage: dict[str, str]
 ) -> Iterator[bytes]:
-    """Yield an attached file, which is all of `path` or begins `start` bytes from its end. Add a failed read to `damage`."""
+    """Yield an attached file in chunks, and record a read error in `damage`.
+
+    If `start` is None, `path` is the attached file. Otherwise `start` is the file's negative offset from the end of `path`.
+    """
     try:
         with path.open("rb") as file:
             if start is None and (size := path.stat().st_size) != attached.size:

@@ -19,8 +19,8 @@ log = logging.getLogger("holdfast_coordinator.raft.backup")
 class BackupReader:
     """A reader of the newest snapshot, `info`, from its first byte to its last.
 
-    Damaged data is passed on, because the receiver verifies it too and then names this node. The scrub then checks the
-    store at once, and starts a repair.
+    Damaged data is passed on, because the receiver verifies it too and then names this node. The scrub then checks the record store
+    at once, and starts a repair.
     """
 
     def __init__(self, store: SnapshotStore, info: SnapshotInfo) -> None:

@@ -2,7 +2,7 @@
 
 * A subprocess (compactor.py) builds the snapshot, so the event loop never waits. The node only starts it, renames one
   file and trims the journal.
-* One snapshot is taken at a time. It is a bounded step whose priority follows the backlog (steps.py), and the next follows at once
+* One snapshot is taken at a time. It covers a bounded part of the backlog (steps.py), and the next snapshot follows at once
   if it is due. A failure is counted, logged and retried with backoff, while the host throttles new work.
   Damage starts a repair (repair.py), during which no snapshot is taken.
 * The node kills the subprocess before their container runs out of memory (memory_limits.py).
@@ -56,9 +56,9 @@ RETRY_SECONDS = 30.0
 RETRY_SECONDS_MAX = 300.0
 """The limit of that delay, which doubles with each consecutive failure."""
 URGENT_RETRY_SECONDS = 10.0
-"""The delay instead while the backlog is urgent, so that throttled work resumes soon after the cause is removed."""
+"""The delay before retrying a failed snapshot while the backlog is urgent: short, so that throttling ends soon after a fix."""
 STALLED_SECONDS = 120.0
-"""The duration from which a step at the node's own priority counts as failing. It takes a few seconds of CPU."""
+"""The time after which a snapshot subprocess at normal priority is reported as stalled. A snapshot needs a few seconds of CPU."""
 GROWTH_BYTES_PER_SECOND_MAX = 4 << 30
 """The assumed top speed of allocation. Memory is measured again before the headroom can be used up at this speed."""
 MEMORY_POLL_SECONDS_MIN = 0.005
@@ -71,7 +71,10 @@ With the defaults that is 256 MiB, both on disk and in memory.
 """
 JOIN_AFTER_ENTRIES_MIN = 100_000
 JOIN_AFTER_BYTES_MIN = 64 << 20
-"""The least thresholds in that bound while a peer joins, since even a short transfer may outlast a few small intervals."""
+"""Lower bounds on the thresholds that `JOURNAL_GROWTH_FACTOR_MAX` multiplies while a peer receives a snapshot.
+
+With small thresholds, even a short transfer could outlast the entries that the journal keeps for the peer.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +118,7 @@ class CompactionStats:
     """The peak memory of the last successful subprocess, or 0 if it is unknown."""
 
     def counts_by_outcome(self) -> dict[str, int]:
-        """Return the number of snapshot attempts for each outcome."""
+        """Return the number of snapshots for each outcome."""
         return {"taken": self.taken, "failed": self.failed, "superseded": self.superseded}
 
 
@@ -196,7 +199,7 @@ class Compactor:
 
     @property
     def backlog(self) -> BacklogStatus:
-        """The memory that snapshots have yet to free, and why they fail if they do."""
+        """The memory held by applied entries that no snapshot covers yet, and the reason if snapshots are failing."""
         kernel, failure = self._kernel, self._failure
         if kernel.damage is not None:
             return BacklogStatus(0, self._due_bytes, None)  # a repair has its own bound
@@ -211,16 +214,16 @@ class Compactor:
         return BacklogStatus(size, self._due_bytes, failure)
 
     def start_if_due(self) -> None:
-        """Start taking a snapshot if one is due, or restart a starved one; called about once a second."""
+        """Start a snapshot if one is due, or restart a snapshot that is starved of CPU; called about once a second."""
         if self._task is not None:
             self._restart_if_starved()
         elif self._can_start() and self._is_retry_due() and self._is_due():
             self._start_snapshot()
 
     async def take_snapshot_now(self) -> SnapshotInfo | None:
-        """Take steps until a snapshot covers all that is applied and durable now; return None if none was needed or one failed.
+        """Take snapshots until one covers all entries now applied and durable; return None if none was needed or one failed.
 
-        A snapshot that is in progress counts as the first step. Failures are logged.
+        A snapshot that is in progress counts as the first of them. Failures are logged.
         """
         wanted, info = self._durable_applied_index(), None
         self._awaited_index = max(self._awaited_index, wanted)
@@ -383,7 +386,7 @@ class Compactor:
         self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)
 
     def _has_mended_base(self) -> bool:
-        """Rewrite the previous snapshot's file if it is damaged, and return whether another attempt may therefore succeed."""
+        """Rewrite the previous snapshot's file if it is damaged, and return whether a retry may therefore succeed."""
         try:
             if (reason := self._store.find_file_damage()) is None:
                 return False

@@ -69,7 +69,7 @@ if TYPE_CHECKING:
 ADDRESS_SPACE_BYTES_MAX = 8 << 30
 """The address space limit where no control group limits memory: several times what the largest state needs."""
 STEP_PARAMETER = "step"
-"""The job's parameter with the step's `bytes_max` and `niceness`. An older node sends none, and an older program ignores it."""
+"""The job parameter that holds the snapshot's `bytes_max` and `niceness`. Older nodes omit it, and older subprocesses ignore it."""
 OOM_SCORE_MAX = "1000"
 JOB_BYTES_MAX = 1 << 16
 EXIT_OK, EXIT_FAILED, EXIT_PARENT_GONE = 0, 1, 3
@@ -191,7 +191,7 @@ def build_snapshot(
 def _replay_step(
     job: SnapshotJob, state: Replayer, entries: list[Entry], members: Configuration | None
 ) -> tuple[int, int, Configuration | None]:
-    """Apply and free entries until the step is full, and return the last one's index and term, and the membership there."""
+    """Apply and free entries up to the job's `bytes_max`; return the index, term and membership as of the last applied entry."""
     room = job.parameters.get(STEP_PARAMETER, {}).get("bytes_max", math.inf)
     attaching = state if isinstance(state, AttachingReplayer) else None
     index, term = job.index, job.term
@@ -269,7 +269,7 @@ def _limit_own_resources() -> None:
 
 
 def _read_peak_mib() -> int:
-    """Return the peak resident memory, or 0 where it is unknown. The kernel's resource usage would include the node's."""
+    """Return this subprocess's peak resident memory in MiB, or 0 if unknown. `getrusage` would include the parent's memory."""
     try:
         found = re.search(rb"VmHWM:\s*(\d+) kB", Path("/proc/self/status").read_bytes())
     except OSError:

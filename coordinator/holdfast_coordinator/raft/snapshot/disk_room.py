@@ -1,11 +1,12 @@
 """What a follower does when the leader's snapshot does not fit on its disk.
 
-It stops the transfer and answers no offer, so the leader sends nothing. Once the free space has stopped growing (files are removed
-in the background), it decides:
+The follower stops the transfer and answers no offer, so the leader sends nothing. Once the free space has stopped growing (files
+are removed in the background), it decides:
 
-* If the snapshot would fit without the node's own store, that store is given up. It is outdated or damaged, and no quorum depends
-  on it: the node goes into repair (repair.py), where it keeps its journal and its vote. It also starts in repair after a crash.
-* Otherwise the store stays, and the node says how much space it needs. It continues as soon as that is free.
+* If the snapshot would fit without the node's own record store, the record store is deleted. It is outdated or damaged, and no
+  quorum depends on it: the node goes into repair (repair.py), where it keeps its journal and its vote. It also starts in repair
+  after a crash.
+* Otherwise the record store stays, and the node says how much space it needs. It continues once that space is free.
 """
 
 from __future__ import annotations
@@ -26,21 +27,24 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast_coordinator.raft.transfer")
 
 LOOK_SECONDS: Final = 1.0
-"""The interval at which a waiting node measures the free space."""
+"""The interval at which a follower that lacks room for the leader's snapshot measures its free disk space."""
 
 RETRY_SECONDS: Final = 60.0
-"""The time until a waiting node tries again anyway, since a snapshot may shrink and a quota may rise. It doubles each time."""
+"""The initial, doubling delay until a follower without room retries the transfer, since a snapshot may shrink or a quota rise."""
 RETRY_SECONDS_MAX: Final = 600.0
 
 SLACK_BYTES: Final = 512 << 10
-"""Differences in the free space that mean nothing, since files take whole blocks."""
+"""The tolerance in comparisons of free disk space, which is needed because files occupy whole blocks."""
 
 GIVEN_UP: Final = "the outdated store was removed to make room for the leader's snapshot"
 
 
 @dataclass(slots=True)
 class _Shortage:
-    """A snapshot of `length` bytes that did not fit. `unusable_bytes` seemed free when a write failed, as under a quota."""
+    """A lack of disk space for a snapshot of `length` bytes.
+
+    `unusable_bytes` is the space that was reported as free when a write failed, for example because of a quota.
+    """
 
     length: int
     unusable_bytes: int
@@ -51,13 +55,13 @@ class _Shortage:
 
 
 class DiskRoom:
-    """The follower's component that makes room for the leader's snapshot, or waits for it."""
+    """The follower's component that frees disk space for the leader's snapshot, or waits until there is enough space."""
 
     def __init__(
         self, replica: Replica, repair: StoreRepair, store: SnapshotStore, parts: ReceivedParts
     ) -> None:
         self.problem: str | None = None
-        """How much space is missing, while only an operator can provide it."""
+        """A message that says how much disk space an operator must free, or None if no operator is needed."""
         self._replica = replica
         self._repair = repair
         self._store = store
@@ -79,7 +83,7 @@ class DiskRoom:
         self._shortage, self.problem, self._retry_seconds = None, None, RETRY_SECONDS
 
     def may_receive(self) -> bool:
-        """Return whether an offer may be accepted now; otherwise do what can be done to make room."""
+        """Return whether a snapshot offer may be accepted now. If disk space is still short, try to free some."""
         shortage, now = self._shortage, self._replica.clock()
         if shortage is None:
             return True

@@ -1,4 +1,4 @@
-"""A follower's snapshot transfer from its start to the verified files: it answers the leader, logs, and watches the disk space.
+"""A follower's download of the leader's snapshot: responses to the leader, verification, progress logs and disk space checks.
 
 snapshot_transfer.py has the protocol, and install_snapshot.py decides which snapshots are needed and installs them.
 """
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class SnapshotDownload:
-    """The follower's component that receives the leader's snapshots. `peer`, `term` and `stamp` are those of the last message."""
+    """The follower's component that receives the leader's snapshots. `peer`, `term` and `stamp` come from the last message."""
 
     def __init__(self, replica: Replica, repair: StoreRepair, store: SnapshotStore) -> None:
         self.peer, self.term, self.stamp = "", 0, 0
@@ -38,7 +38,7 @@ class SnapshotDownload:
         self._log: TransferLog | None = None
         self._known_damage: Damage | None = None
         self._stuck_at: int | None = None
-        """The commit index at which this node last needed a snapshot, while it may have kept files for one."""
+        """The commit index when this node last needed a snapshot, or None after cleanup. Passing it makes kept files obsolete."""
         self._is_starting = True
 
     @property
@@ -48,7 +48,7 @@ class SnapshotDownload:
 
     @property
     def status(self) -> str | None:
-        """A description of the transfer, or of the lack of space that prevents it; otherwise None."""
+        """The progress of the snapshot transfer, or the lack of space that prevents it; None if there is no transfer."""
         if (log := self._log) is None:
             return self._room.problem
         text = f"{COPYING}: {log.done_bytes / 2**20:.1f} of {log.info.length / 2**20:.1f} MiB"
@@ -83,7 +83,7 @@ class SnapshotDownload:
         return complete
 
     def check_reused_files(self) -> SnapshotWriter | None:
-        """Hash a piece of the files that were not copied, and return the snapshot if that makes it complete."""
+        """Hash the next chunk of the local files that the transfer reuses, and return the snapshot once it is fully verified."""
         self._notice_damage()
         try:
             if self.is_checking and (wrong := self._receiver.check_reused_files()):
@@ -101,18 +101,18 @@ class SnapshotDownload:
         self._receiver.discard()
 
     def distrust(self, reason: str) -> None:
-        """End the transfer in progress, and reuse no file again without hashing it."""
+        """End the transfer in progress, and require every local file to be hashed again before a transfer reuses it."""
         self.abandon(reason)
         self._receiver.parts.distrust()
 
     def on_installed(self) -> None:
-        """Remove the kept files, which the node's store has now, unless the next transfer has begun."""
+        """Remove the files kept for reuse, which are now in the installed record store, unless another transfer has begun."""
         self._stuck_at = self._replica.raft.commit_index
         if self._log is None:
             self._clean_up()
 
     def run_housekeeping(self) -> None:
-        """Clean up if the log has made a snapshot unnecessary, and keep a damaged node's journal from filling the disk."""
+        """Drop the download if this node has caught up from the log, and keep a damaged node's journal from filling the disk."""
         damage, commit_index = self._replica.damage, self._replica.raft.commit_index
         if self._is_starting:
             self._is_starting, self._stuck_at = False, commit_index

@@ -149,7 +149,7 @@ class SnapshotInstaller:
 
     @property
     def transfer_status(self) -> str | None:
-        """A description of the snapshot transfer to this node, or of what keeps it from starting; otherwise None."""
+        """The progress of the snapshot transfer to this node, or the reason why it cannot start; None if there is no transfer."""
         return None if self._download is None else self._download.status
 
     def run_housekeeping(self) -> None:
@@ -158,7 +158,7 @@ class SnapshotInstaller:
             self._download.run_housekeeping()
 
     def _needs(self, index: int, term: int) -> bool:
-        """Return whether a snapshot is of use. A healthy node whose log covers it gains nothing from it (D10)."""
+        """Return whether this node needs the snapshot at `index` and `term`. A healthy node with a matching log does not (D10)."""
         replica = self._replica
         if replica.damage is not None:
             return index >= replica.damage.index_min
@@ -178,7 +178,7 @@ class SnapshotInstaller:
     ) -> None:
         """Start loading a received snapshot, one step per tick, abandoning any installation in progress.
 
-        `term` is that of the leader's last message, by default the current one.
+        `term` is the term of the leader's last message, and defaults to the current term.
         """
         self._abandon_installation()
         assert self._store is not None  # noqa: S101 - a receiver has a store
@@ -233,7 +233,7 @@ class SnapshotInstaller:
             self._store.remove_temporary(installation.snapshot.name)
 
     def _install(self, installation: PendingInstallation) -> None:
-        """Make a loaded snapshot durable, and reset the log to it unless the log covers it.
+        """Make a loaded snapshot durable, and reset the log to the snapshot unless the log already has the snapshot's last entry.
 
         The state machine loads the snapshot first, because it may be unable to read it. A crash in between leaves
         either the old state or an installation that `recovery` finishes.

@@ -1,7 +1,8 @@
 """The file `members`: a second copy of the membership in the newest snapshot, which survives the loss of that snapshot.
 
-A node that starts in repair needs it to accept its peers and to count a quorum. The file names its snapshot's last entry, and is
-valid only while the journal has that entry, and so every later change. A file that an older version left behind is thus ignored.
+A node that starts in repair needs the membership to accept its peers and to count a quorum. The file names its snapshot's last
+entry, and is valid only while the journal has that entry, and so every later change. A file that an older version left behind is
+thus ignored.
 
     CRC-32C of the rest, index and term of the snapshot                             20 bytes, little-endian
     the membership as in a snapshot's payload; nothing if it has never changed
@@ -34,14 +35,14 @@ def read_members(payload: bytes) -> Configuration | None:
 
 
 def encode(index: int, term: int, payload: bytes) -> bytes:
-    """Return the contents of the file for the snapshot with this last entry and payload."""
+    """Return the contents of the `members` file for the snapshot that ends at `index` and `term` and has this payload."""
     members = configuration.build_snapshot_payload(read_members(payload), b"")
     body = _POSITION.pack(index, term) + members
     return _CHECKSUM.pack(crc32c(body)) + body
 
 
 def decode(data: bytes, journal: message_filter.Log) -> bytes | None:
-    """Return the membership as a payload for `read_members`, or None if the file is damaged or the journal does not continue it."""
+    """Decode the `members` file for `read_members`; return None if the file is damaged or names an entry not in the journal."""
     body = data[_CHECKSUM.size :]
     if len(body) < _POSITION.size or data[: _CHECKSUM.size] != _CHECKSUM.pack(crc32c(body)):
         return None

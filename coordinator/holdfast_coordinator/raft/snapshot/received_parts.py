@@ -1,15 +1,14 @@
 """The attached files that a follower already has, so that a snapshot transfer copies only the rest.
 
 The directory `received` has a hard link to every file of the snapshot in transfer that this node has, whole or in part, named after
-its path and SHA-256. The files come from earlier transfers and from the node's own store. The directory outlives a transfer and the
-process, and is removed once the node has caught up.
+its path and SHA-256. The files come from earlier transfers and from the node's own record store. The directory outlives a transfer
+and the process, and is removed once the node has caught up.
 
-Nothing in it is taken on trust. A file is skipped at once and hashed in steps while the transfer continues, unless this process has
-hashed it before. The snapshot is complete only when all have matched; a wrong file is dropped, and the transfer starts
-over without it.
+The transfer skips each such file, and hashes it in the background unless this process already has. The snapshot is complete only
+when every reused file has matched its SHA-256. A mismatching file is dropped, and the transfer starts over without that file.
 
-The links are safe: a store's files never change, only an incomplete file is appended to, and a removal shrinks a file only after
-its last link is gone. On a file system without hard links every transfer copies everything.
+The links are safe: a record store's files never change, only an incomplete file is appended to, and a removal shrinks a file only
+after its last link is gone. On a file system without hard links every transfer copies everything.
 """
 
 from __future__ import annotations
@@ -31,11 +30,11 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.snapshot.attachments import AttachedFile, Manifest
 
 CHECK_STEP_BYTES: Final = 1 << 20
-"""The bytes hashed in one tick: a few milliseconds."""
+"""The number of bytes of reused files that are hashed in one tick, which takes a few milliseconds."""
 
 
 class ReceivedParts:
-    """The keeper of the directory `received`. It is the `attachments.FileSource` of one transfer at a time."""
+    """The files in the directory `received`, which snapshot transfers reuse. It is the `FileSource` of one transfer at a time."""
 
     def __init__(self, store: snapshots.SnapshotStore) -> None:
         self.checked_bytes = 0
@@ -43,7 +42,7 @@ class ReceivedParts:
         self.wrong_paths: list[str] = []
         """The reused files of the current transfer that did not match their SHA-256."""
         self.is_prepared = False
-        """Whether the current transfer's list of files has arrived, so that every kept file is of use."""
+        """Whether the current transfer's manifest has arrived, so that `received` holds only files that the transfer needs."""
         self._store = store
         self._linked: set[AttachedFile] = set()
         self._verified: set[AttachedFile] = set()
@@ -57,7 +56,7 @@ class ReceivedParts:
         return bool(self._unchecked)
 
     def prepare(self, manifest: Manifest) -> None:
-        """Keep exactly those files that belong to `manifest`, or raise `NoRoomError` if the others do not fit."""
+        """Refill `received` with the local files that `manifest` lists; raise `NoRoomError` if the missing files would not fit."""
         self.end_transfer()
         store = self._store
         earlier = store.set_aside(snapshots.PARTS_NAME)
@@ -90,7 +89,7 @@ class ReceivedParts:
             raise NoRoomError("the leader's snapshot does not fit into the free disk space")
 
     def reuse(self, file: AttachedFile, target: Path) -> int:
-        """Create `target` with the start of `file` that is here already, and return its size; with 0, nothing was created."""
+        """Create `target` with the leading bytes of `file` that exist locally, and return their number; 0 creates nothing."""
         if file not in self._linked:
             return 0
         size = _size(self._path(file))
@@ -115,7 +114,7 @@ class ReceivedParts:
             self._verified.add(file)
 
     def on_reused(self, file: AttachedFile) -> None:
-        """Note that a file is complete of which a part, or all, was not received in this transfer."""
+        """Queue a complete file for hashing because it was wholly or partly reused, unless the file is already verified."""
         if file not in self._verified:
             self._unchecked.append(file)
 
@@ -163,22 +162,22 @@ class ReceivedParts:
         self._unchecked.clear()
 
     def distrust(self) -> None:
-        """Have every file hashed again before it is reused, because one may have been damaged since."""
+        """Forget which files were verified, so that each is hashed again before reuse; a file may have been damaged since."""
         self._verified.clear()
 
     def clear(self) -> None:
-        """Remove the directory, if it exists."""
+        """Remove the directory `received` with all files kept for reuse, if it exists."""
         self.end_transfer()
         self._linked, self._wrong = set(), set()
         if (directory := self._store.set_aside(snapshots.PARTS_NAME)) is not None:
             attachments.remove_directory(directory, in_background=True)
 
     def measure_kept_bytes(self) -> int:
-        """Return how much of the last prepared snapshot is here."""
+        """Return how many bytes of the latest transfer's attached files are already on this node's disk."""
         return sum(_size(self._path(file)) for file in self._linked)
 
     def measure_outdated_bytes(self) -> int:
-        """Return the space that removing the node's own stores would free, which excludes the files that are kept here."""
+        """Return the disk space that deleting the node's record store would free, excluding files also linked in `received`."""
         shared = {(file.path, file.size) for file in self._linked}
         found = {
             (f"{folder.name}/{path.name}", _size(path))

@@ -8,11 +8,11 @@ Consensus-Based Storage", FAST 2018). Only its state machine is suspended:
     time 2  it asks the leader for a snapshot that is later than its own state, and keeps acknowledging entries
     time 3  the snapshot arrives as any other does (install_snapshot.py), but the journal is kept and replayed onto it
 
-A damaged node stands for election only long after the others could have. It may have to, because a healthy node with a
+A damaged node stands for election only long after the others could have. It may have to lead, because a healthy node with a
 shorter log cannot get its vote; as the leader, it replicates its log and then hands over.
 
-The fault may pass, and may have struck every node. So meanwhile the scrub verifies the node's own files again and again. If they
-are intact, or if the journal still begins at the first entry, the host rebuilds the state that it had, and needs no peer.
+The fault may be transient, and may have struck every node. So meanwhile the scrub verifies the node's own files again and again. If
+they are intact, or if the journal still begins at the first entry, the host rebuilds the state that it had, and needs no peer.
 
 Damage is not recorded on disk. After a restart the node finds it again, and until then checksums guard every read.
 """
@@ -45,10 +45,10 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast_coordinator.raft.repair")
 
 WAITING_AFTER_SECONDS: Final = 10.0
-"""The time without a message of a snapshot transfer after which a damaged node reports that it is waiting."""
+"""How long a damaged node receives no snapshot data before it reports that it is waiting for a healthy copy."""
 
 RECHECK_SECONDS: Final = 3.0
-"""The time from the damage to the first verification of the node's own files, and the least pause between two."""
+"""The delay before a damaged node verifies its own files again, and the minimum pause between two such verifications."""
 
 REMINDER_SECONDS: Final = 60.0
 """The interval at which a damaged node logs that it still waits for a healthy copy."""
@@ -102,7 +102,7 @@ class StoreRepair:
             reason: What is damaged, for the log and for operators.
             after_index: An entry that the peer's snapshot must be later than, besides all applied entries.
             knows_members: False if the membership was lost with the snapshot file, so that this node must not lead.
-            is_voluntary: True if the node removes an intact store to make room, which is not logged or counted as damage.
+            is_voluntary: True if the node removes an intact record store to make room, which is not logged or counted as damage.
 
         Raises:
             SnapshotError: The host cannot be repaired, so the node must stop.
@@ -122,7 +122,7 @@ class StoreRepair:
         host.suspend(reason)
 
     def advance(self) -> None:
-        """Hand over a damaged leader's role, or repeat a follower's request; called in every tick of a damaged node."""
+        """Transfer leadership if this damaged node leads, or else ask the leader for a snapshot again; called in every tick."""
         replica, now = self._replica, self._replica.clock()
         damage, leader, host = replica.damage, replica.raft.leader, replica.host
         if damage is None or now < self._request_at:
@@ -143,11 +143,11 @@ class StoreRepair:
         self._progress_at = self._replica.clock()
 
     def on_peer_disconnected(self, peer: str) -> None:
-        """Forget a request to a peer, which forgets it too and may return as an older version."""
+        """Forget the repair request sent to a peer. The peer forgets the request too, and may reconnect with an older version."""
         self._asked.discard(peer)
 
     def finish(self, peer: str, index: int) -> None:
-        """End the repair, because the host has the state of entry `index` from `peer`, which may be this node."""
+        """End the repair, now that the state machine has the state as of log `index` from `peer`, which may be this node itself."""
         replica = self._replica
         damage, replica.damage = replica.damage, None
         for name in sorted(self._asked):
@@ -183,7 +183,7 @@ class StoreRepair:
         return message_filter.has_entry(journal, info.index, info.term)
 
     def resume(self, snapshot: tuple[SnapshotHeader, bytes] | None) -> Generator[None, None, None]:
-        """Rebuild the host's state in steps from a verified snapshot, or from none, and end the repair.
+        """Rebuild the state machine in steps from the journal and a verified local snapshot, if any, and end the repair.
 
         The caller must not take another step once a peer's snapshot has ended this repair.
 

@@ -5,7 +5,7 @@ are read in a thread, and all come from the disk rather than the page cache.
 
 * The newest snapshot's attachments are compared with their SHA-256. Damage starts a repair (repair.py). A pass follows each file
   into later snapshots, which share it; a file written during a pass has just been hashed, and is skipped.
-* During a repair they are verified again and again at full speed, and the node resumes if they are intact.
+* During a repair the attachments are verified repeatedly at full speed, and the node resumes if they are intact.
 * The snapshot file, the journal and the small files are compared with what the node has written. It still has their contents in
   memory, so it rewrites a damaged one by itself. This part also runs during a repair, and after each failed snapshot, because
   snapshots read the journal from the disk.
@@ -41,19 +41,19 @@ log = logging.getLogger("holdfast_coordinator.raft.scrub")
 
 PIECE_BYTES: Final = 1 << 20
 BYTES_PER_SECOND_MIN: Final = 4 << 20
-"""The pace of a pass, unless it must be faster to end within half of the interval."""
+"""The scrub's read rate, which is raised if a pass would otherwise take more than half of the scrub interval."""
 
 FIRST_PASS_SECONDS: Final = 60.0
-"""The time from the start of a node, or from a pass that could not finish, to the next pass."""
+"""The delay before the first scrub pass after a node starts, and before retrying a pass that could not finish."""
 
 _DIFFERS: Final = "differs from what the node has written"
 
 
 class FileOwner(Protocol):
-    """A component that has the contents of its small files in memory."""
+    """A component that keeps the contents of its metadata files in memory, and so can rewrite a damaged file."""
 
     def list_rewritable_files(self) -> list[RewritableFile]:
-        """Return those files. The result is valid until the event loop runs again."""
+        """Return the files that this component can rewrite from memory. The result is valid until the event loop runs again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,13 +78,13 @@ class ScrubStats:
     """The scrub's counters since the node started."""
 
     finished_at: float
-    """The time at which the last pass ended, or at which the node started."""
+    """The time at which the last scrub pass ended or, before the first pass, at which the node started."""
     passes: int = 0
     damaged_files: int = 0
 
 
 class Scrubber:
-    """The scheduler of a node's scrub. A pass begins every `interval_seconds`, and at full speed if the store is suspect.
+    """The scheduler of a node's scrub. A pass begins every `interval_seconds`, or at once and unthrottled if damage is suspected.
 
     Without `rewritable`, only the snapshot and its attachments are verified.
     """
@@ -110,10 +110,10 @@ class Scrubber:
         self._rewritable_due_at = self._store_due_at
         self._failed_snapshots = 0
         self._is_store_verified = self._has_rewritable_failed = False
-        """A pass counts once the store is verified and the last scrub of the rewritable files has succeeded."""
+        """A pass is complete once the record store is verified and the last scrub of the rewritable files has succeeded."""
         self._retry_at = float("-inf")
         self._last_damaged: attachments.AttachedFile | None = None
-        """The file at which the last verification during a repair ended. The next one begins there, and so is short."""
+        """The file at which the last verification during a repair stopped. The next verification reads it first, to fail fast."""
         self._task: asyncio.Task[None] | None = None
 
     def start_if_due(self) -> None:
@@ -176,7 +176,7 @@ class Scrubber:
     # The snapshot and its attachments.
 
     async def _scrub_store(self, pace: float) -> bool:
-        """Verify the snapshot and its attachments at `pace` bytes a second; return False if a repair has interrupted that."""
+        """Verify the snapshot and its attachments at `pace` bytes a second; return False if a repair interrupts the scrub."""
         store, kernel = self._store, self._kernel
         manifest, suspicions, repairs = store.manifest, store.suspicions, kernel.stats.repairs
         await self._scrub_snapshot_file()
@@ -242,7 +242,7 @@ class Scrubber:
     # The node's own files, during a repair.
 
     async def _recheck_own_files(self, damage: Damage) -> None:
-        """Resume from the newest intact snapshot that the journal continues, or from the journal alone, if either is possible."""
+        """Try to end a repair without a peer, from the journal and the newest intact local snapshot, or from the journal alone."""
         repair, began_at, snapshot = self._kernel.repair, self._clock(), None
         try:
             await self._scrub_snapshot_file()
@@ -260,7 +260,7 @@ class Scrubber:
     async def _load_if_intact(
         self, index: int, damage: Damage
     ) -> tuple[snapshots.SnapshotHeader, bytes] | None:
-        """Return a snapshot's header and payload if every byte of its state is intact, unless the repair ends first."""
+        """Return a snapshot's header and payload, or None if anything but its history is damaged or the repair ends meanwhile."""
         store, repair = self._store, self._kernel.repair
         directory = store.attachments_path(snapshots.file_name(index))
         try:
@@ -314,7 +314,7 @@ class Scrubber:
                 self._rewrite(path, reason, file.rewrite)
 
     async def _scrub_journal(self, journal: Journal, pace: float) -> None:
-        """Verify each segment that the journal has now, unless a snapshot removes it, and rewrite the journal at any damage."""
+        """Verify the journal's segments, skipping any that are trimmed meanwhile, and rewrite the journal if one is damaged."""
         for path in list(journal.describe_segments()):
             if (segment := journal.describe_segments().get(path)) is None:
                 continue

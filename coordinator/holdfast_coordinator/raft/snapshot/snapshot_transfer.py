@@ -14,8 +14,8 @@ The messages:
   follows another one copies only the difference, and a join ends even if the leader cannot keep its journal for the first copy.
 * The leader keeps the files of a replaced snapshot open only while the peer makes progress.
 * Nothing is replaced until the whole snapshot has arrived with the offered length and SHA-256.
-* After a refusal the leader verifies its own files, and prefers a later snapshot, whose history is salvaged. That one may need
-  the peer's vote, so after a while the leader offers the same state again, without the damaged files of its history.
+* After a refusal the leader verifies its own files, and prefers a later snapshot, whose history is salvaged. A later snapshot may
+  need the peer for a quorum, so after a while the leader offers the same state again, without the damaged files of its history.
 * At most `WINDOW_CHUNKS` chunks are in flight to a peer, and a peer receives one snapshot at a time.
 
 The caller checks terms and passes in only the current leader's messages. install_snapshot.py installs the result.
@@ -47,13 +47,13 @@ T = TypeVar("T")
 log = logging.getLogger("holdfast_coordinator.raft.transfer")
 
 REFUSAL_PAUSE_SECONDS_MAX = 300.0
-"""The limit of the pause after a refused transfer, which starts at a second and doubles with each further refusal."""
+"""The maximum pause after a peer refuses a snapshot as corrupt. The pause starts at one second and doubles with each refusal."""
 
 LATER_SNAPSHOT_SECONDS = 5.0
-"""How long after that pause the leader waits for a later snapshot than the refused one."""
+"""How long the leader waits for a newer snapshot, after the pause that follows a refusal, before it offers the same state again."""
 
 STALL_SECONDS_MAX = 60.0
-"""The time without progress after which the leader releases a snapshot that it has replaced, and offers the newest one."""
+"""How long the transfer of a superseded snapshot may stall before the leader cancels it and offers the newest snapshot."""
 
 WINDOW_CHUNKS = 4
 """The maximum number of unacknowledged snapshot chunks per peer.
@@ -100,14 +100,14 @@ class SnapshotSender:
     offer_every_s: float
     transfers: dict[str, _PeerTransfer] = field(default_factory=dict)
     wanted_index: int = 0
-    """The lowest index of a snapshot that a peer waits for, if it is above the newest one's."""
+    """The minimum log index of the snapshot that a peer is waiting for, if the newest snapshot is too old for that peer."""
     _refusals: dict[str, _Refusal] = field(default_factory=dict)
     _advanced_at: dict[str, float] = field(default_factory=dict)
 
     def next_offer(
         self, peer: str, *, term: int, index_min: int, now: float, new_stamp: Callable[[], int]
     ) -> SnapshotOffer | None:
-        """Return the offer of a snapshot of entry `index_min` or later, or None if there is none or it is too early."""
+        """Return an offer of a snapshot at `index_min` or later, or None if no such snapshot exists or no offer is due yet."""
         transfer = self.transfers.get(peer)
         if transfer is not None and transfer.reader.info.index < index_min:
             self.cancel(peer, "the peer needs a later snapshot")
@@ -176,7 +176,7 @@ class SnapshotSender:
     def on_refusal(
         self, peer: str, index: int, now: float, reason: str = "the peer found a wrong checksum"
     ) -> None:
-        """End a transfer whose data was wrong, and have this node's files verified before the next one."""
+        """End a transfer whose data was corrupt, and have the scrub verify this node's files before the next transfer."""
         transfer = self.transfers.get(peer)
         if transfer is None or transfer.reader.info.index != index:
             return
@@ -214,7 +214,7 @@ class SnapshotSender:
         return now < self._advanced_at.get(peer, float("-inf")) + STALL_SECONDS_MAX
 
     def cancel_stalled_transfers(self, now: float) -> None:
-        """Cancel each transfer of a replaced snapshot that makes no progress, which frees the space of its removed files."""
+        """Cancel stalled transfers of superseded snapshots, which frees the disk space of the deleted files that they hold open."""
         newest = self.store.newest
         for peer, transfer in list(self.transfers.items()):
             is_replaced = newest is None or transfer.reader.info.index != newest.index
@@ -240,13 +240,13 @@ class SnapshotSender:
 class SnapshotReceiver:
     """The follower's side of a snapshot transfer, which collects chunks in a temporary file.
 
-    Its methods raise `NoRoomError` if the disk is too full, and `SnapshotError` if it fails.
+    Its methods raise `NoRoomError` if the disk is too full, and `SnapshotError` after any other disk error.
     """
 
     store: snapshots.SnapshotStore
     parts: ReceivedParts = field(init=False)
     copied_bytes: int = 0
-    """The bytes of the last offered snapshot that came from the leader."""
+    """The number of bytes of the last offered snapshot that were downloaded from the leader rather than reused."""
     _writer: snapshots.SnapshotWriter | None = None
 
     def __post_init__(self) -> None:
@@ -284,14 +284,14 @@ class SnapshotReceiver:
         return writer.received
 
     def has_skipped(self, index: int, offset: int) -> bool:
-        """Return whether a chunk was sent before the leader learned that this node has its file."""
+        """Return whether the chunk at `offset` is unneeded, because this node skipped ahead over files that it already has."""
         writer = self._writer
         if writer is None or writer.info.index != index:
             return False
         return offset < writer.received > self.copied_bytes
 
     def check_reused_files(self) -> list[str]:
-        """Hash a piece of the reused files. After the last piece, return the wrong ones; the snapshot must then be discarded."""
+        """Hash the next chunk of the reused files. At the end, return the paths of corrupt files, which invalidate the snapshot."""
         self._wrap_disk_errors(self.parts.check_next_piece)
         return [] if self.parts.is_checking else self.parts.wrong_paths
 

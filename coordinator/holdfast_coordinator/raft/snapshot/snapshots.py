@@ -213,7 +213,7 @@ def read_verified_snapshot(
 ) -> tuple[SnapshotHeader, bytes]:
     """Verify the snapshot or backup at `path` with its attachments, and return its header and payload.
 
-    `on_progress` receives the verified and the total bytes of the attachments. With `rescue`, expendable ones may be damaged.
+    `on_progress` receives the verified and the total bytes of the attachments. With `rescue`, the history may be damaged.
 
     Raises:
         SnapshotFileError: The file is not a valid snapshot.
@@ -228,7 +228,7 @@ def read_verified_snapshot(
 
 
 def read_manifest_beside(directory: Path) -> Manifest:
-    """Return the manifest of a directory of attachments from its snapshot file, which the caller has verified."""
+    """Return the manifest of an attachment directory, read from the snapshot file beside it, which the caller has verified."""
     name = PREFIX + directory.name.removeprefix(ATTACHMENTS_PREFIX)
     return _read_manifest(ReadOnlyFile(directory.with_name(name)))
 
@@ -252,7 +252,7 @@ def _read_payload(file: ReadableFile, info: SnapshotInfo) -> bytes:
 
 
 def _read_verified_payload(file: ReadableFile, info: SnapshotInfo) -> bytes:
-    """Read a payload and hash those very bytes, because a failing disk may answer two reads differently."""
+    """Read a payload and verify the SHA-256 of the returned bytes, because a failing disk may answer two reads differently."""
     payload = _read_payload(file, info)
     if hashlib.sha256(payload).digest() != info.digest:
         raise SnapshotFileError("the snapshot is corrupt: its payload does not match its SHA-256")
@@ -271,7 +271,7 @@ def _read_manifest(file: ReadableFile) -> Manifest:
 class SnapshotWriter:
     """A writer that appends a snapshot's chunks to a temporary file, and its attachments to a temporary directory.
 
-    With a `source`, `received` skips the attachments that the source has.
+    Attached files that `source` already has are not written again, and count as `received`.
     """
 
     def __init__(
@@ -438,7 +438,7 @@ class SnapshotStore:
         self._contents: tuple[SnapshotHeader, bytes] | None = None
         """The header and the payload of the current snapshot."""
         self.suspicions = self.verified_suspicions = 0
-        """The number of calls of `suspect`, and of those that a complete scrub has followed."""
+        """How often `suspect` was called, and how many of these calls were followed by a complete scrub."""
         self._files = files
         self._cluster = cluster
         self._boot = life
@@ -452,7 +452,7 @@ class SnapshotStore:
         return self.suspicions > self.verified_suspicions
 
     def suspect(self) -> None:
-        """Have the scrub verify the snapshot's files at once."""
+        """Mark the snapshot as possibly damaged, so that the scrub verifies its files at once."""
         self.suspicions += 1
 
     def path(self, index: int) -> Path:
@@ -493,7 +493,7 @@ class SnapshotStore:
             log.warning("scrub_failed", extra={"reason": problem})  # the next scrub writes it
 
     def forget_newest(self) -> None:
-        """Continue without a snapshot, because the state was rebuilt from the whole log. The next snapshot removes the files."""
+        """Continue without a snapshot, because the state was rebuilt from the whole log. The next snapshot removes old files."""
         self.newest, self.attached_bytes, self._contents, self.manifest = None, 0, None, ()
 
     def list_rewritable_files(self) -> list[disk.RewritableFile]:
@@ -512,7 +512,7 @@ class SnapshotStore:
             return b""
 
     def list_newest_file(self) -> list[disk.RewritableFile]:
-        """Return the current snapshot's file, if there is one. It may be too large to verify on the event loop."""
+        """Return the current snapshot's file, if any, in a list. The file may be too large to verify on the event loop."""
         if self._contents is None:
             return []
         header, payload = self._contents
@@ -520,7 +520,7 @@ class SnapshotStore:
         return [disk.RewritableFile.with_contents(self._files, name, data)]
 
     def rewrite_newest(self, reason: object) -> None:
-        """Replace the current snapshot's file, which is damaged for `reason`, by the copy in memory, or raise `OSError`."""
+        """Rewrite the current snapshot's damaged file from memory and log `reason`, or raise `OSError`."""
         for file in self.list_newest_file():
             path = self._files.path / file.name
             log.error("file_damaged", extra={"reason": f"{path}: {reason}"})
@@ -661,7 +661,7 @@ class SnapshotStore:
     def remove_orphaned_attachments(self) -> None:
         """Remove the attachments that have no snapshot file, once the node has found a state to start from.
 
-        Without such a state, they may be the store of a lost snapshot file, which an operator can still put back.
+        Without such a state, the attachments may be the record store of a lost snapshot file, which an operator can still put back.
         """
         self._remove_matching(self._take_orphans().__contains__, in_background=False)
 
@@ -672,7 +672,7 @@ class SnapshotStore:
         return [path.name for path in self.list_attachment_directories() if path.name not in needed]
 
     def set_aside(self, name: str) -> Path | None:
-        """Give the directory `name`, if it exists, a temporary name that the next start removes, and return its new path."""
+        """Give the directory `name` a temporary name, which the next start deletes; return the new path, or None if missing."""
         if name not in self._files.list_files():
             return None
         temporary = attachments_name(self.new_temporary_name(0))
@@ -685,7 +685,7 @@ class SnapshotStore:
         self._remove_directories([path.name for path in self.list_attachment_directories()])
 
     def _remove_directories(self, names: list[str]) -> None:
-        """Free the names of some directories at once, and their space in the background."""
+        """Rename directories to temporary names at once, and delete their contents in the background."""
         try:
             aside = [self.set_aside(name) for name in names]
         except OSError as error:

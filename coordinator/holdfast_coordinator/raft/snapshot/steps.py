@@ -1,10 +1,10 @@
-"""The size and the CPU priority of one snapshot.
+"""The limits on how much of the log one snapshot covers, and the CPU priority of the snapshot subprocess.
 
-The *backlog* is the memory that the next snapshots will free: the log entries applied since the newest one, and what the host has
-made of them. A snapshot is one *step*: it covers a bounded part of the backlog, so its memory and time are bounded too.
+The *backlog* is the memory that the next snapshots will free: the log entries applied since the newest snapshot, and the state that
+they created. A snapshot is one *step*: it covers a bounded part of the backlog, so its memory and time are bounded too.
 
 A step begins at the lowest priority, and so uses only idle cores. An unprivileged process cannot raise a priority again, so a
-step that gets no CPU while it is needed is restarted at the node's own priority. It has done little by then.
+step that gets no CPU while it is needed is restarted at the node's own priority. Little work is lost.
 """
 
 from __future__ import annotations
@@ -22,39 +22,39 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.storage.segments import Entry
 
 DUE_BYTES_MIN: Final = 64 << 20
-"""The backlog at which a snapshot is due, unless `snapshots.after_mib` is higher. The other bounds are multiples of it."""
+"""The backlog at which a snapshot is due, unless `snapshots.after_mib` is higher. The factors below multiply this threshold."""
 
 ENTRY_OVERHEAD_BYTES: Final = 150
-"""The memory of a log entry besides its command."""
+"""The memory that a log entry uses in addition to its command."""
 
 STEP_FACTOR: Final = 1.5
-"""The backlog that one step covers at most. A step that starts on time covers all of it."""
+"""The largest backlog that one snapshot covers, as a multiple of the due threshold. A timely snapshot covers the whole backlog."""
 
 URGENT_FACTOR: Final = 1.1
-"""The backlog from which a step needs the node's own priority."""
+"""The backlog, as a multiple of the due threshold, from which the snapshot subprocess runs at the node's own CPU priority."""
 
 IDLE_NICENESS: Final = 19
 URGENT_NICENESS: Final = 0
 
 STARVED_CPU_FRACTION: Final = 0.3
-"""The share of a core below which a step counts as starved. Beside busy processes, the lowest priority gets about 0.015."""
+"""The share of a core below which the snapshot subprocess is starved. On a busy core, the lowest priority gets about 0.015."""
 
 STARVED_SECONDS_MIN: Final = 3.0
-"""The time for which a step runs before its share of a core is judged."""
+"""How long the snapshot subprocess must have run before it can count as starved of CPU."""
 
 PATIENCE_SECONDS: Final = 60.0
-"""How long a starved step may run although nothing waits for it, and how long later steps stay urgent after a restart."""
+"""How long a snapshot that nothing waits for may starve before its restart, and how long later snapshots keep normal priority."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """What the node knows of its running step."""
+    """The node's record of the running snapshot subprocess, used to detect that the subprocess is starved of CPU."""
 
     started_at: float
     niceness: int
 
     def is_starved(self, now: float, cpu_seconds: float, *, is_needed: bool) -> bool:
-        """Return whether the step should be restarted at a higher priority, given the CPU time that it has had."""
+        """Return whether the snapshot subprocess has had so little CPU time that it should be restarted at a higher priority."""
         seconds = now - self.started_at
         is_late = seconds >= (STARVED_SECONDS_MIN if is_needed else PATIENCE_SECONDS)
         can_rise = self.niceness > URGENT_NICENESS

@@ -15,7 +15,7 @@ PROGRESS_SECONDS: Final = 10.0
 
 
 class TransferLog:
-    """The log of a transfer that starts now. `done_bytes` includes what the follower had already."""
+    """The progress logger of one snapshot transfer, created at its start. `done_bytes` includes bytes that the follower reuses."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class TransferLog:
         log.info("snapshot_transfer_started", extra=self._fields | {"reason": reason})
 
     def record_progress(self, done_bytes: int, now: float) -> None:
-        """Note how far the transfer is, and log that now and then if it has advanced."""
+        """Record the transfer's progress, and log it at most every `PROGRESS_SECONDS` if the transfer has advanced."""
         if done_bytes != self.done_bytes and now >= self._logged_at + PROGRESS_SECONDS:
             self._logged_at = now
             log.info("snapshot_transfer_progress", extra=self._fields | {"done_bytes": done_bytes})

@@ -1,1 +1,1 @@
-"""Durable Raft state: the data directory, the journal and the vote."""
+"""Durable Raft state: the data directory, the journal and the vote, with their crash recovery and verification."""

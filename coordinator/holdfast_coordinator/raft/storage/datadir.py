@@ -3,10 +3,10 @@
 A directory is used only under its lock, and only by the node and cluster that it was created for. Any other directory
 is rejected before anything in it changes. The journal keeps its files beside these:
 
-* `lock_directory`: the running node's flock; contains its process id.
+* `lock`: the running node's flock; contains its process id.
 * `identity.json`: format, cluster, node and a random directory id; written once, and again if it is lost (lost_identity.py).
 * `boot`: how often the directory was opened, and that number's CRC-32C in hexadecimal. Durable before `open` returns,
-  so two starts never share a number. A file without a checksum was written by an operator. A lost one continues from `runs`.
+  so two starts never share a number. A file without a checksum was written by an operator. A lost counter continues from `runs`.
 * `initial-limits` and `limits`: the limits with which the log is replayed, and their digest (membership/limits_agreement.py).
 """
 
@@ -79,7 +79,7 @@ class DataDirectory:
     ) -> DataDirectory:
         """Open or create the data directory of `node`, lock it and increment its boot counter.
 
-        On a full disk, the node's leftovers are removed first.
+        On a full disk, temporary and obsolete snapshot files are removed first.
 
         Raises:
             EngineFailure: The directory is inaccessible, locked, damaged or owned by another node.

@@ -1,4 +1,4 @@
-"""The watch over a running node's open journal and vote, which take writes without an error after their names are gone.
+"""Detection of a journal or vote file that was deleted or replaced while open, after which writes still succeed but are lost.
 
     time 0  somebody removes the journal, or replaces the data directory with a copy of itself
     time 1  the node acknowledges entries, which reach only the files that it has open
@@ -31,7 +31,7 @@ class DetachedFileWatch:
     _logged_failure: str | None = None
 
     def check(self) -> None:
-        """Compare the open files with their paths, and rewrite them if they differ; called about once a second."""
+        """Rewrite the journal and the vote if their paths no longer lead to the open files; called about once a second."""
         path, files = self._directory.path, self._directory.files
         is_locked = not isinstance(files, OsDirectory) or files.is_still_at_path()
         opened = [each for each in self._journal.open_files if isinstance(each, OsFile)]

@@ -125,7 +125,7 @@ class RewritableFile(NamedTuple):
 
     name: str
     is_intact: Callable[[bytes], bool]
-    """Checks the contents that were just read from the disk."""
+    """A function that returns whether the given contents, just read from the disk, are correct."""
     rewrite: Callable[[], None]
     """Replaces the file atomically. After an `OSError` the node may go on; after an `EngineFailure` it must stop."""
 

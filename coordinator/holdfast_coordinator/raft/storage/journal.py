@@ -79,7 +79,7 @@ _RECOVERY_ADVICE = (
 
 
 class WrittenSegment(NamedTuple):
-    """What a segment file must contain: `end` bytes with the CRC-32C `checksum`, in a file of `size` bytes."""
+    """The expected contents of a segment file of `size` bytes: its first `end` bytes have the CRC-32C `checksum`."""
 
     path: Path
     size: int
@@ -449,7 +449,7 @@ class Journal(list[Entry]):
     # -- for the scrub -------------------------------------------------------------------------
 
     def describe_segments(self) -> dict[Path, WrittenSegment]:
-        """Return what each segment file must contain now, oldest first."""
+        """Return the expected size and checksum of each segment file, by path, oldest first."""
         newest = self._describe_newest_segment(is_closed=False)
         return {each.path: each for each in (*self._closed_segments.values(), newest)}
 
@@ -465,7 +465,7 @@ class Journal(list[Entry]):
     def rewrite(self) -> None:
         """Sync, and replace all segment files by one that is written from memory. This blocks for the whole write.
 
-        The copy gets its name before any older segment is removed, so no crash loses an entry.
+        The copy gets its final name before any older segment is removed, so no crash loses an entry.
 
         Raises:
             OSError: The copy could not be written. The journal is unchanged, and still usable.
@@ -501,7 +501,7 @@ class Journal(list[Entry]):
             raise
 
     def _write_copy(self, file: File, header: SegmentHeader) -> tuple[WrittenSegment, int, int]:
-        """Write and sync a segment with the whole log; return it, with the number and the checksum chain of its next group."""
+        """Write and sync the whole log as one segment; return its description, and the next group's number and chained checksum."""
         data = segments.encode_segment_header(header, self._directory_id)
         file.write(0, data)
         end, checksum = len(data), crc32c(data)
@@ -595,7 +595,7 @@ class Journal(list[Entry]):
             self._files.sync()
 
     def _commit_finished_copy(self, names: list[str], numbers: list[int]) -> bool:
-        """Give its name to a complete copy that an interrupted `rewrite` has left, and return whether there was one."""
+        """Rename a complete journal copy left by an interrupted `rewrite` to its final name, and return whether there was one."""
         vote = self._opened_vote_file
         name = segments.name_segment(vote.last_segment + 1)
         temporary = name + TEMPORARY_SUFFIX
@@ -620,7 +620,7 @@ class Journal(list[Entry]):
         return True
 
     def _count_superseded_segments(self, numbers: list[int]) -> int:
-        """Return how many segments precede the newest one that needs no earlier segment."""
+        """Return how many of the oldest segments are obsolete, because a later segment replaces all their entries."""
         for position, number in reversed(list(enumerate(numbers))):
             # Only a copy has groups before the vote file records it. From then on, that file reveals lost groups.
             is_recorded = number <= self._opened_vote_file.last_segment

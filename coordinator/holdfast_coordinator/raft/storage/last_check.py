@@ -1,4 +1,4 @@
-"""The check of a clean stop: the last chance to write a damaged journal, vote or other small file again from memory."""
+"""Verification of the journal, the vote and the metadata files at shutdown, the last chance to rewrite them from memory."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast_coordinator.raft.scrub")
 
 CHECK_SECONDS_MAX: Final = 15.0
-"""The time after which no further file is read: half of what the deployments allow for a stop. A kill harms no rewrite."""
+"""The time limit for verifying files at shutdown: half of the deployments' stop timeout. A kill during a rewrite is safe."""
 
 
 def rewrite_damaged_files(
@@ -30,7 +30,7 @@ def rewrite_damaged_files(
 ) -> None:
     """Verify the small files, among them the vote, and then the open journal, and rewrite the damaged ones.
 
-    This blocks. Failures are logged and not raised, because the stop goes on.
+    This blocks. Failures are logged and not raised, so that the shutdown continues.
     """
     if isinstance(files, OsDirectory) and not files.is_still_at_path():
         return  # what is there now is not this node's
@@ -47,7 +47,7 @@ def rewrite_damaged_files(
 
 
 def _check_and_rewrite(files: Directory, file: RewritableFile) -> bool:
-    """Rewrite a file unless it is intact, and return whether it was."""
+    """Rewrite a file if it is damaged, and return whether the file was intact."""
     path, reason = files.path / file.name, "differs from what the node has written"
     try:
         if file.is_intact(read_file(files, file.name, bypasses_cache=True)):

@@ -1,7 +1,7 @@
-"""Removal of a node's own leftovers from a full disk, before its start has to write anything.
+"""Removal of temporary and obsolete snapshot files from a full disk, before a starting node has to write anything.
 
-With space to spare they are left to recovery.py, which removes them only once it has found a state to start from. Here, the least
-useful go first, and only until there is room. Their space is freed at once, not in the background.
+With enough space, these files are left to recovery.py, which removes them only once it has found a state to start from. Here, the
+least useful files go first, and only until there is room. Their space is freed at once, not in the background.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ log = logging.getLogger("holdfast_coordinator.raft.recovery")
 
 
 def make_room(files: disk.Directory, cluster: str, *, has_write_failed: bool = False) -> None:
-    """Remove leftovers while the disk of a locked data directory is nearly full. After a failed write, remove them all."""
+    """Remove unneeded snapshot files from a locked data directory until the disk has room, or all of them if `has_write_failed`."""
     if files.free_bytes() >= disk.SPARE_BYTES and not has_write_failed:
         return
     for names in filter(None, _find_leftovers(files, cluster)):
@@ -37,7 +37,7 @@ def make_room(files: disk.Directory, cluster: str, *, has_write_failed: bool = F
 
 
 def _find_leftovers(files: disk.Directory, cluster: str) -> Iterator[list[str]]:
-    """Yield the names of leftovers in groups: temporary, superseded, received for a later transfer, and never committed."""
+    """Yield unneeded snapshot files in groups, least useful first: temporary, superseded, kept for a transfer, never committed."""
     store = snapshots.SnapshotStore(files, cluster=cluster, life=0)
     names, indices = files.list_files(), store.snapshot_indices()
     yield [name for name in names if snapshots.is_temporary(name)]

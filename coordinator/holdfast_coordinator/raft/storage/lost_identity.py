@@ -1,4 +1,4 @@
-"""What the checksummed files of a data directory say about its owner. This replaces a missing or damaged `identity.json`."""
+"""Recovery of a data directory's identity from its checksummed files, for when `identity.json` is missing or damaged."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class DerivedIdentity(NamedTuple):
-    """The cluster according to a snapshot, if there is one, the node according to `peers`, and the journal's directory id."""
+    """A data directory's recovered identity: the cluster from a snapshot, if any, the node from `peers`, and the journal's id."""
 
     cluster: str | None
     node: str
@@ -30,7 +30,7 @@ class _KnownDirectories(msgspec.Struct):
 
 
 def derive_identity(files: Directory) -> DerivedIdentity | None:
-    """Return the identity of a directory in which a node has run, or None if its files do not prove one; or raise `OSError`."""
+    """Derive a data directory's identity from its checksummed files. Return None if they do not suffice, or raise `OSError`."""
     names = files.list_files()
     newest = max(filter(segments.parse_segment_number, names), default=None)
     if newest is None or not {RUNS_FILE, PEERS_FILE_NAME} <= set(names):

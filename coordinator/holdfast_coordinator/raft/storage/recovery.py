@@ -61,10 +61,10 @@ class DamagedSnapshot:
     """The damaged or missing snapshot from which an intact journal continues."""
 
     index: int
-    """The snapshot's last entry or, if its file is missing, the journal's first."""
+    """The index of the snapshot's last entry or, if the snapshot file is missing, of the journal's first entry."""
     reason: str
     payload: bytes | None
-    """The payload if only attachments are damaged, or else as much of it as names the members, if that is known."""
+    """The whole payload if only attachments are damaged; otherwise a payload with just the membership, or None if that is lost."""
 
 
 def find_repairable_damage(journal: Any, store: SnapshotStore) -> DamagedSnapshot | None:

@@ -28,7 +28,7 @@ RUNS_MAX: Final = 100_000
 """The number of runs that are kept: about 3 MB, or six days of a restart every five seconds."""
 _CRC_BYTES: Final = 4
 _LATER_FILE: Final = "evidence"
-"""A file that is created after `runs`. It tells a lost history from a copy of the directory that never had one."""
+"""A file that is always created after `runs`. If it exists without `runs`, the run history was lost rather than never written."""
 
 
 class Position(msgspec.Struct, array_like=True, frozen=True):
@@ -85,7 +85,7 @@ def record_run(files: Directory, current: Run) -> RunHistory:
 
 
 def read_last_boot(files: Directory) -> int | None:
-    """Return the boot counter of the last recorded run, or None if the file is missing or damaged; or raise `OSError`."""
+    """Return the boot counter of the last recorded run, or None if `runs` is missing or damaged; or raise `OSError`."""
     return max((run.boot for run in _load(files, 0).runs), default=None)
 
 

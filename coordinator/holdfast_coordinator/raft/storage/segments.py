@@ -59,7 +59,7 @@ SECTOR_BYTES = 512
 """The smallest unit that a drive writes atomically."""
 
 COPY_GROUP_BYTES = 1 << 20
-"""The size from which a copy of a whole log begins another group, which bounds the memory for encoding it."""
+"""The size at which a rewrite of the journal starts a new group of entries, which bounds the memory needed for encoding."""
 
 _FLAG_RESET = 1
 
@@ -195,8 +195,8 @@ def encode_log_copy(
 ) -> Iterator[tuple[bytes, int]]:
     """Encode a whole log, which begins at `header.first_index`, as groups; yield what `encode_group` returns for each.
 
-    The first group deletes all earlier entries, so the segment must get its name only after the last one is durable. Only the
-    last group is smaller than `COPY_GROUP_BYTES`, by which `is_complete_copy` recognizes it.
+    The first group deletes all earlier entries, so the segment must get its final name only after the last group is durable. Only
+    the last group is smaller than `COPY_GROUP_BYTES`, which is how `is_complete_copy` recognizes the end.
     """
     sequence, chain, first = header.first_group, header.chain, header.first_index
     ends, size = [], 0
@@ -214,7 +214,7 @@ def encode_log_copy(
 
 
 def begins_with_reset(start: bytes, directory_id: bytes) -> bool:
-    """Return whether a segment's first group, if it is intact, deletes all earlier entries; its header suffices for this."""
+    """Return whether the header of a segment's first group says to delete all earlier entries. The group's body is not verified."""
     fields = _parse_group_header(start, GROUPS_OFFSET, directory_id)
     return fields is not None and fields[1] == _FLAG_RESET
 

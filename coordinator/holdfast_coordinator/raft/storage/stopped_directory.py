@@ -56,7 +56,7 @@ def open_stopped_directory(path: Path) -> Iterator[StoppedDirectory]:
     """Read the data directory at `path`, and keep a node from starting in it until the block ends.
 
     Raises:
-        AttachmentsDamaged: Only the snapshot or its store is damaged, so a peer could repair the node.
+        AttachmentsDamaged: Only the snapshot or its record store is damaged, so a peer could repair the node.
         EngineFailure: The directory is in use or otherwise damaged, or is not a data directory.
         OSError: A file cannot be read.
     """

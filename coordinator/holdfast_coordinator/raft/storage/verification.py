@@ -52,7 +52,7 @@ class JournalContents:
 def read_verified_journal(path: Path, *, rescue: bool = False) -> JournalContents:
     """Verify and read the journal in the data directory `path`, raising `JournalError` as startup would.
 
-    A `rescue` needs only the entries: the boot counter and the vote may be lost, and their fields then mean nothing.
+    With `rescue`, the boot counter and the vote may be lost, and their fields in the result are then meaningless.
     """
     try:
         cluster, node, directory_id = _read_identity(path)
@@ -105,7 +105,7 @@ def _read_identity(path: Path) -> tuple[str, str, str]:
 
 
 def _replace_lost_vote(files: _InMemoryDirectoryCopy, directory_id: bytes) -> bool:
-    """Give the copy a vote that fits any journal, if its own is unusable, and return whether it was."""
+    """Replace an unusable vote file in the in-memory copy by a stand-in that fits any journal; return whether it was replaced."""
     try:
         VoteFile.open(files, directory_id)
     except (JournalError, OSError):

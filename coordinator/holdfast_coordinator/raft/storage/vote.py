@@ -106,7 +106,7 @@ class VoteFile:
 
     @property
     def file(self) -> File:
-        """The open file."""
+        """The open vote file."""
         return self._file
 
     def is_intact(self, data: bytes) -> bool:
@@ -119,7 +119,7 @@ class VoteFile:
         return _encode_file(self._state, self._directory_id)
 
     def reopen(self, files: Directory) -> None:
-        """Direct later writes to the file that has replaced this one."""
+        """Open the vote file again after it was replaced on disk, so that later writes go to the new file."""
         old, self._file = self._file, files.open(VOTE_FILE)
         old.close()
 

@@ -1,1 +1,1 @@
-"""Authenticated connections between nodes."""
+"""Authenticated connections between nodes: framing, the handshake, TLS and reconnection."""
