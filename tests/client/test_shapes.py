@@ -1,4 +1,4 @@
-"""The table "Program shapes" of docs/reference/client.md: a program for each line. `make newest` repeats them on the newest Python."""
+"""The table "Program shapes" of docs/reference/client.md: one program per row. `make newest` runs them on the newest Python."""
 
 from __future__ import annotations
 
