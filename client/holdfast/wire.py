@@ -10,6 +10,9 @@ import json
 from enum import StrEnum
 from typing import Final, Literal
 
+import msgspec
+from msgspec import UNSET, UnsetType
+
 API_PREFIX: Final = "/v1"
 HEALTH_PATH: Final = "/healthz"
 """The path of the liveness check, which needs no credential and has no side effects."""
@@ -202,3 +205,67 @@ HTTP_STATUS: Final[dict[Code, int]] = {
     Code.OVERLOADED: 503,
     Code.UNKNOWN_OUTCOME: 504,
 }
+
+
+REDIS_SESSION_PREFIX: Final = "redis:"
+"""The prefix of the session id that a key of the Redis port shows as its holder."""
+
+
+# -- values that the lock table builds and responses contain; a client decodes them without loading the table
+
+
+class EventGap(msgspec.Struct, frozen=True):
+    """A range of revisions whose events an archive has lost to damage, between the wall times of the events around it.
+
+    `from_wall_ms` is None if it is unknown how far back the lost events went.
+    """
+
+    first_revision: int
+    last_revision: int
+    from_wall_ms: int | None
+    to_wall_ms: int
+
+
+class DoubtView(msgspec.Struct, frozen=True, gc=False):
+    """The details of a key that is delayed, in doubt or pending.
+
+    Attributes:
+        age_ms: The time since the end of the last hold that may have had an effect.
+        error: The class of the error that ended the first attempt, if its holder reported one.
+        arguments: The kept arguments.
+        check_after_ms: The time until a pending key is due for a lookup: 0 if it is overdue, and None if it is not pending.
+        later_attempts: The number of attempts that have ended since the first.
+        later_age_ms: The time since the last of them ended.
+        later_wall_ms: The wall time at which it ended.
+        later_error: The class of its error, or `expired` or `forced`.
+        recovering: Whether an attempt holds the key now.
+        note: What a payment has recorded. It is absent if the key has no note.
+    """
+
+    age_ms: int
+    error: str | None = None
+    arguments: str | None = None
+    check_after_ms: int | None = None
+    later_attempts: int = 0
+    later_age_ms: int | None = None
+    later_wall_ms: int | None = None
+    later_error: str | None = None
+    recovering: bool = False
+    note: str | UnsetType = UNSET
+
+
+class DoubtSummary(msgspec.Struct, frozen=True):
+    """The keys that wait for an outcome, counted as a listing classifies them.
+
+    Attributes:
+        in_doubt: The keys in doubt, including overdue ones and those that an attempt is recovering.
+        overdue: The pending keys whose lookup is due.
+        pending: The pending keys that are not yet due.
+        oldest_age_ms: The age of the oldest doubt since its first attempt ended, or since it was due. 0 without a doubt, and None
+            below format level 8.
+    """
+
+    in_doubt: int
+    overdue: int
+    pending: int
+    oldest_age_ms: int | None

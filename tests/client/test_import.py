@@ -44,6 +44,10 @@ def test_importing_exceptions_loads_no_network_library() -> None:
     assert "aiohttp" not in loaded("import holdfast\nholdfast.NotAcquired")
 
 
+def test_client_of_a_cluster_decodes_responses_without_loading_the_lock_table() -> None:
+    assert "holdfast.table" not in loaded("import holdfast\nholdfast.connect('127.0.0.1:7601')")
+
+
 def test_the_help_of_the_command_loads_no_network_library() -> None:
     """It is half of what a start costs, and each press of Tab is a start."""
     modules = loaded("from holdfast.cli.app import command; list(command.commands.values())")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -13,9 +12,6 @@ import holdfast
 from holdfast.verifying import verify
 from holdfast_coordinator.local_cluster import LocalCluster
 from kit.waiting import until
-
-if TYPE_CHECKING:
-    pass
 
 pytestmark = pytest.mark.timeout(240)
 

@@ -6,7 +6,7 @@ import hashlib
 import itertools
 import json
 import signal
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import aiohttp
 import pytest
@@ -18,9 +18,6 @@ from holdfast_coordinator.local_cluster import LocalCluster
 from kit.cluster import ClusterFactory
 from kit.nodes import load
 from kit.waiting import until
-
-if TYPE_CHECKING:
-    pass
 
 pytestmark = pytest.mark.timeout(300)
 

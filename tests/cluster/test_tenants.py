@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from signal import Signals
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import aiohttp
 import pytest
@@ -14,9 +14,6 @@ import holdfast
 from holdfast.runtime.boot_clock import boot_seconds
 from kit.cluster import ClusterFactory
 from kit.waiting import until
-
-if TYPE_CHECKING:
-    pass
 
 pytestmark = pytest.mark.timeout(240)
 

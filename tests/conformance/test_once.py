@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from sqlalchemy import Engine, create_engine, event
@@ -21,9 +21,6 @@ from holdfast.table import Limits
 from kit.waiting import until
 
 from .sites import STYLES, Site, Stall
-
-if TYPE_CHECKING:
-    pass
 
 STORES = ("memory", "testing", "sqlite", "postgres", "cluster")
 OPERATOR: dict[str, Any] = {"operator": "on-call", "reason": "checked with the provider"}

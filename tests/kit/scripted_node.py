@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from holdfast.once.heartbeat import Heartbeat, ReconcilerSummary
+from holdfast.protocol.cluster.node_report import CertificateReport, Heartbeat, ReconcilerSummary
 from holdfast.table import Limits
 from holdfast_coordinator.http.server.metrics import Metrics
 from holdfast_coordinator.node import Node
-from holdfast_coordinator.node.diagnostics.report import CertificateReport, ProcessHealth
+from holdfast_coordinator.node.diagnostics.report import ProcessHealth
 from holdfast_coordinator.raft.ports import StorageStatus
 from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog
 

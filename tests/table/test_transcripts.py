@@ -72,7 +72,7 @@ from holdfast.table.operations import (
     ResolveWithNewGeneration,
     SetVerification,
 )
-from holdfast.table.outcomes import DoubtView
+from holdfast.wire import DoubtView
 
 STORIES = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 

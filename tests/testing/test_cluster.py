@@ -9,16 +9,12 @@ import sys
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING
 
 import pytest
 
 import holdfast
 from holdfast.testing import Cluster
 from kit.waiting import block_until
-
-if TYPE_CHECKING:
-    pass
 
 
 @pytest.fixture

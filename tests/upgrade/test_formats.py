@@ -35,7 +35,7 @@ from holdfast.table.formats.levels import (
 )
 from holdfast.table.limits.definitions import LIMITS_ADDED_LATER, hash_limits, with_former_defaults
 from holdfast.table.operations import Malformed
-from holdfast.table.outcomes import DoubtView
+from holdfast.wire import DoubtView
 from holdfast_coordinator import config
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.forwarding import MESSAGE_VERSION

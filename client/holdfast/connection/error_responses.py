@@ -9,7 +9,8 @@ from holdfast.connection.transport import (
     Response,
 )
 from holdfast.keys.key_validation import describe_keys
-from holdfast.results.locks import MS_PER_SECOND
+from holdfast.protocol.decoding import decode_problem
+from holdfast.results.records import ms_to_seconds
 from holdfast.results.refusals import build_acquire_error
 
 if TYPE_CHECKING:
@@ -21,21 +22,21 @@ _STATUS_BY_CODE: Final[Mapping[Any, int]] = wire.HTTP_STATUS
 
 def http_status_of_error(response: Response) -> int:
     """Return the value of `Refused.status` for an error response: the reported one, or the standard one for its code."""
-    return int(response.body.get("status") or _STATUS_BY_CODE.get(response.code, 0))
+    return decode_problem(response.body).status or _STATUS_BY_CODE.get(response.code, 0)
 
 
 def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> errors.HoldfastError:
     """Build the exception that corresponds to a definite error response."""
-    body: Any = response.body
     code = response.code or ""
-    detail = str(body.get("detail") or body.get("title") or "refused")
-    if (other := build_acquire_error(code, body, keys)) is not None:
+    if (other := build_acquire_error(code, response.body, keys)) is not None:
         return other
+    body = decode_problem(response.body)
+    detail = body.detail or body.title or "refused"
     message = f"{code}: {detail}"
     status = http_status_of_error(response)
     common: dict[str, Any] = {"code": code, "detail": detail, "status": status}
     if code in (wire.Code.BAD_REQUEST, wire.Code.TOO_LARGE):
-        return errors.BadRequest(message, **common, field=body.get("field"))
+        return errors.BadRequest(message, **common, field=body.field)
     if code == wire.Code.PAYLOAD_MISMATCH:
         message = (
             f"{describe_keys(keys[:1])} was first used with different arguments, and its work may have happened. If a deploy has "
@@ -48,10 +49,9 @@ def error_from_response(response: Response, keys: tuple[str, ...] = ()) -> error
     if status in (401, 403):
         return errors.NotAllowed(message, **common)
     if code == wire.Code.LIMIT_REACHED:
-        after_ms = body.get("retry_after_ms")
-        after = None if after_ms is None else float(after_ms) / MS_PER_SECOND
-        return errors.LimitReached(message, **common, limit=body.get("limit"), retry_after=after)
+        after = ms_to_seconds(body.retry_after_ms)
+        return errors.LimitReached(message, **common, limit=body.limit, retry_after=after)
     if code == wire.Code.NO_LONGER_KEPT:
-        first = int(body.get("first_revision") or 0)
+        first = body.first_revision or 0
         return errors.NoLongerKept(message, **common, first_revision=first)
     return errors.Refused(message, **common)

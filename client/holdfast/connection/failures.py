@@ -10,6 +10,7 @@ from holdfast.connection.error_responses import http_status_of_error
 from holdfast.connection.retry import FailureKind
 from holdfast.connection.transport import FailedAttempt, NoResponse, NotSent, Response
 from holdfast.errors import UnknownOutcome, Unreachable
+from holdfast.protocol.decoding import decode_problem
 
 BUSY_CODES: Final = frozenset({wire.Code.NO_LEADER, wire.Code.OVERLOADED})
 
@@ -77,20 +78,20 @@ def classify_outcome(outcome: Response | FailedAttempt) -> Response | RetryableF
         return RetryableFailure(
             endpoint, FailureKind.NOT_SENT, str(error), is_lasting=error.is_lasting, unsent=error
         )
-    code, body = outcome.code, outcome.body
-    if code is None:
+    if (code := outcome.code) is None:
         return outcome
-    message = f"{endpoint}: {code}: {body.get('detail', '')}"
+    body = decode_problem(outcome.body)
+    message = f"{endpoint}: {code}: {body.detail}"
     if code in BUSY_CODES:
-        after_ms = body.get("retry_after_ms")
+        after_ms = body.retry_after_ms
         return RetryableFailure(
             endpoint,
             FailureKind.REFUSED,
             message,
-            retry_after=None if after_ms is None else float(after_ms) / wire.MS_PER_SECOND,
+            retry_after=None if after_ms is None else after_ms / wire.MS_PER_SECOND,
             is_overloaded=code == wire.Code.OVERLOADED,
             # A full or read-only store also changes nothing, but reports that a retry will not help.
-            is_lasting=body.get("lasting") is True,
+            is_lasting=body.lasting,
         )
     if code == wire.Code.UNKNOWN_OUTCOME or http_status_of_error(outcome) >= 500:
         return RetryableFailure(endpoint, FailureKind.UNKNOWN, message)

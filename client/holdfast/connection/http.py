@@ -26,6 +26,7 @@ from holdfast.connection.transport import (
 )
 from holdfast.errors import ClientClosed
 from holdfast.protocol import bodies
+from holdfast.protocol.decoding import decode_problem
 from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
 from holdfast.protocol.routes import PATHS
 
@@ -297,7 +298,7 @@ def response_from_http(
     """Convert an HTTP status and body to a `Response`. An error keeps its status for `Refused.status`."""
     if status < 300:
         return Response(body, sent_at, endpoint)
-    code = str(body.get("code", f"http_{status}"))
+    code = decode_problem(body).code or f"http_{status}"
     return Response({**body, "status": status}, sent_at, endpoint, code)
 
 

@@ -12,7 +12,9 @@ from holdfast import wire
 from holdfast.connection.sse import MalformedEventStream, SseParser
 from holdfast.connection.transport import NoResponse
 from holdfast.errors import NoLongerKept
-from holdfast.results.records import parse_event_record
+from holdfast.protocol.decoding import decode_response
+from holdfast.protocol.history.history_views import StreamEndEvent, StreamStartEvent
+from holdfast.results.parsing import parse_event_record
 
 if TYPE_CHECKING:
     from holdfast.connection.sse import SseEvent
@@ -65,19 +67,18 @@ class SseFeed:
         if frame.data is not None:
             data: dict[str, Any] = json.loads(frame.data)
             if frame.event == "gone":
-                self._error = _error_from_gone_event(data)
+                self._error = _error_from_gone_event(decode_response(data, StreamEndEvent))
             elif frame.event == "at":
-                self.revision = self._received_revision = int(data["revision"])
+                start = decode_response(data, StreamStartEvent)
+                self.revision = self._received_revision = start.revision
             else:
                 self._records.append(parse_event_record(data))
         if frame.id is not None and frame.id.isdecimal():
             self._received_revision = int(frame.id)
 
 
-def _error_from_gone_event(gone: dict[str, Any]) -> Exception:
+def _error_from_gone_event(gone: StreamEndEvent) -> Exception:
     """Convert the node's final `gone` event to `NoLongerKept`, or to `NoResponse` if the watch can resume elsewhere."""
-    detail = str(gone.get("detail", ""))
-    if gone.get("reason") == wire.Code.NO_LONGER_KEPT:
-        first_revision = int(gone.get("first_revision") or 0)
-        return NoLongerKept(detail, detail=detail, first_revision=first_revision)
-    return NoResponse(f"the node ended the stream: {detail}")
+    if gone.reason == wire.Code.NO_LONGER_KEPT:
+        return NoLongerKept(gone.detail, detail=gone.detail, first_revision=gone.first_revision)
+    return NoResponse(f"the node ended the stream: {gone.detail}")

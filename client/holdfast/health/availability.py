@@ -59,11 +59,11 @@ def check_availability(first: ClusterPoll, second: ClusterPoll) -> list[Finding]
 
 
 def _find_starting_nodes(first: ClusterPoll, second: ClusterPoll) -> set[str]:
-    boots = {report.node: report.raw["boot"] for report in first.reports}
+    boots = {report.node: report.view.boot for report in first.reports}
     return {
         report.node
         for report in second.reports
-        if not report.ready and boots.get(report.node) != report.raw["boot"]
+        if not report.ready and boots.get(report.node) != report.view.boot
     }
 
 
@@ -90,7 +90,7 @@ def _check_learners(first: ClusterPoll, second: ClusterPoll) -> list[Finding]:
     stuck = find_learners(first) - _find_peers_of_leader(first) - _find_peers_of_leader(second)
     for node in sorted(find_learners(second)):
         if node in stuck:
-            seen = f"the learner is not connected at its Raft address {find_member_details(second)[node]['raft']}"
+            seen = f"the learner is not connected at its Raft address {find_member_details(second)[node].raft}"
             advice = advise_on_unreachable_learner(node)
             findings.append(Finding("members", "bad", (node,), seen, advice))
         else:
@@ -150,14 +150,14 @@ def _find_uncounted_voters(first: ClusterPoll, second: ClusterPoll) -> set[str]:
         uncounted |= {
             name
             for name, match in _find_match_indexes(first).items()
-            if matches.get(name) == match < earlier.raw["commit_index"]
+            if matches.get(name) == match < earlier.view.commit_index
         }
     return uncounted & followers
 
 
 def _find_match_indexes(poll: ClusterPoll) -> dict[str, int]:
     members = find_member_details(poll).items()
-    return {name: match for name, each in members if (match := each.get("match_index")) is not None}
+    return {name: match for name, each in members if (match := each.match_index) is not None}
 
 
 def _check_quorum(first: ClusterPoll, poll: ClusterPoll) -> list[Finding]:
@@ -202,7 +202,7 @@ def _check_tolerance(poll: ClusterPoll, spare: int) -> list[Finding]:
         return []  # the leader check reports it
     failures = "one node failure" if spare == 1 else f"{spare} node failures"
     reports = [each for each in poll.reports if each.node in voters]
-    cut = {peer["name"] for each in reports for peer in each.raw["peers"] if not peer["connected"]}
+    cut = {peer.name for each in reports for peer in each.view.peers if not peer.connected}
     if find_leader_report(poll) is None:
         reason = f"only the leader knows which nodes replicate, and {best.leader} sent no report"
         advice = "give the addresses of all nodes in --endpoints"
@@ -222,7 +222,7 @@ def _check_peer_connections(poll: ClusterPoll, explained: set[str]) -> list[Find
     cut = []
     by_node = poll.by_node
     for one, other in combinations(sorted(by_node.keys() - explained), 2):
-        links = {peer["name"]: peer["connected"] for peer in by_node[one].raw["peers"]}
+        links = {peer.name: peer.connected for peer in by_node[one].view.peers}
         if not links.get(other, True):
             cut.append(f"{one} and {other}")
     if not cut:
@@ -240,7 +240,7 @@ def _check_lag(poll: ClusterPoll, explained: set[str]) -> list[Finding]:
         return []  # the leader check reports the cause
     behind = []
     for report in poll.reports:
-        lag_ms = report.raw["lag_ms"]
+        lag_ms = report.view.lag_ms
         if report.node in explained:
             continue
         if not report.ready or lag_ms is None or lag_ms > LAG_MS_BAD:

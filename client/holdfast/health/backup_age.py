@@ -21,12 +21,12 @@ ADVICE: Final = (
 
 def check_backups(poll: ClusterPoll) -> list[Finding]:
     """Report the last backup that the most advanced ready node knows. Older versions do not know it."""
-    reports = [each.raw for each in poll.reports if each.ready and "backups" in each.raw]
-    if not reports:
+    reports = [each.view for each in poll.reports if each.ready and each.view.backups is not None]
+    newest = max(reports, key=lambda view: view.applied_index, default=None)
+    if newest is None or newest.backups is None:
         return []
-    newest = max(reports, key=lambda raw: raw["applied_index"])
-    if (age_ms := newest["backups"]["age_ms"]) is None:
-        if not any(newest["locks"][name] for name in ("grants_total", "done", "in_doubt")):
+    if (age_ms := newest.backups.age_ms) is None:
+        if not (newest.locks.grants_total or newest.locks.done or newest.locks.in_doubt):
             return [Finding(CHECK, "ok", (), "there is no backup yet, and nothing to lose")]
         seen = "no verified backup of this cluster has been recorded"
         return [Finding(CHECK, "warning", (), seen, ADVICE)]

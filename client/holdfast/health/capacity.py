@@ -7,14 +7,13 @@ their reports allow.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from holdfast.health.finding import Finding, Severity
-from holdfast.results.records import parse_history_gap
+from holdfast.protocol.cluster.node_report import LimitUsage, NodeReportView
+from holdfast.results.parsing import parse_history_gap
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from holdfast.health.cluster_poll import ClusterPoll
 
 USAGE_PERCENT_WARNING: Final = 80
@@ -51,39 +50,40 @@ _ALTERNATIVE_BY_LIMIT: Final = {
 
 def check_limits(poll: ClusterPoll) -> list[Finding]:
     """Warn of each replicated limit, quota and node limit that is nearly reached. Caches never warn."""
-    reports = [report.raw for report in poll.reports if "limits" in report.raw]
+    reports = [report.view for report in poll.reports if report.view.limits is not None]
     if not reports:
         return []
-    newest = max(reports, key=lambda raw: ("usage" in raw, raw["applied_index"]))
-    replicated = [each for each in _list_usage(newest) if each["kind"] == "replicated"]
+    newest = max(reports, key=lambda view: (view.usage is not None, view.applied_index))
+    changeable = newest.limits is not None and newest.limits.changeable
+    replicated = [each for each in _list_usage(newest) if each.kind == "replicated"]
     findings = [
-        _warn_of_replicated_limit(each, changeable=newest["limits"].get("changeable", False))
+        _warn_of_replicated_limit(each, changeable=changeable)
         for each in replicated
-        if _is_nearly_full(each["used"], each["maximum"])
+        if _is_nearly_full(each.used, each.maximum)
     ]
     findings += [
-        _warn_of_node_limit(raw["node"], each)
-        for raw in reports
-        for each in _list_usage(raw)
-        if each["kind"] == "node" and _is_nearly_full(each["used"], each["maximum"])
+        _warn_of_node_limit(view.node, each)
+        for view in reports
+        for each in _list_usage(view)
+        if each.kind == "node" and _is_nearly_full(each.used, each.maximum)
     ]
     seen = f"every limit is less than {USAGE_PERCENT_WARNING} % used"
-    return findings or [Finding("limits", "ok", tuple(raw["node"] for raw in reports), seen)]
+    return findings or [Finding("limits", "ok", tuple(view.node for view in reports), seen)]
 
 
 def check_history_budget(poll: ClusterPoll) -> list[Finding]:
     """Warn of each node on which the disk budget, and not the retention time, will end the history."""
     findings = []
     for report in poll.reports:
-        history = report.raw.get("history")
-        if history is None or not _is_nearly_full(history["bytes"], history["bytes_max"]):
+        history = report.view.history
+        if history is None or not _is_nearly_full(history.bytes, history.bytes_max):
             continue
-        needed, budget = history["needed_bytes"], history["bytes_max"]
+        needed, budget = history.needed_bytes, history.bytes_max
         if needed <= budget:
             continue
-        days = history["retention_ms"] / DAY_MS
+        days = history.retention_ms / DAY_MS
         seen = (
-            f"the history uses {history['bytes'] * 100 // budget} % of its {budget >> 20:,} MiB "
+            f"the history uses {history.bytes * 100 // budget} % of its {budget >> 20:,} MiB "
             f"(history.size_mib_max, or half of the disk), "
             f"which at the present rate hold {days * budget / needed:.3g} of the {days:g} days to be kept"
         )
@@ -100,12 +100,13 @@ def check_history_damage(poll: ClusterPoll) -> list[Finding]:
     """Warn of each node whose history is damaged, or has lost events to damage."""
     findings = []
     for report in poll.reports:
-        history = report.raw.get("history") or {}
-        if history.get("damaged"):
+        if (history := report.view.history) is None:
+            continue
+        if history.damaged:
             seen = "the history is damaged; locks and done records are not affected"
             advice = "the node salvages it with its next snapshot. If this persists, read its log; check its disk"
             findings.append(Finding("history", "warning", (report.node,), seen, advice))
-        for gap in history.get("gaps", ()):
+        for gap in history.gaps:
             advice = (
                 "check this node's disk. The gap stays until the retention passes; to keep its events, "
                 "export them from a node without it: holdfast history export FILE --endpoints URL"
@@ -119,8 +120,8 @@ def check_disk_space(poll: ClusterPoll) -> list[Finding]:
     """Report each node whose data disk has little free space, in bytes or in percent."""
     findings = []
     for report in poll.reports:
-        storage = report.raw["storage"]
-        free, used = storage["free_bytes"], storage.get("used_bytes")
+        storage = report.view.storage
+        free, used = storage.free_bytes, storage.used_bytes
         if free is None:
             continue
         if free >= FREE_BYTES_WARNING and not (used and _is_nearly_full(used, used + free)):
@@ -129,7 +130,7 @@ def check_disk_space(poll: ClusterPoll) -> list[Finding]:
         if used:
             seen += (
                 f", which is {used * 100 // (used + free)} % full; "
-                f"the store takes {storage['store_bytes'] / 2**30:.2f} GiB"
+                f"the store takes {storage.store_bytes / 2**30:.2f} GiB"
             )
         severity: Severity = "bad" if free < FREE_BYTES_BAD else "warning"
         advice = "free up disk space or enlarge the disk: a node stops when its disk is full"
@@ -141,26 +142,22 @@ def _is_nearly_full(used: int, maximum: int) -> bool:
     return used * 100 >= maximum * USAGE_PERCENT_WARNING
 
 
-def _list_usage(raw: Mapping[str, Any]) -> list[dict[str, Any]]:
+def _list_usage(view: NodeReportView) -> list[LimitUsage]:
     """Return the `usage` of a node's report, or derive it from the counts of an older node."""
-    if "usage" in raw:
-        return list(raw["usage"])
-    locks, limits = raw["locks"], raw["limits"]
-    counts = {
-        "done_max": locks["done"] + locks["attempts"],
-        "done_bytes_max": locks["done_bytes"],
-        "redis_keys_max": locks.get("redis_keys"),
-        "redis_bytes_max": locks.get("redis_bytes"),
-    }
-    return [
-        {"limit": name, "kind": "replicated", "used": used, "maximum": limits[name]}
-        for name, used in counts.items()
-        if name in limits
+    locks, limits = view.locks, view.limits
+    if view.usage is not None or limits is None:
+        return view.usage or []
+    derived = [
+        LimitUsage("done_max", "replicated", locks.done + locks.attempts, limits.done_max),
+        LimitUsage("done_bytes_max", "replicated", locks.done_bytes, limits.done_bytes_max),
+        LimitUsage("redis_keys_max", "replicated", locks.redis_keys, limits.redis_keys_max),
+        LimitUsage("redis_bytes_max", "replicated", locks.redis_bytes, limits.redis_bytes_max),
     ]
+    return [each for each in derived if each.maximum]
 
 
-def _warn_of_replicated_limit(usage: Mapping[str, Any], *, changeable: bool) -> Finding:
-    name = usage["limit"]
+def _warn_of_replicated_limit(usage: LimitUsage, *, changeable: bool) -> Finding:
+    name = usage.limit
     check = _CHECK_BY_LIMIT.get(name, "limits")
     effect = _EFFECT_BY_LIMIT.get(name, _EFFECT_BY_CHECK[check])
     advice = "raise the limit" if changeable else "upgrade every node and then raise the limit"
@@ -170,8 +167,8 @@ def _warn_of_replicated_limit(usage: Mapping[str, Any], *, changeable: bool) -> 
     return Finding(check, "warning", (), f"{_describe(usage)}; at the limit, {effect}", advice)
 
 
-def _warn_of_node_limit(node: str, usage: Mapping[str, Any]) -> Finding:
-    name, value = usage["limit"], _suggest_maximum(usage)
+def _warn_of_node_limit(node: str, usage: LimitUsage) -> Finding:
+    name, value = usage.limit, _suggest_maximum(usage)
     setting, _, quota = name.removeprefix("quota.").partition(":")
     if quota:
         advice = (
@@ -189,11 +186,11 @@ def _warn_of_node_limit(node: str, usage: Mapping[str, Any]) -> Finding:
     return Finding("limits", "warning", (node,), seen, advice)
 
 
-def _describe(usage: Mapping[str, Any]) -> str:
-    used, maximum = usage["used"], usage["maximum"]
-    return f"{usage['limit']} is {used * 100 // maximum} % used ({used:,} of {maximum:,})"
+def _describe(usage: LimitUsage) -> str:
+    used, maximum = usage.used, usage.maximum
+    return f"{usage.limit} is {used * 100 // maximum} % used ({used:,} of {maximum:,})"
 
 
-def _suggest_maximum(usage: Mapping[str, Any]) -> int:
+def _suggest_maximum(usage: LimitUsage) -> int:
     """Return twice the limit, or twice the usage if the limit was lowered below it; the alerts suggest the same."""
-    return 2 * int(max(usage["used"], usage["maximum"]))
+    return 2 * max(usage.used, usage.maximum)

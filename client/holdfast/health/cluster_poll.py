@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
 from holdfast.errors import HoldfastError
+from holdfast.protocol.views import MemberView
 from holdfast.results.reports import NodeReport
 
 
@@ -26,12 +26,12 @@ class ClusterPoll:
 def find_best_informed(poll: ClusterPoll) -> NodeReport | None:
     """Return the report with the most current membership, or None if no node has ever had a leader."""
     return max(
-        (report for report in poll.reports if report.raw["term"] > 0),
+        (report for report in poll.reports if report.view.term > 0),
         key=lambda report: (
             report.leader is not None,
-            report.raw["term"],
+            report.view.term,
             report.leader == report.node,
-            report.raw["applied_index"],
+            report.view.applied_index,
         ),
         default=None,
     )
@@ -41,20 +41,20 @@ def find_members(poll: ClusterPoll) -> set[str]:
     """Return the names of the cluster's voters and learners; before the first election, every reported name."""
     best = find_best_informed(poll)
     informed = poll.reports if best is None else (best,)
-    peers: set[str] = {peer["name"] for report in informed for peer in report.raw["peers"]}
+    peers: set[str] = {peer.name for report in informed for peer in report.view.peers}
     return peers | {report.node for report in informed}
 
 
-def find_member_details(poll: ClusterPoll) -> dict[str, Mapping[str, Any]]:
+def find_member_details(poll: ClusterPoll) -> dict[str, MemberView]:
     """Return each member's `http` and `raft` addresses and whether it `votes`, as far as they are reported."""
     best = find_best_informed(poll)
-    return {} if best is None else {each["name"]: each for each in best.raw.get("members", ())}
+    return {} if best is None else {each.name: each for each in best.view.members}
 
 
 def find_learners(poll: ClusterPoll) -> set[str]:
     """Return the members that are being added, and count in no quorum yet."""
     details = find_member_details(poll)
-    return {name for name, member in details.items() if not member.get("votes", True)}
+    return {name for name, member in details.items() if not member.votes}
 
 
 def find_voters(poll: ClusterPoll) -> set[str]:
@@ -69,9 +69,7 @@ def find_non_members(poll: ClusterPoll) -> set[str]:
 
 def find_connected_nodes(poll: ClusterPoll) -> set[str]:
     """Return the nodes to which a responding node has a Raft connection."""
-    return {
-        peer["name"] for report in poll.reports for peer in report.raw["peers"] if peer["connected"]
-    }
+    return {peer.name for report in poll.reports for peer in report.view.peers if peer.connected}
 
 
 def find_rolled_back_nodes(poll: ClusterPoll) -> set[str]:
@@ -88,14 +86,14 @@ def find_unadmitted_nodes(poll: ClusterPoll) -> set[str]:
     if best is None:
         return set()  # perhaps all of them are new
     reported = _find_refused(poll, "another data directory")
-    accepted = {peer["name"] for peer in best.raw["peers"] if peer["connected"]}
-    is_older_version = "refused_directories" not in best.raw
+    accepted = {peer.name for peer in best.view.peers if peer.connected}
+    is_older_version = best.view.refused_directories is None
     return {
         report.node
         for report in poll.reports
         if report.leader is None
-        and report.node not in report.raw.get("refused_directories", ())
-        and (report.node in reported or (report.raw["term"] == 0 and is_older_version))
+        and report.node not in (report.view.refused_directories or {})
+        and (report.node in reported or (report.view.term == 0 and is_older_version))
     } & (find_voters(poll) - accepted)
 
 
@@ -103,7 +101,7 @@ def _find_refused(poll: ClusterPoll, verdict: str) -> set[str]:
     return {
         name
         for report in poll.reports
-        for name, reported in report.raw.get("refused_directories", {}).items()
+        for name, reported in (report.view.refused_directories or {}).items()
         if reported == verdict
     }
 
@@ -116,7 +114,7 @@ def find_refused_nodes(poll: ClusterPoll) -> set[str]:
 def has_never_had_leader(poll: ClusterPoll) -> bool:
     """Return whether all members respond but none has ever seen a leader: they wait with empty data directories."""
     return find_members(poll) <= poll.by_node.keys() and all(
-        report.leader is None and report.raw["term"] == 0 for report in poll.reports
+        report.leader is None and report.view.term == 0 for report in poll.reports
     )
 
 
@@ -128,7 +126,7 @@ def find_leader_report(poll: ClusterPoll) -> NodeReport | None:
 
 def find_foreign_urls(poll: ClusterPoll) -> set[str]:
     """Return the failed endpoints that are no member's address, unless one may be another name of a member that is down."""
-    urls = {name: each.get("http") for name, each in find_member_details(poll).items()}
+    urls = {name: each.http for name, each in find_member_details(poll).items()}
     down = urls.keys() - find_live_members(poll)
     if not urls or any(urls[name] not in poll.errors_by_url for name in down):
         return set()

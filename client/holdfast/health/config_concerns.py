@@ -43,7 +43,8 @@ def check_config_concerns(poll: ClusterPoll) -> list[Finding]:
     """Return one warning for each kind of concern, shared by the nodes that report the same settings."""
     nodes_by_concern: dict[tuple[str, str], list[str]] = {}
     for report in poll.reports:
-        for kind, settings in report.raw.get("config", {}).get("concerns", {}).items():
+        concerns = report.view.config.concerns if report.view.config else {}
+        for kind, settings in concerns.items():
             nodes_by_concern.setdefault((kind, ", ".join(settings)), []).append(report.node)
     return [
         Finding("cluster.yml", "warning", tuple(nodes), f"{seen}: {settings}", advice)

@@ -15,7 +15,7 @@ SCRUB_AGE_SECONDS_MAX: Final = 86_400
 
 def find_damaged_nodes(poll: ClusterPoll) -> set[str]:
     """Return the nodes that await a peer's copy of the store. Their reports describe an empty lock table."""
-    return {each.node for each in poll.reports if each.raw["storage"].get("damage")}
+    return {each.node for each in poll.reports if each.view.storage.damage}
 
 
 def check_stores(poll: ClusterPoll) -> list[Finding]:
@@ -24,11 +24,11 @@ def check_stores(poll: ClusterPoll) -> list[Finding]:
 
 
 def _check_store(report: NodeReport) -> Finding | None:
-    storage, nodes = report.raw["storage"], (report.node,)
-    if damage := storage.get("damage"):
-        cause = "enlarge its disk" if storage.get("removed_for_room") else "check its disk"
+    storage, nodes = report.view.storage, (report.node,)
+    if damage := storage.damage:
+        cause = "enlarge its disk" if storage.removed_for_room else "check its disk"
         advice = f"wait: the node votes, and is fetching a copy from the leader. Then {cause}"
-        if storage["waiting_for_copy"]:
+        if storage.waiting_for_copy:
             advice = (
                 "no healthy node sends it a copy. Fix its disk or mount: it resumes by itself if its files are intact. Then "
                 "start, reconnect or upgrade the other nodes. Keep this node and its data directory, because it still votes. If "
@@ -36,7 +36,7 @@ def _check_store(report: NodeReport) -> Finding | None:
                 "records, so restore it last"
             )
         return Finding("store", "bad", nodes, f"the node serves no clients: {damage}", advice)
-    if (age := storage.get("scrub_age_seconds", 0)) > SCRUB_AGE_SECONDS_MAX:
+    if (age := storage.scrub_age_seconds) > SCRUB_AGE_SECONDS_MAX:
         seen = f"the store has not been verified for {age // 3600} hours"
         return Finding("store", "warning", nodes, seen, "see scrub_failed in the node's log")
     return None

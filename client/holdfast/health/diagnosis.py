@@ -146,13 +146,13 @@ def _advise_on_error(error: HoldfastError) -> str:
 
 
 def _check_cluster_id(poll: ClusterPoll) -> list[Finding]:
-    names = sorted({str(report.raw["cluster"]) for report in poll.reports})
+    names = sorted({report.view.cluster for report in poll.reports})
     if len(names) == 1:
         return []
     seen = f"the addresses belong to different clusters: {', '.join(names)}"
     advice = "give the addresses of one cluster"
     if len({name.partition("#")[0] for name in names}) == 1:
-        nodes = ", ".join(f"{report.node} has {report.raw['cluster']}" for report in poll.reports)
+        nodes = ", ".join(f"{report.node} has {report.view.cluster}" for report in poll.reports)
         seen = f"the nodes have different incarnations (the number after #): {nodes}"
         advice = (
             "if a restore is unfinished, restore the remaining nodes from the same file. If the restored cluster serves, write "
@@ -162,7 +162,7 @@ def _check_cluster_id(poll: ClusterPoll) -> list[Finding]:
 
 
 def _check_format_levels(poll: ClusterPoll) -> list[Finding]:
-    current = max(int(report.raw["format_levels"]["current"]) for report in poll.reports)
+    current = max(report.view.format_levels.current for report in poll.reports)
     known = {node: build.level_max for node, build in find_builds(poll).items()}
     common, highest = min(known.values()), max(known.values())
     if has_never_had_leader(poll):
@@ -186,36 +186,37 @@ def _check_format_levels(poll: ClusterPoll) -> list[Finding]:
 def _check_disks(poll: ClusterPoll) -> list[Finding]:
     findings = []
     for report in poll.reports:
-        syncs = report.raw["syncs"]
-        slow = syncs["p99_us"]
+        syncs = report.view.syncs
+        slow = syncs.p99_us
         is_outside = report.node in find_refused_nodes(poll) | find_learners(poll)
-        if syncs["count"] == 0 and (is_outside or has_never_had_leader(poll)):
+        if syncs.count == 0 and (is_outside or has_never_had_leader(poll)):
             continue  # it receives nothing to write
-        if syncs["count"] == 0:
+        if syncs.count == 0:
             seen = "no fsync has been measured yet"
             advice = "retry after the node has written to its journal"
             findings.append(Finding("disk", "warning", (report.node,), seen, advice))
         elif slow > SYNC_US_WARNING:
             seen = (
-                f"fsync is slow: p99 {slow / 1000:.1f} ms (median {syncs['median_us'] / 1000:.1f} ms, maximum "
-                f"{syncs['longest_us'] / 1000:.1f} ms)"
+                f"fsync is slow: p99 {slow / 1000:.1f} ms (median {syncs.median_us / 1000:.1f} ms, maximum "
+                f"{syncs.longest_us / 1000:.1f} ms)"
             )
             advice = "move data_dir to a faster, dedicated disk; network and shared disks are a common cause"
             severity: Severity = "bad" if slow > SYNC_US_BAD else "warning"
             findings.append(Finding("disk", severity, (report.node,), seen, advice))
-    slowest = max(report.raw["syncs"]["p99_us"] for report in poll.reports)
+    slowest = max(report.view.syncs.p99_us for report in poll.reports)
     seen = f"p99 fsync latency is at most {slowest / 1000:.1f} ms on every node"
     return findings or _build_ok_finding(poll, "disk", seen)
 
 
 def _check_redis_port(poll: ClusterPoll) -> list[Finding]:
     """Warn if Redis databases are not isolated as their users may expect."""
-    reports = [report.raw for report in poll.reports if "redis_databases" in report.raw]
-    if not reports:
+    reports = [report.view for report in poll.reports if report.view.redis_databases]
+    newest = max(reports, key=lambda view: view.applied_index, default=None)
+    if newest is None or newest.redis_databases is None:
         return []
-    findings, newest = [], max(reports, key=lambda raw: raw["applied_index"])
-    mode = newest["redis_databases"]["mode"]
-    in_use = sorted({number for raw in reports for number in raw["redis_databases"]["in_use"]})
+    databases = [view.redis_databases for view in reports if view.redis_databases]
+    findings, mode = [], newest.redis_databases.mode
+    in_use = sorted({number for each in databases for number in each.in_use})
     if mode == "shared" and len(in_use) > 1:
         seen = (
             f"Redis databases {', '.join(map(str, in_use))} are in use and share one set of locks"
@@ -225,13 +226,11 @@ def _check_redis_port(poll: ClusterPoll) -> list[Finding]:
         )
         findings.append(Finding("redis databases", "warning", (), seen, advice))
     differing = [
-        raw["node"]
-        for raw in reports
-        if raw["settings"].get("redis_databases", "-") not in ("-", mode)
+        view.node
+        for view in reports
+        if view.settings.get("redis_databases", "-") not in ("-", mode)
     ]
-    if differing and any(
-        raw["redis_databases"]["in_use"] or raw["locks"]["redis_keys"] for raw in reports
-    ):
+    if differing and (in_use or any(view.locks.redis_keys for view in reports)):
         seen = f"Redis databases are {mode}, although cluster.yml says otherwise"
         advice = "the mode changes at format level 6, once no lock under redis-db/ is held; see the node's log"
         findings.append(Finding("redis databases", "warning", tuple(differing), seen, advice))
@@ -241,15 +240,15 @@ def _check_redis_port(poll: ClusterPoll) -> list[Finding]:
 def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
     """Report the settings that differ between the nodes that know them."""
     findings = []
-    names = {name for report in poll.reports for name in report.raw["settings"]}
+    names = {name for report in poll.reports for name in report.view.settings}
     names.discard("format_level_max")  # it differs during every upgrade, and has its own check
-    if any(report.raw.get("limits", {}).get("changeable") for report in poll.reports):
+    if any(report.view.limits and report.view.limits.changeable for report in poll.reports):
         names.discard("limits")  # they are replicated, so only a lagging node differs
     for name in sorted(names):
         values: dict[str, list[str]] = {}
         for report in poll.reports:
-            if name in report.raw["settings"]:
-                values.setdefault(str(report.raw["settings"][name]), []).append(report.node)
+            if name in report.view.settings:
+                values.setdefault(report.view.settings[name], []).append(report.node)
         if len(values) == 1 or (name == "nodes" and _differ_only_in_members(poll, values)):
             continue
         seen = f"{name} differs: " + "; ".join(
@@ -258,7 +257,7 @@ def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
         advice = "give all nodes the same cluster.yml, and restart those whose file changed"
         if name == "limits":
             advice += "; nodes with different limits or quotas refuse each other"
-        elif name in _RELOADED_SETTINGS and all("config" in each.raw for each in poll.reports):
+        elif name in _RELOADED_SETTINGS and all(each.view.config for each in poll.reports):
             advice = "give all nodes the same cluster.yml, then run: holdfast reload"
         severity: Severity = "bad" if name == "limits" else "warning"
         if _differs_only_between_versions(poll, name):
@@ -281,20 +280,20 @@ def _differs_only_between_versions(poll: ClusterPoll, setting: str) -> bool:
     """Return whether all nodes of the same build agree on a setting."""
     builds = find_builds(poll)
     pairs = {
-        (builds[report.node], str(report.raw["settings"][setting]))
+        (builds[report.node], report.view.settings[setting])
         for report in poll.reports
-        if setting in report.raw["settings"]
+        if setting in report.view.settings
     }
     return len(pairs) == len({build for build, _ in pairs})
 
 
 def _check_config_files(poll: ClusterPoll) -> list[Finding]:
     """Report nodes whose cluster.yml is outdated or was refused, and note a secret rotation in progress."""
-    configs = {each.node: each.raw["config"] for each in poll.reports if "config" in each.raw}
+    configs = {each.node: each.view.config for each in poll.reports if each.view.config}
     nodes_by_limits: dict[str, list[str]] = {}
     for node, config in configs.items():
-        if config["outdated_limits"]:
-            nodes_by_limits.setdefault(", ".join(config["outdated_limits"]), []).append(node)
+        if config.outdated_limits:
+            nodes_by_limits.setdefault(", ".join(config.outdated_limits), []).append(node)
     findings = [
         Finding(
             "cluster.yml",
@@ -306,11 +305,11 @@ def _check_config_files(poll: ClusterPoll) -> list[Finding]:
         )
         for names, nodes in nodes_by_limits.items()
     ]
-    if refused := tuple(node for node, config in configs.items() if config["reload_refused"]):
+    if refused := tuple(node for node, config in configs.items() if config.reload_refused):
         seen = "the last reload was refused, so the previous settings are in force"
         advice = "correct the file as the node's log says, then run: holdfast reload"
         findings.append(Finding("cluster.yml", "warning", refused, seen, advice))
-    if rotating := tuple(node for node, config in configs.items() if config["secondary_secret"]):
+    if rotating := tuple(node for node, config in configs.items() if config.secondary_secret):
         seen = f"a rotation is in progress: a second secret is valid on {', '.join(rotating)}"
         advice = "the old secret stays valid until the rotation is finished (docs/operations/security.md)"
         findings.append(Finding("secret", "ok", rotating, seen, advice))
@@ -342,7 +341,7 @@ def _check_clock_drift(first: ClusterPoll, second: ClusterPoll) -> list[Finding]
     pairs = {
         name: (before[name], after[name])
         for name in sorted(before.keys() & after.keys())
-        if after[name].raw["boot"] == before[name].raw["boot"]
+        if after[name].view.boot == before[name].view.boot
         and after[name].asked_at > before[name].answered_at
         and after[name].clock > before[name].clock
     }
@@ -374,14 +373,14 @@ def _check_clock_drift(first: ClusterPoll, second: ClusterPoll) -> list[Finding]
 def _check_certificates(poll: ClusterPoll, now_ms: int) -> list[Finding]:
     findings, seen_any = [], False
     for report in poll.reports:
-        for certificate in report.raw["certificates"]:
+        for certificate in report.view.certificates:
             seen_any = True
-            what = f"{certificate['use']} ({certificate['file']})"
-            if certificate["not_after_ms"] is None:
-                seen, advice = f"{what}: {certificate['error']}", "restore the certificate file"
+            what = f"{certificate.use} ({certificate.file})"
+            if certificate.not_after_ms is None:
+                seen, advice = f"{what}: {certificate.error}", "restore the certificate file"
                 findings.append(Finding("certificates", "bad", (report.node,), seen, advice))
                 continue
-            days = (certificate["not_after_ms"] - now_ms) / DAY_MS
+            days = (certificate.not_after_ms - now_ms) / DAY_MS
             if days < CERTIFICATE_DAYS_WARNING:
                 detail = "has expired" if days < 0 else f"expires in {days:.1f} days"
                 severity: Severity = "bad" if days < CERTIFICATE_DAYS_BAD else "warning"
@@ -401,13 +400,13 @@ def _check_leader_changes_and_stalls(first: ClusterPoll, second: ClusterPoll) ->
     before = first.by_node
     for report in second.reports:
         earlier = before.get(report.node)
-        if earlier is None or earlier.raw["boot"] != report.raw["boot"]:
+        if earlier is None or earlier.view.boot != report.view.boot:
             continue
-        if report.raw["leader_changes"] > earlier.raw["leader_changes"]:
+        if report.view.leader_changes > earlier.view.leader_changes:
             seen = "the leader changed during the check"
             advice = "if this recurs, check for slow disks, CPU overload and network problems"
             findings.append(Finding("leader changes", "warning", (report.node,), seen, advice))
-        if report.raw["stalls"] > earlier.raw["stalls"]:
+        if report.view.stalls > earlier.view.stalls:
             seen = "the node's process stalled for half an election timeout"
             advice = "give the node a dedicated CPU core"
             findings.append(Finding("stalls", "warning", (report.node,), seen, advice))

@@ -72,14 +72,14 @@ class Doubts:
 
 def count_reported_doubts(poll: ClusterPoll) -> Doubts | None:
     """Return the counts of the node that has applied most, or None if no node reports any."""
-    reports = [each.raw for each in poll.reports if "in_doubt" in each.raw["locks"]]
+    reports = [each.view for each in poll.reports if each.view.locks.in_doubt is not None]
     if not reports:
         return None
-    newest = max(reports, key=lambda raw: (raw["applied_index"], "doubts" in raw))
-    if (counts := newest.get("doubts")) is None:  # an older node
-        return Doubts(newest["locks"]["in_doubt"])
-    age = ms_to_seconds(counts["oldest_age_ms"]) if counts["in_doubt"] else None
-    return Doubts(counts["in_doubt"], counts["overdue"], counts["pending"], age)
+    newest = max(reports, key=lambda view: (view.applied_index, view.doubts is not None))
+    if (counts := newest.doubts) is None:  # an older node
+        return Doubts(newest.locks.in_doubt or 0)
+    age = ms_to_seconds(counts.oldest_age_ms) if counts.in_doubt else None
+    return Doubts(counts.in_doubt, counts.overdue, counts.pending, age)
 
 
 async def read_cluster_doubts(client: AsyncClient, poll: ClusterPoll) -> Doubts | None:

@@ -15,11 +15,11 @@ def check_incarnation(poll: ClusterPoll) -> list[Finding]:
     above = {
         report.node: found
         for report in poll.reports
-        if (found := report.raw.get("incarnation")) and found["of_tokens"] > found["configured"]
+        if (found := report.view.incarnation) and found.of_tokens > found.configured
     }
     if not above:
         return []
-    reached, configured = max((each["of_tokens"], each["configured"]) for each in above.values())
+    reached, configured = max((each.of_tokens, each.configured) for each in above.values())
     seen = f"an import has raised the fencing tokens to incarnation {reached}, while cluster.yml has {configured}"
     advice = (
         f"the next restore, also of an older backup or without one, needs `incarnation: {reached + 1}` or higher, "

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
-
 from holdfast.errors import HoldfastError, Unsuitable
 from holdfast.health.damaged_stores import find_damaged_nodes
 from holdfast.health.finding import Finding
-from holdfast.once.heartbeat import ReconcilerSummary, read_store_summary
+from holdfast.once.heartbeat import read_store_summary
+from holdfast.protocol.cluster.node_report import ReconcilerSummary
 from holdfast.runtime.durations import format_duration
 from holdfast.wire import MS_PER_SECOND
 
@@ -34,9 +33,9 @@ UNCOVERED_ADVICE: Final = (
 def find_reported_summary(poll: ClusterPoll) -> ReconcilerSummary | None:
     """Return the summary of the undamaged node that has applied most, or None if no node reports one."""
     damaged = find_damaged_nodes(poll)
-    reports = [it.raw for it in poll.reports if "reconcilers" in it.raw and it.node not in damaged]
-    newest = max(reports, key=lambda raw: raw["applied_index"], default=None)
-    return None if newest is None else msgspec.convert(newest["reconcilers"], ReconcilerSummary)
+    reports = [it.view for it in poll.reports if it.view.reconcilers and it.node not in damaged]
+    newest = max(reports, key=lambda view: view.applied_index, default=None)
+    return None if newest is None else newest.reconcilers
 
 
 def check_reconcilers(poll: ClusterPoll) -> list[Finding]:

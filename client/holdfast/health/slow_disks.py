@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.health.cluster_poll import find_members
 from holdfast.health.finding import Finding, Severity
+from holdfast.protocol.cluster.node_report import TimingStatus
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -33,9 +34,9 @@ def explain_slow_disks(findings: Sequence[Finding], poll: ClusterPoll) -> list[F
 
 def _measure_slow_sync_ms(report: NodeReport) -> int:
     """Return the usual sync duration of a node whose disk is persistently slow, or 0."""
-    if "timing" in report.raw:
-        return int(report.raw["timing"]["slow_sync_ms"])
-    median_ms = int(report.raw["syncs"]["median_us"]) // 1000
+    if report.view.timing is not None:
+        return report.view.timing.slow_sync_ms
+    median_ms = report.view.syncs.median_us // 1000
     return median_ms if median_ms >= SLOW_MEDIAN_MS else 0
 
 
@@ -66,10 +67,10 @@ def _rate(sync_ms: int) -> Severity:
 
 
 def _describe_slow_disk(report: NodeReport, sync_ms: int) -> Finding:
-    timing = report.raw.get("timing")
+    timing = report.view.timing
     if report.leader != report.node:
         seen = f"the disk is slow: fsync takes {sync_ms} ms, which delays requests at this node"
-        if timing is not None and timing["slow_disk_transfers"]:
+        if timing is not None and timing.slow_disk_transfers:
             seen += "; it has transferred its leadership to a faster node"
         return Finding("disk", _rate(sync_ms), (report.node,), seen, _MOVE_ADVICE)
     seen = f"the leader's disk is slow: fsync takes {sync_ms} ms, and every grant waits for it"
@@ -85,30 +86,31 @@ def _describe_slow_disk(report: NodeReport, sync_ms: int) -> Finding:
 
 def _check_timeouts(poll: ClusterPoll, slow: Mapping[str, int]) -> list[Finding]:
     """Report the nodes whose timeouts have backed off, grouped by cause."""
-    by_cause: dict[tuple[str, str], list[NodeReport]] = {}
+    by_cause: dict[tuple[str, str], dict[str, int]] = {}
     for report in poll.reports:
-        if report.raw.get("timing", {}).get("backoff_ms"):
-            by_cause.setdefault(_find_backoff_cause(report, slow), []).append(report)
+        if (timing := report.view.timing) and timing.backoff_ms:
+            timeouts_ms = by_cause.setdefault(_find_backoff_cause(report, timing, slow), {})
+            timeouts_ms[report.node] = timing.quorum_check_ms
     findings = []
-    for (cause, remedy), reports in by_cause.items():
-        seconds = max(each.raw["timing"]["quorum_check_ms"] for each in reports) / 1000
+    for (cause, remedy), timeouts_ms in by_cause.items():
+        seconds = max(timeouts_ms.values()) / 1000
         seen = f"election timeouts have backed off to as much as {seconds:.1f} s because {cause}"
         advice = f"{remedy}; the timeouts then recover by themselves. Until then a failover can take longer"
-        nodes = tuple(each.node for each in reports)
-        findings.append(Finding("timeouts", "warning", nodes, seen, advice))
+        findings.append(Finding("timeouts", "warning", tuple(timeouts_ms), seen, advice))
     return findings
 
 
-def _find_backoff_cause(report: NodeReport, slow: Mapping[str, int]) -> tuple[str, str]:
+def _find_backoff_cause(
+    report: NodeReport, timing: TimingStatus, slow: Mapping[str, int]
+) -> tuple[str, str]:
     """Return why a node's timeouts have backed off, and the remedy."""
-    timing = report.raw["timing"]
-    is_only_quorum_check = timing["quorum_check_ms"] > timing["election_ms_max"]
+    is_only_quorum_check = timing.quorum_check_ms > timing.election_ms_max
     if report.node in slow or (slow and is_only_quorum_check):
         return "disks are slow", "repair the slow disks"
     network_remedy = (
         "check the delay and packet loss between the nodes, and their disks and CPU load"
     )
-    if report.leader is None and timing["elections_without_leader"]:
+    if report.leader is None and timing.elections_without_leader:
         return "several elections had no winner", network_remedy
     if is_only_quorum_check:
         return "a quorum responds slowly to the leader", network_remedy

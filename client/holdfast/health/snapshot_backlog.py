@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from holdfast.health.finding import Finding
+from holdfast.protocol.cluster.node_report import BacklogStatus
 
 if TYPE_CHECKING:
     from holdfast.health.cluster_poll import ClusterPoll
@@ -13,34 +14,33 @@ if TYPE_CHECKING:
 
 def check_snapshots(poll: ClusterPoll) -> list[Finding]:
     """Report each node whose last snapshot failed, and each that throttles new work. Older versions report neither."""
-    reports = [each for each in poll.reports if "backlog" in each.raw]
-    failing = [each for each in reports if each.raw["backlog"]["failure"] is not None]
-    findings = [_describe_failure(each) for each in failing]
-    by_cause: dict[tuple[str, str], list[NodeReport]] = {}
+    reports = [each for each in poll.reports if each.view.backlog is not None]
+    backlogs = {each.node: each.view.backlog for each in reports if each.view.backlog}
+    failing = {node: each for node, each in backlogs.items() if each.failure is not None}
+    findings = [_describe_failure(node, backlog) for node, backlog in failing.items()]
+    by_cause: dict[tuple[str, str | None], list[NodeReport]] = {}
     for report in reports:
-        if (throttle := report.raw["throttle"])["state"] != "none":
-            by_cause.setdefault((throttle["state"], throttle["cause"]), []).append(report)
+        if (throttle := report.view.throttle).state != "none":
+            by_cause.setdefault((throttle.state, throttle.cause), []).append(report)
     for (state, cause), throttling in by_cause.items():
-        is_failing = any(each.node == cause for each in failing)
-        findings.append(_describe_throttle(state, cause, throttling, is_failing=is_failing))
+        findings.append(_describe_throttle(state, cause, throttling, is_failing=cause in failing))
     if reports and not findings:
         nodes = tuple(each.node for each in reports)
         return [Finding("snapshots", "ok", nodes, "snapshots keep up")]
     return findings
 
 
-def _describe_failure(report: NodeReport) -> Finding:
-    backlog: dict[str, Any] = report.raw["backlog"]
-    seen = f"the last snapshot failed, with a backlog of {backlog['size_bytes'] >> 20} MiB: {backlog['failure']}"
+def _describe_failure(node: str, backlog: BacklogStatus) -> Finding:
+    seen = f"the last snapshot failed, with a backlog of {backlog.size_bytes >> 20} MiB: {backlog.failure}"
     advice = (
         "remove the cause; the node retries by itself. Until then its memory grows, and at its bound the node pauses, "
         "or new work is refused if a quorum needs the node"
     )
-    return Finding("snapshots", "bad", (report.node,), seen, advice)
+    return Finding("snapshots", "bad", (node,), seen, advice)
 
 
 def _describe_throttle(
-    state: str, cause: str, reports: list[NodeReport], *, is_failing: bool
+    state: str, cause: str | None, reports: list[NodeReport], *, is_failing: bool
 ) -> Finding:
     nodes = tuple(each.node for each in reports)
     advice = f"give {cause} more CPU or a faster disk, or lower the load"
@@ -48,7 +48,7 @@ def _describe_throttle(
         advice = f"repair the snapshots of {cause}"
     advice += "; this ends by itself when they have caught up"
     if state == "delaying":
-        delay_ms = max(each.raw["throttle"]["delay_ms"] for each in reports)
+        delay_ms = max(each.view.throttle.delay_ms for each in reports)
         seen = f"new work is delayed by {delay_ms} ms, because the snapshots of {cause} are behind"
         return Finding("throttle", "warning", nodes, seen, advice)
     seen = f"new work is refused, because the snapshots of {cause} are too far behind; running work continues"

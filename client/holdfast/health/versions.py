@@ -25,14 +25,13 @@ class Build(NamedTuple):
 def find_builds(poll: ClusterPoll) -> dict[str, Build]:
     """Return the build of each node that responded, or that is connected to one that did."""
     builds = {
-        peer["name"]: Build(peer["version"], int(peer["format_level_max"]))
+        peer.name: Build(peer.version, peer.format_level_max)
         for report in poll.reports
-        for peer in report.raw["peers"]
-        if peer["connected"] and peer["version"] and peer["format_level_max"]
+        for peer in report.view.peers
+        if peer.connected and peer.version and peer.format_level_max
     }
     return builds | {
-        report.node: Build(report.version, int(report.raw["format_levels"]["max"]))
-        for report in poll.reports
+        report.node: Build(report.version, report.view.format_levels.max) for report in poll.reports
     }
 
 

@@ -28,6 +28,7 @@ from holdfast.errors import (
 from holdfast.grant import wrap_hold
 from holdfast.keys.key_validation import describe_keys, invalid_key_reason
 from holdfast.options import DEFAULTS, AttemptOptions, SkippableOptions
+from holdfast.protocol.decoding import decode_problem
 from holdfast.results.granted import GrantResponse
 from holdfast.runtime.contexts import TaskAndThreadNames
 from holdfast.sessions.hold import MANUAL, ClientHold
@@ -324,7 +325,7 @@ def _is_behind_own_release(response: Response, options: LockOptions) -> bool:
     `check_request` has ruled that out, except between shared holds. So the hold is one that is being released in the background.
     """
     is_deadlock = response.code == wire.Code.DEADLOCK and options.mode == "exclusive"
-    return is_deadlock and len(response.body.get("cycle") or ()) == 1
+    return is_deadlock and len(decode_problem(response.body).cycle or ()) == 1
 
 
 def _is_final_refusal(response: Response) -> bool:

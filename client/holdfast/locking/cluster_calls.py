@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import msgspec
 
@@ -28,14 +28,25 @@ from holdfast.errors import (
     Unreachable,
 )
 from holdfast.keys.key_validation import check_key
+from holdfast.portable import ImportOutcome
 from holdfast.protocol import bodies
+from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.requests import ListPeriodsBody, NodeReportBody, Request, StatusBody
-from holdfast.results.closed import Forced, parse_closed_page
-from holdfast.results.explanation import parse_explanation
-from holdfast.results.locks import parse_cluster_info, parse_lock_info, parse_lock_page
-from holdfast.results.records import HistoryGap, parse_history_page, to_unix_ms
+from holdfast.protocol.views import ForceReleasedView, ImportedView, ResolvedView
+from holdfast.results.closed import Forced
+from holdfast.results.parsing import (
+    parse_closed_page,
+    parse_cluster_info,
+    parse_explanation,
+    parse_history_page,
+    parse_lock_info,
+    parse_lock_page,
+    parse_periods,
+    parse_record_page,
+)
+from holdfast.results.records import HistoryGap, to_unix_ms
 from holdfast.results.reports import parse_node_report
-from holdfast.results.transfer import ImportResult, parse_periods, parse_record_page
+from holdfast.results.transfer import ImportResult
 from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
 from holdfast.runtime.forks import count_forks
 from holdfast.runtime.mistakes import guard_unawaited_calls
@@ -456,8 +467,9 @@ class ClusterCalls:
                         f"force release ended only the tokens {ended}; call it again: {error}"
                     ) from error
                 raise
-            ended += map(int, body["released"])
-            floor = max(floor, int(body["floor"]))
+            forced = decode_response(body, ForceReleasedView)
+            ended += forced.released
+            floor = max(floor, forced.floor)
         if not_held is not None and not ended:
             raise not_held
         return Forced(tuple(ended), floor)
@@ -501,7 +513,7 @@ class ClusterCalls:
         request = bodies.ResolveClosedKeyBody(
             key, token, reason, operator, result, retain_ms, new_idempotency_key
         )
-        return bool((await self._request_or_raise(request))["resolved"])
+        return decode_response(await self._request_or_raise(request), ResolvedView).resolved
 
     # -- records that may be missing
 
@@ -607,8 +619,8 @@ class ClusterCalls:
         """
         check_key(prefix)
         request = bodies.ImportRecordsBody(list(records), floor, operator, prefix)
-        body = await self._request_or_raise(request)
-        return ImportResult(list(body["outcomes"]), int(body["floor"]))
+        imported = decode_response(await self._request_or_raise(request), ImportedView)
+        return ImportResult(cast("list[ImportOutcome]", imported.outcomes), imported.floor)
 
     # -- requests
 

@@ -16,13 +16,14 @@ import re
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
-
 from holdfast import wire
 from holdfast.errors import BadRequest, HoldfastError, Refused
 from holdfast.once.function import find_once_function
 from holdfast.protocol.bodies import OpenSessionBody
+from holdfast.protocol.cluster.node_report import Heartbeat, ReconcilerSummary
+from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.requests import RenewBody, Request, SessionAgesBody
+from holdfast.protocol.views import SessionAgesView
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -46,30 +47,6 @@ LISTING_SECONDS_MAX: Final = 3.0
 
 _SESSION_GONE: Final = (wire.Code.NO_SUCH_SESSION, wire.Code.SESSION_EXPIRED)
 _failing_clients: Final[weakref.WeakSet[ClusterCalls]] = weakref.WeakSet()
-
-
-class Heartbeat(msgspec.Struct, frozen=True):
-    """The time since a pass last covered a template. The template is None for a reader without rights to its keys."""
-
-    template: str | None
-    age_ms: int
-
-
-class ReconcilerSummary(msgspec.Struct, frozen=True):
-    """The heartbeats of a store, oldest first, and the number of keys in doubt or pending that match none of them."""
-
-    heartbeats: list[Heartbeat] = []
-    uncovered_keys: int = 0
-
-    def list_gauges(self) -> list[tuple[str, str, float]]:
-        """Return the name, description and value of each Prometheus gauge."""
-        text = "Keys in doubt or pending that match no template with a heartbeat."
-        gauges = [("holdfast_keys_without_reconciler", text, float(self.uncovered_keys))]
-        text = "Time since the last pass of `reconcile`, for the template that has waited longest."
-        return gauges + [
-            ("holdfast_reconciler_age_seconds", text, oldest.age_ms / wire.MS_PER_SECOND)
-            for oldest in self.heartbeats[:1]
-        ]
 
 
 class HeartbeatWriter:
@@ -168,7 +145,7 @@ def compile_templates(heartbeats: Iterable[Heartbeat]) -> re.Pattern[str]:
 async def read_store_summary(client: ClusterCalls) -> ReconcilerSummary:
     """Read the summary of a SQL store. If the listing runs out of time, the number of uncovered keys is a lower bound."""
     found = await _send_request(client, SessionAgesBody(OWNER_PREFIX))
-    heartbeats = select_heartbeats(found["ages_ms"].items())
+    heartbeats = select_heartbeats(decode_response(found, SessionAgesView).ages_ms.items())
     covered, uncovered = compile_templates(heartbeats), 0
     try:
         async with asyncio.timeout(LISTING_SECONDS_MAX):

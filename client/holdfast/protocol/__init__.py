@@ -1,5 +1,6 @@
 """The requests and responses of the lock API, shared by all transports.
 
 A body (`bodies`) or query string (`queries`) is validated (`fields`) and becomes a table operation or a read (`operations`). An
-outcome becomes a response (`views`, `history_views`) or an error (`problems`). The package does no I/O and reads no clock.
+outcome becomes a response (`views`, `history_views`) or an error (`problems`).
+A client converts a response back to its type (`decoding`). The package does no I/O and reads no clock.
 """

@@ -15,6 +15,7 @@ from holdfast.protocol import bodies, grants, operations, record_calls, views
 from holdfast.protocol.problems import Problem, problem_from_refusal
 from holdfast.protocol.requests import CloseSessionBody, RenewBody, Request, request_fields
 from holdfast.protocol.routes import PATHS
+from holdfast.protocol.views import ImportedView, VerificationChangedView
 from holdfast.table import outcomes
 from holdfast.wire import Code
 
@@ -129,13 +130,13 @@ CALLS_BY_TYPE: Final[Mapping[type[Request], WriteCallDefinition]] = {
             bodies.SetVerificationBody,
             _adapt_body_only_builder(record_calls.parse_verification_request),
             outcomes.VerificationChanged,
-            lambda _: record_calls.VerificationChangedView(changed=True),
+            lambda _: VerificationChangedView(changed=True),
         ),
         WriteCallDefinition(
             bodies.ImportRecordsBody,
             _adapt_body_only_builder(record_calls.parse_import_request),
             outcomes.Imported,
-            lambda outcome: record_calls.ImportedView(list(outcome.outcomes), outcome.floor),
+            lambda outcome: ImportedView(list(outcome.outcomes), outcome.floor),
         ),
     )
 }

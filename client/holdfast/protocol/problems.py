@@ -9,10 +9,9 @@ from __future__ import annotations
 from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING, Final
 
-import msgspec
-
 from holdfast import wire
 from holdfast.protocol import views
+from holdfast.protocol.views import ProblemBody
 from holdfast.table.limits.definitions import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
 from holdfast.table.outcomes import Overloaded
 from holdfast.wire import Code
@@ -63,26 +62,6 @@ _TITLES: Final = {
     Code.OVERLOADED: "The node is overloaded",
     Code.UNKNOWN_OUTCOME: "The outcome is unknown",
 }
-
-
-class ProblemBody(msgspec.Struct, omit_defaults=True, frozen=True):
-    """The JSON body of an error response. Fields that do not apply are omitted, never null."""
-
-    type: str
-    title: str
-    status: int
-    detail: str
-    code: str
-    field: str | None = None
-    limit: str | None = None
-    ended: str | None = None
-    holders: list[views.HolderView] | None = None
-    holder_count: int | None = None
-    queue_length: int | None = None
-    closed: views.ClosedKeyView | None = None
-    cycle: list[views.DeadlockEdgeView] | None = None
-    first_revision: int | None = None
-    retry_after_ms: int | None = None
 
 
 @dataclass(eq=False, repr=False)

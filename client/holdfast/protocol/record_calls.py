@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import msgspec
-
 from holdfast import wire
-from holdfast.portable import ImportOutcome, PortableRecord
 from holdfast.protocol import fields
 from holdfast.protocol.problems import bad_request
+from holdfast.protocol.views import PeriodsView, PeriodView
 from holdfast.table.once.verification import Periods, drop_needless_periods
 from holdfast.table.operations import ImportRecords, SetVerification
 from holdfast.table.rules.validation import check_import
@@ -26,45 +24,6 @@ class RecordsQuery(NamedTuple):
     prefix: str
     after: str | None
     limit: int
-
-
-class RecordPageView(msgspec.Struct, frozen=True):
-    """One page of an export. `floor` is at least the highest token issued so far."""
-
-    records: list[PortableRecord]
-    next: str | None
-    floor: int
-
-
-class ImportedView(msgspec.Struct, frozen=True):
-    """The response to an import, with an outcome for each record. Later tokens are above `floor`."""
-
-    outcomes: list[ImportOutcome]
-    floor: int
-
-
-class VerificationChangedView(msgspec.Struct, frozen=True):
-    """The response to starting or ending a verification period."""
-
-    changed: bool
-
-
-class PeriodView(msgspec.Struct, frozen=True):
-    """A verification period. With a `remaining_ms` of 0, it exempts its keys from the period of a shorter prefix."""
-
-    prefix: str
-    number: int
-    age_ms: int
-    remaining_ms: int
-    cause: wire.VerificationCause
-    reason: str | None
-    operator: str | None
-
-
-class PeriodsView(msgspec.Struct, frozen=True):
-    """The verification periods, sorted by prefix."""
-
-    periods: list[PeriodView]
 
 
 def parse_verification_request(body: bodies.SetVerificationBody) -> SetVerification:

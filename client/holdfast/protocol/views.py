@@ -1,6 +1,7 @@
 """Response body types, and their conversion from lock table values.
 
-Only the creator of a session sees its id; other callers see `session_ref`. Tests compare these types with `openapi.yaml`.
+Only the creator of a session sees its id; other callers see `session_ref`. Clients decode responses into these types,
+so this module must not load the lock table. Unless a type sets `omit_defaults`, a node sends every field that is not `UNSET`.
 """
 
 from __future__ import annotations
@@ -9,8 +10,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 
-from holdfast.table.outcomes import DoubtView
-from holdfast.table.redis.redis_keys import SESSION_PREFIX as REDIS_SESSION_PREFIX
+from holdfast.portable import PortableRecord
+from holdfast.wire import REDIS_SESSION_PREFIX, DoubtView
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -24,27 +25,27 @@ class HolderView(msgspec.Struct, frozen=True):
     """The holder of a lock in an API response. `redis` marks a key of the Redis port, whose `session_ref` names no session."""
 
     token: int
-    session_ref: str
-    owner: str | None
-    context: str | None
-    mode: str
-    limit: int | None
-    held_ms: int | msgspec.UnsetType  # unknown to the SQL and Redis stores
-    remaining_ms: int
+    session_ref: str = ""
+    owner: str | None = None
+    context: str | None = None
+    mode: str = "exclusive"
+    limit: int | None = None
+    held_ms: int | msgspec.UnsetType = msgspec.UNSET  # unknown to the SQL and Redis stores
+    remaining_ms: int = 0
     redis: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class QueuedView(msgspec.Struct, frozen=True):
     """A waiting acquire request in an API response."""
 
-    session_ref: str
-    owner: str | None
-    context: str | None
-    keys: list[str]
-    mode: str
-    limit: int | None
-    waited_ms: int | msgspec.UnsetType  # unknown to the SQL and Redis stores
-    remaining_wait_ms: int
+    session_ref: str = ""
+    owner: str | None = None
+    context: str | None = None
+    keys: list[str] = []
+    mode: str = "exclusive"
+    limit: int | None = None
+    waited_ms: int | msgspec.UnsetType = msgspec.UNSET  # unknown to the SQL and Redis stores
+    remaining_wait_ms: int = 0
 
 
 class PreviousHoldView(msgspec.Struct, omit_defaults=True, frozen=True):
@@ -79,8 +80,8 @@ class ClosedKeyView(msgspec.Struct, frozen=True):
     by: str
     token: int
     ended: str
-    remaining_ms: int | None
-    result: str | None
+    remaining_ms: int | None = None
+    result: str | None = None
     owner: str | msgspec.UnsetType | None = msgspec.UNSET
     context: str | msgspec.UnsetType | None = msgspec.UNSET
     ended_wall_ms: int | msgspec.UnsetType = msgspec.UNSET
@@ -97,7 +98,7 @@ class DeadlockEdgeView(msgspec.Struct, frozen=True):
     context: str | None
     owner: str | None
     key: str
-    token: int | None
+    token: int | None = None
 
 
 class LockState(msgspec.Struct, frozen=True):
@@ -107,12 +108,12 @@ class LockState(msgspec.Struct, frozen=True):
     """
 
     key: str
-    holders: list[HolderView]
-    waiters: list[QueuedView]
-    queue_length: int
-    closed: ClosedKeyView | None
-    checkpoint: CheckpointView | None
-    previous: PreviousHoldView | None
+    holders: list[HolderView] = []
+    waiters: list[QueuedView] = []
+    queue_length: int = 0
+    closed: ClosedKeyView | None = None
+    checkpoint: CheckpointView | None = None
+    previous: PreviousHoldView | None = None
     consistency: str | msgspec.UnsetType = msgspec.UNSET
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
     holder_count: int | msgspec.UnsetType = msgspec.UNSET
@@ -122,8 +123,8 @@ class LockState(msgspec.Struct, frozen=True):
 class LockPage(msgspec.Struct, frozen=True):
     """One page of a lock listing, with the cursor for the next page."""
 
-    locks: list[LockState]
-    next: str | None
+    locks: list[LockState] = []
+    next: str | None = None
     consistency: str | msgspec.UnsetType = msgspec.UNSET
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
 
@@ -131,8 +132,8 @@ class LockPage(msgspec.Struct, frozen=True):
 class ClosedPage(msgspec.Struct, frozen=True):
     """One page of a closed-key listing, with the cursor for the next page."""
 
-    closed: list[ClosedKeyView]
-    next: str | None
+    closed: list[ClosedKeyView] = []
+    next: str | None = None
     consistency: str | msgspec.UnsetType = msgspec.UNSET
     age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
 
@@ -219,28 +220,28 @@ class CancelledView(msgspec.Struct, frozen=True):
 
 
 class MemberView(msgspec.Struct, frozen=True):
-    """One node in a cluster status response."""
+    """One node in a cluster status response. Only a store, which describes itself as one node, has no addresses."""
 
     name: str
-    http: str
-    raft: str
-    state: str
-    match_index: int | None
-    votes: bool
+    http: str | None = None
+    raft: str | None = None
+    state: str = "unknown"
+    match_index: int | None = None
+    votes: bool = True
 
 
-class ClusterView(msgspec.Struct, frozen=True):
+class ClusterView(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster status as the responding node sees it."""
 
-    cluster: str
+    cluster: str = ""
     node: str
-    leader: str | None
-    term: int
-    nodes: list[MemberView]
-    commit_index: int
-    applied_index: int
-    cluster_time_ms: int
-    epoch: int
+    leader: str | None = None
+    term: int = 0
+    nodes: list[MemberView] = []
+    commit_index: int = 0
+    applied_index: int = 0
+    cluster_time_ms: int = 0
+    epoch: int = 0
     state_hash: str | msgspec.UnsetType = msgspec.UNSET
 
 
@@ -286,6 +287,71 @@ class MemberRemoved(msgspec.Struct, frozen=True):
     """The response to removing a node from the cluster."""
 
     removed: str
+
+
+class RecordPageView(msgspec.Struct, frozen=True):
+    """One page of an export. `floor` is at least the highest token issued so far."""
+
+    records: list[PortableRecord]
+    next: str | None
+    floor: int
+
+
+class ImportedView(msgspec.Struct, frozen=True):
+    """The response to an import, with an outcome for each record. Later tokens are above `floor`."""
+
+    outcomes: list[str]
+    floor: int
+
+
+class VerificationChangedView(msgspec.Struct, frozen=True):
+    """The response to starting or ending a verification period."""
+
+    changed: bool
+
+
+class PeriodView(msgspec.Struct, frozen=True):
+    """A verification period. With a `remaining_ms` of 0, it exempts its keys from the period of a shorter prefix."""
+
+    prefix: str
+    number: int
+    age_ms: int
+    remaining_ms: int
+    cause: str
+    reason: str | None
+    operator: str | None
+
+
+class PeriodsView(msgspec.Struct, frozen=True):
+    """The verification periods, sorted by prefix."""
+
+    periods: list[PeriodView]
+
+
+class ProblemBody(msgspec.Struct, omit_defaults=True, frozen=True):
+    """The JSON body of an error response. Fields that do not apply are omitted, never null."""
+
+    type: str
+    title: str
+    status: int
+    detail: str
+    code: str
+    field: str | None = None
+    limit: str | None = None
+    ended: str | None = None
+    holders: list[HolderView] | None = None
+    holder_count: int | None = None
+    queue_length: int | None = None
+    closed: ClosedKeyView | None = None
+    cycle: list[DeadlockEdgeView] | None = None
+    first_revision: int | None = None
+    retry_after_ms: int | None = None
+
+
+class SessionAgesView(msgspec.Struct, frozen=True):
+    """A SQL store's response with the time since the last renewal, by owner of sessions."""
+
+    ages_ms: dict[str, int]
 
 
 def holder_view(holder: outcomes.Holder, session_ref: Callable[[str], str]) -> HolderView:

@@ -1,7 +1,4 @@
-"""Result types for closed keys, checkpoints, force-releases and deadlocks.
-
-The parsers ignore unknown fields from newer nodes. Durations are in seconds.
-"""
+"""Result types for closed keys, checkpoints, force-releases and deadlocks. Durations are in seconds."""
 
 from __future__ import annotations
 
@@ -10,9 +7,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal, TypeAlias
 
-from holdfast.results.records import ms_to_seconds, parse_optional_time
 from holdfast.runtime.mistakes import AlwaysTrue
-from holdfast.wire import MS_PER_SECOND, stored_error_name
+from holdfast.wire import stored_error_name
 
 ClosedBy: TypeAlias = Literal["delay", "in_doubt", "pending", "done"]
 
@@ -150,47 +146,6 @@ class Blocked:
     token: int | None
 
 
-def parse_closed_key(raw: object) -> Closure | None:
-    """Parse the `closed` field of a lock or error response."""
-    if not isinstance(raw, Mapping):
-        return None
-    return Closure(
-        key=str(raw["key"]),
-        by=str(raw["by"]),
-        token=int(raw["token"]),
-        ended=str(raw["ended"]),
-        remaining=ms_to_seconds(raw.get("remaining_ms")),
-        result=raw.get("result"),
-        owner=raw.get("owner"),
-        context=raw.get("context"),
-        ended_at=parse_optional_time(raw.get("ended_wall_ms")),
-        doubt=_parse_doubt(raw.get("doubt")),
-    )
-
-
-def _parse_doubt(raw: object) -> Doubt | None:
-    if not isinstance(raw, Mapping):
-        return None
-    return Doubt(
-        age=int(raw["age_ms"]) / MS_PER_SECOND,
-        error=raw.get("error"),
-        arguments=raw.get("arguments"),
-        check_after=ms_to_seconds(raw.get("check_after_ms")),
-        later_attempts=int(raw.get("later_attempts") or 0),
-        later_age=ms_to_seconds(raw.get("later_age_ms")),
-        later_at=parse_optional_time(raw.get("later_wall_ms")),
-        later_error=raw.get("later_error"),
-        recovering=bool(raw.get("recovering")),
-        note=raw.get("note"),
-    )
-
-
-def parse_closed_page(raw: Mapping[str, Any]) -> ClosedPage:
-    """Parse the response to a listing of closed keys."""
-    found = (parse_closed_key(each) for each in raw.get("closed") or ())
-    return ClosedPage(tuple(each for each in found if each is not None), raw.get("next"), raw)
-
-
 def parse_checkpoint(raw: object) -> Checkpoint | None:
     """Parse a checkpoint from a response, returning None if there is none."""
     if raw is None or not isinstance(raw, Mapping) or "value" not in raw:
@@ -213,20 +168,6 @@ def parse_fences(keys: tuple[str, ...], raw: object) -> dict[str, int]:
     if isinstance(raw, Mapping):
         return {key: int(raw[key]) for key in keys}
     return {} if raw is None else dict.fromkeys(keys, _require_integer_fence(raw))
-
-
-def parse_deadlock_cycle(raw: object) -> tuple[Blocked, ...]:
-    """Parse the `cycle` field of a deadlock error response."""
-    return tuple(
-        Blocked(
-            session_ref=each.get("session_ref"),
-            context=each.get("context"),
-            owner=each.get("owner"),
-            key=str(each["key"]),
-            token=each.get("token"),
-        )
-        for each in (raw if isinstance(raw, list) else ())
-    )
 
 
 def _require_integer_fence(raw: object) -> int:

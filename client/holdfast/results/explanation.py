@@ -7,16 +7,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from holdfast.results.locks import LockInfo, Waiter, parse_lock_info, parse_waiters
-from holdfast.results.records import (
-    LateWrite,
-    Record,
-    parse_event_record,
-    parse_late_writes,
-    parse_optional_time,
-)
+from holdfast.results.locks import LockInfo, Waiter
+from holdfast.results.records import LateWrite, Record
 from holdfast.runtime.mistakes import AlwaysTrue
-from holdfast.wire import MS_PER_SECOND
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,41 +75,3 @@ class Explanation(AlwaysTrue):
     since_time: datetime | None = None
     last_end: Record | None = None
     horizon: datetime | None = None
-
-
-def parse_explanation(raw: Mapping[str, Any]) -> Explanation:
-    """Parse the response to an explain request."""
-    waiters = raw.get("waiters") or ()
-    blockers = [
-        tuple(_parse_blocker(each) for each in waiter.get("waits_for") or ()) for waiter in waiters
-    ]
-    figures = raw["grants"]
-    return Explanation(
-        lock=parse_lock_info(raw),
-        waits_for=tuple(zip(parse_waiters(raw.get("waiters")), blockers, strict=True)),
-        grants=int(figures["count"]),
-        waited=_parse_durations(figures.get("waited_ms")),
-        held=_parse_durations(figures.get("held_ms")),
-        since=int(figures["since_revision"]),
-        raw=raw,
-        late_writes=parse_late_writes(raw),
-        since_time=parse_optional_time(figures.get("since_wall_ms")),
-        last_end=parse_event_record(raw["last_end"]) if raw.get("last_end") else None,
-        horizon=parse_optional_time(raw.get("first_wall_ms")),
-    )
-
-
-def _parse_blocker(raw: Mapping[str, Any]) -> Blocker:
-    return Blocker(
-        key=str(raw["key"]),
-        token=int(raw["token"]),
-        session_ref=raw.get("session_ref"),
-        owner=raw.get("owner"),
-        context=raw.get("context"),
-    )
-
-
-def _parse_durations(raw: Mapping[str, Any] | None) -> Durations | None:
-    if raw is None:
-        return None
-    return Durations(int(raw["p50"]) / MS_PER_SECOND, int(raw["max"]) / MS_PER_SECOND)

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from holdfast import wire
-from holdfast.results.closed import parse_checkpoint, parse_closed_key
 from holdfast.runtime.mistakes import AlwaysTrue
 from holdfast.runtime.values import hashable_dataclass
 
@@ -200,90 +199,3 @@ def parse_previous_by_key(keys: tuple[str, ...], raw: object) -> dict[str, Previ
     if isinstance(raw, dict) and not isinstance(raw.get("token"), int):
         return {key: parse_previous_hold(raw.get(key)) for key in keys}
     return {key: parse_previous_hold(raw) for key in keys}
-
-
-def parse_holders(raw: object) -> tuple[Holder, ...]:
-    """Parse the `holders` field of a lock or error response."""
-    return tuple(
-        Holder(
-            token=int(each["token"]),
-            session_ref=each.get("session_ref"),
-            owner=each.get("owner"),
-            mode=str(each.get("mode", "exclusive")),
-            remaining=int(each.get("remaining_ms", 0)) / MS_PER_SECOND,
-            limit=each.get("limit"),
-            context=each.get("context"),
-            held=int(each.get("held_ms", 0)) / MS_PER_SECOND,
-        )
-        for each in _filter_dicts(raw)
-    )
-
-
-def parse_waiters(raw: object) -> tuple[Waiter, ...]:
-    """Parse the `waiters` field of a lock response."""
-    return tuple(
-        Waiter(
-            session_ref=each.get("session_ref"),
-            owner=each.get("owner"),
-            keys=tuple(each.get("keys", ())),
-            mode=str(each.get("mode", "exclusive")),
-            remaining_wait=int(each.get("remaining_wait_ms", 0)) / MS_PER_SECOND,
-            limit=each.get("limit"),
-            context=each.get("context"),
-            waited=int(each.get("waited_ms", 0)) / MS_PER_SECOND,
-        )
-        for each in _filter_dicts(raw)
-    )
-
-
-def parse_lock_info(raw: Mapping[str, Any]) -> LockInfo:
-    """Parse the response to a read of one key."""
-    waiters = parse_waiters(raw.get("waiters"))
-    return LockInfo(
-        key=str(raw["key"]),
-        holders=parse_holders(raw.get("holders")),
-        waiters=waiters,
-        queue_length=int(raw.get("queue_length", len(waiters))),
-        raw=raw,
-        closed=parse_closed_key(raw.get("closed")),
-        checkpoint=parse_checkpoint(raw.get("checkpoint")),
-        previous=parse_previous_hold(raw.get("previous")),
-        generation=raw.get("generation"),
-    )
-
-
-def parse_lock_page(raw: Mapping[str, Any]) -> LockPage:
-    """Parse the response to a lock listing."""
-    return LockPage(
-        locks=tuple(parse_lock_info(each) for each in _filter_dicts(raw.get("locks"))),
-        next=raw.get("next"),
-        raw=raw,
-    )
-
-
-def parse_cluster_info(raw: Mapping[str, Any]) -> ClusterInfo:
-    """Parse the cluster status response of `GET /v1/cluster`."""
-    nodes = tuple(
-        NodeInfo(
-            name=str(each["name"]),
-            http=each.get("http"),
-            raft=each.get("raft"),
-            state=str(each.get("state", "unknown")),
-            match_index=each.get("match_index"),
-        )
-        for each in _filter_dicts(raw.get("nodes"))
-    )
-    return ClusterInfo(
-        node=str(raw["node"]),
-        leader=raw.get("leader"),
-        term=int(raw.get("term", 0)),
-        nodes=nodes,
-        commit_index=int(raw.get("commit_index", 0)),
-        applied_index=int(raw.get("applied_index", 0)),
-        cluster_time=int(raw.get("cluster_time_ms", 0)) / MS_PER_SECOND,
-        raw=raw,
-    )
-
-
-def _filter_dicts(raw: object) -> list[dict[str, Any]]:
-    return [each for each in raw if isinstance(each, dict)] if isinstance(raw, list) else []

@@ -1,13 +1,10 @@
-"""Result types for lock events, as returned by history and watch calls.
-
-The parsers ignore unknown fields from newer nodes. Durations are in seconds.
-"""
+"""Result types for lock events, as returned by history and watch calls. Durations are in seconds."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any
 
 from holdfast.runtime.mistakes import AlwaysTrue
@@ -153,68 +150,6 @@ class HistoryPage(AlwaysTrue):
     gaps: tuple[HistoryGap, ...] = ()
 
 
-def parse_event_record(raw: Mapping[str, Any]) -> Record:
-    """Parse one lock event from a history response or a watch."""
-    return Record(
-        revision=int(raw["revision"]),
-        kind=str(raw["kind"]),
-        cluster_time=int(raw["cluster_ms"]) / MS_PER_SECOND,
-        at=_to_datetime(raw["wall_ms"]),
-        token=int(raw["token"]),
-        keys=tuple(str(each) for each in raw["keys"]),
-        owner=raw.get("owner"),
-        context=raw.get("context"),
-        mode=raw.get("mode"),
-        limit=raw.get("limit"),
-        waited=ms_to_seconds(raw.get("waited_ms")),
-        held=ms_to_seconds(raw.get("held_ms")),
-        ended=raw.get("ended"),
-        operator=raw.get("operator"),
-        reason=raw.get("reason"),
-        raw=raw,
-        result_before=raw.get("result_before"),
-        result_after=raw.get("result_after"),
-    )
-
-
-def parse_history_page(raw: Mapping[str, Any]) -> HistoryPage:
-    """Parse the response to a history request."""
-    return HistoryPage(
-        key=str(raw["key"]),
-        records=tuple(parse_event_record(each) for each in raw.get("records") or ()),
-        next=raw.get("next"),
-        first_revision=int(raw["first_revision"]),
-        last_revision=int(raw["last_revision"]),
-        raw=raw,
-        late_writes=parse_late_writes(raw),
-        horizon=parse_optional_time(raw.get("first_wall_ms")),
-        gaps=tuple(map(parse_history_gap, raw.get("gaps") or ())),
-    )
-
-
-def parse_history_gap(raw: Mapping[str, Any]) -> HistoryGap:
-    """Parse a gap in a history response or a node's report."""
-    return HistoryGap(
-        int(raw["first_revision"]),
-        int(raw["last_revision"]),
-        parse_optional_time(raw["from_wall_ms"]),
-        _to_datetime(raw["to_wall_ms"]),
-    )
-
-
-def parse_late_writes(raw: Mapping[str, Any]) -> tuple[LateWrite, ...]:
-    """Parse the reports of stale writes in a response, oldest first. Older nodes send none."""
-    return tuple(
-        LateWrite(
-            str(each["key"]),
-            int(each["fence"]),
-            int(each["highest"]),
-            _to_datetime(each["wall_ms"]),
-        )
-        for each in raw.get("late_writes") or ()
-    )
-
-
 def to_unix_ms(moment: datetime | float | None) -> int | None:
     """Convert an aware `datetime` or Unix seconds to Unix milliseconds, passing None through.
 
@@ -230,15 +165,6 @@ def to_unix_ms(moment: datetime | float | None) -> int | None:
     if moment < 0:
         raise ValueError(f"the time must not be before 1970; got {moment} Unix seconds")
     return round(moment * MS_PER_SECOND)
-
-
-def parse_optional_time(wall_ms: int | None) -> datetime | None:
-    """Convert Unix milliseconds to an aware `datetime`, passing None through."""
-    return None if wall_ms is None else _to_datetime(wall_ms)
-
-
-def _to_datetime(wall_ms: int) -> datetime:
-    return datetime.fromtimestamp(int(wall_ms) / MS_PER_SECOND, UTC)
 
 
 def ms_to_seconds(milliseconds: int | None) -> float | None:

@@ -7,8 +7,10 @@ from typing import Any, Final
 
 from holdfast.errors import AlreadyDone, Deadlock, InDoubt, KeyClosed, NotAcquired
 from holdfast.keys.key_validation import describe_keys
-from holdfast.results.closed import Closure, parse_closed_key, parse_deadlock_cycle
-from holdfast.results.locks import Holder, parse_holders
+from holdfast.protocol.decoding import ReceivedProblem, decode_response
+from holdfast.results.closed import Closure
+from holdfast.results.locks import Holder
+from holdfast.results.parsing import parse_closed_key, parse_deadlock_cycle, parse_holders
 from holdfast.wire import Code
 
 CLOSED_CODES: Final = frozenset({Code.CLOSED, Code.IN_DOUBT, Code.ALREADY_DONE, Code.DECLINED})
@@ -25,22 +27,23 @@ def build_acquire_error(
     code: str, body: Mapping[str, Any], keys: tuple[str, ...]
 ) -> NotAcquired | None:
     """Return the exception for a refused acquire, or None if `code` is a different kind of error."""
+    if code not in HELD_CODES and code not in CLOSED_CODES and code != Code.DEADLOCK:
+        return None
+    problem = decode_response(body, ReceivedProblem)
     if code in HELD_CODES:
-        holders = parse_holders(body.get("holders"))
+        holders = parse_holders(problem.holders or ())
         return NotAcquired(
             f"{describe_keys(keys)} was not acquired: {_describe_blocker(code, holders)}",
             keys=keys,
             code=code,
             holders=holders,
-            queue_length=int(body.get("queue_length") or 0),
+            queue_length=problem.queue_length or 0,
         )
     if code == Code.DEADLOCK:
-        cycle = parse_deadlock_cycle(body.get("cycle"))
+        cycle = parse_deadlock_cycle(problem.cycle or ())
         message = f"{describe_keys(keys)}: waiting would deadlock a cycle of {len(cycle)} tasks"
         return Deadlock(message, keys=keys, cycle=cycle)
-    if code not in CLOSED_CODES:
-        return None
-    closed = parse_closed_key(body.get("closed"))
+    closed = None if problem.closed is None else parse_closed_key(problem.closed)
     if code == Code.IN_DOUBT:
         remedy = PENDING_REMEDY if closed is not None and closed.by == "pending" else DOUBT_REMEDY
         return InDoubt(f"{describe_doubt(keys, closed)}; {remedy}", keys=keys, closed=closed)

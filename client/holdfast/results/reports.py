@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
+from holdfast.protocol.cluster.node_report import NodeReportView
+from holdfast.protocol.decoding import decode_response
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(frozen=True)
 class NodeReport:
     """The diagnostic report of one node.
 
@@ -31,18 +35,24 @@ class NodeReport:
     answered_at: float
     raw: Mapping[str, Any] = field(repr=False, compare=False)
 
+    @cached_property
+    def view(self) -> NodeReportView:
+        """The fields of `raw` as attributes, with defaults for the fields that an older node omits."""
+        return decode_response(self.raw, NodeReportView)
+
 
 def parse_node_report(raw: Mapping[str, Any], asked_at: float, answered_at: float) -> NodeReport:
     """Parse a node's diagnostic report, adding the times of the request and the response."""
-    node, leader = str(raw["node"]), raw["leader"]
+    view = decode_response(raw, NodeReportView)
+    node, leader = view.node, view.leader
     # A disconnected node still names the last leader that it knows, until there is another.
-    connected = {node, *(peer["name"] for peer in raw["peers"] if peer["connected"])}
+    connected = {node, *(peer.name for peer in view.peers if peer.connected)}
     return NodeReport(
         node=node,
-        version=str(raw["version"]),
+        version=view.version,
         leader=leader if leader in connected else None,
-        ready=bool(raw["ready"]),
-        clock=int(raw["clock_us"]) / 1e6,
+        ready=view.ready,
+        clock=view.clock_us / 1e6,
         asked_at=asked_at,
         answered_at=answered_at,
         raw=raw,

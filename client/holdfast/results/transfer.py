@@ -3,16 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
-
-import msgspec
 
 from holdfast.portable import ImportOutcome, PortableRecord
 from holdfast.runtime.mistakes import AlwaysTrue
-from holdfast.wire import MS_PER_SECOND, VerificationCause
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+from holdfast.wire import VerificationCause
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,24 +59,3 @@ class ImportResult:
 
     outcomes: list[ImportOutcome]
     floor: int
-
-
-def parse_periods(body: Mapping[str, Any]) -> list[VerificationPeriod]:
-    """Parse the response that lists the verification periods."""
-    return [
-        VerificationPeriod(
-            each["prefix"],
-            each["age_ms"] / MS_PER_SECOND,
-            each["remaining_ms"] / MS_PER_SECOND,
-            each["cause"],
-            each["reason"],
-            each["operator"],
-        )
-        for each in body["periods"]
-    ]
-
-
-def parse_record_page(body: Mapping[str, Any]) -> RecordPage:
-    """Parse one page of an export."""
-    records = msgspec.convert(body["records"], list[PortableRecord])
-    return RecordPage(records, body["next"], int(body["floor"]))

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from holdfast.connection.error_responses import error_from_response
 from holdfast.errors import HoldfastError, LossCode
+from holdfast.protocol.decoding import ReceivedLease, decode_response
 from holdfast.protocol.requests import RenewBody
 from holdfast.results.locks import MS_PER_SECOND
 from holdfast.sessions.lease import LeasePhase
@@ -144,12 +145,13 @@ class LeaseKeeper:
             response = final.response
             if response.code is None:
                 left = max(0.0, lease.deadline - clock.now())
-                lease.record_renewal(response.sent_at, remaining_lease_seconds(response))
+                renewed = decode_response(response.body, ReceivedLease)
+                lease.record_renewal(response.sent_at, renewed.remaining_ms / MS_PER_SECOND)
                 self._callbacks.spawn_callbacks(self._on_renewed, left)
                 self.is_at_risk = False
-                session.on_cluster_id(response.body.get("cluster_id"))
-                if forced := response.body.get("forced"):
-                    session.handle_forced_releases(map(int, forced))
+                session.on_cluster_id(renewed.cluster_id)
+                if renewed.forced:
+                    session.handle_forced_releases(renewed.forced)
                 if session.ended.done():  # an end that this task causes does not cancel it
                     return
                 await self._sleep_until_renewal()
@@ -197,11 +199,6 @@ class LeaseKeeper:
                 warned_for = ends_at
                 self.notify_at_risk(hold)
             await self._clock.sleep_until(ends_at)
-
-
-def remaining_lease_seconds(response: Response) -> float:
-    """Return the remaining lease that a response reports, in seconds."""
-    return int(response.body["remaining_ms"]) / MS_PER_SECOND
 
 
 async def fail_over_and_back_off(requester: Requester, response: Response, ttl: float) -> None:

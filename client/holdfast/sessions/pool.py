@@ -18,12 +18,13 @@ from holdfast.connection.error_responses import error_from_response
 from holdfast.errors import ClientClosed, Refused
 from holdfast.exits import terminated
 from holdfast.protocol.bodies import OpenSessionBody
+from holdfast.protocol.decoding import ReceivedLease, decode_response
 from holdfast.protocol.requests import ListPeriodsBody
+from holdfast.protocol.views import PeriodsView
 from holdfast.runtime.background import BackgroundTasks
 from holdfast.sessions import cleanup
 from holdfast.sessions.holds import describe_grants, describe_holder
 from holdfast.sessions.lease import Lease
-from holdfast.sessions.lease_keeper import remaining_lease_seconds
 from holdfast.sessions.session import Session
 from holdfast.wire import FOUNDER, MS_PER_SECOND, Code
 
@@ -123,7 +124,7 @@ class SessionPool:
             if named is None or refusal.code not in (Code.BAD_REQUEST, Code.CONFLICT):
                 raise
             return await self._open_at_older_cluster(ttl, known)
-        told = final.response.body.get("cluster_id")
+        told = decode_response(final.response.body, ReceivedLease).cluster_id
         session.on_cluster_id = partial(known.learn, named)
         session.on_cluster_id(told)
         if named is None and known.id is not None and (final.may_have_acted or told != known.id):
@@ -136,10 +137,11 @@ class SessionPool:
 
     async def _open_at_older_cluster(self, ttl: float, known: KnownCluster) -> Session:
         """Open a session after a node has refused the known id. A period on all keys shows a restore or an operator's consent."""
-        periods = (await self._send(ListPeriodsBody())).response.body.get("periods", ())
+        listing = (await self._send(ListPeriodsBody())).response
+        periods = [] if listing.code else decode_response(listing.body, PeriodsView).periods
         session, final = await self._request_session(ttl, None)
-        told = final.response.body.get("cluster_id")
-        deliberate = [each["prefix"] for each in periods if each.get("operator") != FOUNDER]
+        told = decode_response(final.response.body, ReceivedLease).cluster_id
+        deliberate = [each.prefix for each in periods if each.operator != FOUNDER]
         if told is None and "" in deliberate:
             known.id = None
         session.on_cluster_id = partial(known.learn, None)
@@ -167,7 +169,11 @@ class SessionPool:
         session = Session(
             self._requester,
             session_id=session_id,
-            lease=Lease.for_new_session(ttl, response.sent_at, remaining_lease_seconds(response)),
+            lease=Lease.for_new_session(
+                ttl,
+                response.sent_at,
+                decode_response(response.body, ReceivedLease).remaining_ms / MS_PER_SECOND,
+            ),
             request_timeout=self._settings.timeout,
             callbacks=self._background,
             registry=self._holds,

@@ -38,6 +38,7 @@ from holdfast.errors import HoldfastError, LossCode, UnknownOutcome, Unreachable
 from holdfast.keys.key_validation import describe_keys
 from holdfast.options import DEFAULTS
 from holdfast.protocol import bodies
+from holdfast.protocol.decoding import decode_problem
 from holdfast.protocol.requests import CloseSessionBody, Request
 from holdfast.results.granted import GrantResponse, parse_grant_body
 from holdfast.runtime.background import BackgroundTasks
@@ -516,7 +517,7 @@ class Session:
         """Raise the refusal of a request about a hold. After `not_held` the hold counts as lost here at once."""
         self.end_if_cluster_ended_it(response)
         if response.code == wire.Code.NOT_HELD:
-            ended = str(response.body.get("ended") or "over")
+            ended = decode_problem(response.body).ended or "over"
             if ended == "forced":
                 self.handle_forced_releases((hold.token,))
             else:

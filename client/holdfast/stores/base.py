@@ -24,8 +24,8 @@ from holdfast.wire import Code
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from holdfast.protocol.record_calls import PeriodsView, RecordPageView, RecordsQuery
-    from holdfast.protocol.views import LockState
+    from holdfast.protocol.record_calls import RecordsQuery
+    from holdfast.protocol.views import LockState, PeriodsView, RecordPageView
     from holdfast.table.operations import (
         Attempt,
         ImportRecords,

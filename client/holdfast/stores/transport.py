@@ -19,7 +19,13 @@ from holdfast.protocol.calls import CALLS_BY_TYPE, WriteCallDefinition, check_fi
 from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.protocol.requests import ListPeriodsBody, SessionAgesBody, StatusBody
-from holdfast.protocol.views import ClosedPage, LockPage, LockState, build_closed_key_view
+from holdfast.protocol.views import (
+    ClosedPage,
+    LockPage,
+    LockState,
+    SessionAgesView,
+    build_closed_key_view,
+)
 from holdfast.results.granted import GrantBody
 from holdfast.stores.base import (
     DoneResult,
@@ -110,7 +116,7 @@ class StoreTransport:
                 return await self._require_transfer_store().list_periods()
             case SessionAgesBody(owner_prefix):
                 store = self._require_result_store("it has no reconcilers")
-                return {"ages_ms": await store.read_session_ages(owner_prefix)}
+                return SessionAgesView(await store.read_session_ages(owner_prefix))
             case StatusBody():
                 return single_node_status(self._store.name, await self._store.read_clock_ms())
         self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)

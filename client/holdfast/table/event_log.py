@@ -23,6 +23,7 @@ import msgspec
 
 from holdfast.table.formats.packing import pack, unpack
 from holdfast.table.limits.definitions import EVENT_BLOCK_KEYS, EVENT_BLOCK_RECORDS
+from holdfast.wire import EventGap
 
 Kind = Literal["granted", "ended", "resolved", "forgotten"]
 
@@ -93,6 +94,14 @@ class EventQuery(NamedTuple):
     to_ms: int | None = None
     newest_first: bool = False
 
+    def overlaps_gap(self, gap: EventGap) -> bool:
+        """Return whether an event that was lost in `gap` may have matched this query."""
+        is_in_range = self.first <= gap.last_revision and gap.first_revision <= self.last
+        return is_in_range and self.overlaps_time(
+            min(gap.from_wall_ms or 0, gap.to_wall_ms),
+            max(gap.from_wall_ms or 0, gap.to_wall_ms),
+        )
+
     def overlaps_time(self, earliest_ms: int, latest_ms: int) -> bool:
         """Return whether any wall time from `earliest_ms` to `latest_ms` is in the requested range."""
         is_early = self.from_ms is not None and latest_ms < self.from_ms
@@ -105,26 +114,6 @@ class Probe(NamedTuple):
     first: int
     last: int
     block: SealedEventBlock | None = None
-
-
-class EventGap(msgspec.Struct, frozen=True):
-    """A range of revisions whose events an archive has lost to damage, between the wall times of the events around it.
-
-    `from_wall_ms` is None if it is unknown how far back the lost events went.
-    """
-
-    first_revision: int
-    last_revision: int
-    from_wall_ms: int | None
-    to_wall_ms: int
-
-    def affects(self, query: EventQuery) -> bool:
-        """Return whether a lost event may have matched `query`."""
-        is_in_range = query.first <= self.last_revision and self.first_revision <= query.last
-        return is_in_range and query.overlaps_time(
-            min(self.from_wall_ms or 0, self.to_wall_ms),
-            max(self.from_wall_ms or 0, self.to_wall_ms),
-        )
 
 
 class ArchiveDamaged(Exception):

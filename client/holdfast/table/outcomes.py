@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from msgspec import UNSET, UnsetType
-
 from holdfast.portable import ImportOutcome
 from holdfast.table.containers.values import ImmutableRecord
+from holdfast.wire import DoubtView
 
 Ended = Literal["released", "completed", "expired", "forced"]
 """How a hold ended. `released` and `completed` are clean; after `expired` or `forced` the work may be half done."""
@@ -44,34 +43,6 @@ class StoredCheckpoint(ImmutableRecord, frozen=True, gc=False):
     token: int
     value: str
     number: int = 0
-
-
-class DoubtView(ImmutableRecord, frozen=True, gc=False):
-    """The details of a key that is delayed, in doubt or pending. Responses contain it as it is.
-
-    Attributes:
-        age_ms: The time since the end of the last hold that may have had an effect.
-        error: The class of the error that ended the first attempt, if its holder reported one.
-        arguments: The kept arguments.
-        check_after_ms: The time until a pending key is due for a lookup: 0 if it is overdue, and None if it is not pending.
-        later_attempts: The number of attempts that have ended since the first.
-        later_age_ms: The time since the last of them ended.
-        later_wall_ms: The wall time at which it ended.
-        later_error: The class of its error, or `expired` or `forced`.
-        recovering: Whether an attempt holds the key now.
-        note: What a payment has recorded. It is absent if the key has no note.
-    """
-
-    age_ms: int
-    error: str | None = None
-    arguments: str | None = None
-    check_after_ms: int | None = None
-    later_attempts: int = 0
-    later_age_ms: int | None = None
-    later_wall_ms: int | None = None
-    later_error: str | None = None
-    recovering: bool = False
-    note: str | UnsetType = UNSET
 
 
 class ClosedView(ImmutableRecord, frozen=True, gc=False):

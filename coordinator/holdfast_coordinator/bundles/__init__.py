@@ -10,6 +10,10 @@ and install.sh, which runs `machine_restore` for a restore.
 from __future__ import annotations
 
 from importlib import resources
+from typing import Final
+
+FOUNDING_RECORD_FILE: Final = "founded"
+"""The file in the operator's bundle which records that the cluster has been founded."""
 
 
 class BundleError(Exception):

@@ -22,7 +22,13 @@ from typing import TYPE_CHECKING, Final
 from holdfast import __version__
 from holdfast.runtime.whole_file import PRIVATE_MODE, create_whole_file
 from holdfast_coordinator import config
-from holdfast_coordinator.bundles import BundleError, cluster_file, contents, hosts
+from holdfast_coordinator.bundles import (
+    FOUNDING_RECORD_FILE,
+    BundleError,
+    cluster_file,
+    contents,
+    hosts,
+)
 from holdfast_coordinator.bundles.authority import Authority
 from holdfast_coordinator.bundles.contents import OPERATOR, Cluster, Files
 from holdfast_coordinator.bundles.hosts import Node
@@ -158,7 +164,7 @@ def _load_backup_files(operator: Path) -> tuple[Files, list[str]]:
     """Return the operator's files for scheduled backups, and warnings. Missing files are created."""
     files, warnings = contents.create_backup_files(), []
     if not any((operator / name).exists() for name in files):
-        _replace_file(operator / "founded", b"by the bundles of release 0.2.0\n")
+        _replace_file(operator / FOUNDING_RECORD_FILE, b"by the bundles of release 0.2.0\n")
         warnings.append(
             "bundles of release 0.2.0 start an empty cluster on bare machines: delete every copy of them, and install the "
             "new ones on all machines. This cluster counts as founded"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast.cli.cluster.address_probe import open_anonymous_session
+from holdfast.protocol.decoding import decode_problem
 from holdfast_coordinator.raft.ports import COPYING, REPLAYING
 
 if TYPE_CHECKING:
@@ -41,8 +42,8 @@ class CatchUpProgress:
 
 def parse_why_not_ready(problem: object) -> str:
     """Return the reason in the body of a node's `/readyz`, or an empty string if it has none."""
-    detail = problem.get("detail", "") if isinstance(problem, dict) else ""
-    return str(detail).removeprefix("not ready: ")
+    detail = decode_problem(problem).detail if isinstance(problem, dict) else ""
+    return detail.removeprefix("not ready: ")
 
 
 async def fetch_why_not_ready(url: str) -> str:

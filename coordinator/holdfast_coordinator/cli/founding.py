@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import os
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from holdfast.cli import exit_codes
 from holdfast.cli.cluster import admin_api
 from holdfast.cli.cluster.admin_api import AdminRequest, AdminRequestError
 from holdfast.cli.output import fail, print_notice
+from holdfast.protocol.cluster.administration import FoundingStatus
+from holdfast.protocol.decoding import decode_response
 from holdfast.wire import Code
+from holdfast_coordinator.bundles import FOUNDING_RECORD_FILE
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
@@ -22,10 +25,7 @@ if TYPE_CHECKING:
 
     import aiohttp
 
-Status = dict[str, Any]
-"""A node's response, which `openapi.yaml` calls `Founding`."""
 
-RECORD_FILE_NAME: Final = "founded"
 POLL_SECONDS: Final = 0.2
 """The pause between two requests to a node that is starting."""
 
@@ -52,32 +52,32 @@ async def found_cluster(urls: Sequence[str], config_path: Path | None, seconds: 
             fail(
                 f"the founding is unfinished: {error}. Then run this command again", error.exit_code
             )
-    return sorted(each["node"] for each in nodes.values())
+    return sorted(each.node for each in nodes.values())
 
 
 async def _check_nodes(
     http: aiohttp.ClientSession, urls: Sequence[str], seconds: float
-) -> dict[str, Status]:
+) -> dict[str, FoundingStatus]:
     """Return the status of every configured node by its URL, or raise `AdminRequestError` unless all can found one cluster."""
     deadline = asyncio.get_running_loop().time() + seconds
 
-    async def check(url: str) -> Status:
+    async def check(url: str) -> FoundingStatus:
         status = await _ask(http, url, _READ, deadline)
-        if status["obstacle"] is not None:
-            raise AdminRequestError(status["obstacle"], exit_codes.FAILED)
+        if status.obstacle is not None:
+            raise AdminRequestError(status.obstacle, exit_codes.FAILED)
         return status
 
     nodes = {url: await check(url) for url in urls}
     first = nodes[urls[0]]
     _require_one_cluster(nodes.values())
-    if sorted(each["node"] for each in nodes.values()) != sorted(first["nodes"]):
-        nodes = {url: await check(url) for url in first["nodes"].values()}
+    if sorted(each.node for each in nodes.values()) != sorted(first.nodes):
+        nodes = {url: await check(url) for url in first.nodes.values()}
         _require_one_cluster([first, *nodes.values()])
     return nodes
 
 
-def _require_one_cluster(nodes: Collection[Status]) -> None:
-    views = {f"{each['cluster']} of {', '.join(sorted(each['nodes']))}" for each in nodes}
+def _require_one_cluster(nodes: Collection[FoundingStatus]) -> None:
+    views = {f"{each.cluster} of {', '.join(sorted(each.nodes))}" for each in nodes}
     if len(views) > 1:
         raise AdminRequestError(
             f"the nodes expect different clusters ({'; '.join(sorted(views))}); start all with the same cluster.yml",
@@ -87,12 +87,13 @@ def _require_one_cluster(nodes: Collection[Status]) -> None:
 
 async def _ask(
     http: aiohttp.ClientSession, url: str, request: AdminRequest, deadline: float
-) -> Status:
+) -> FoundingStatus:
     """Send a request to one node, and repeat it until the deadline while the node does not respond."""
     is_announced = False
     while True:
         try:
-            return await admin_api.send_to_cluster(http, [url], request)
+            body = await admin_api.send_to_cluster(http, [url], request)
+            return decode_response(body, FoundingStatus)
         except AdminRequestError as error:
             if error.code == Code.NOT_FOUND:
                 detail = (
@@ -113,7 +114,7 @@ async def _ask(
 
 
 async def _wait_until_ready(http: aiohttp.ClientSession, url: str, deadline: float) -> None:
-    while not (await _ask(http, url, _READ, deadline))["ready"]:
+    while not (await _ask(http, url, _READ, deadline)).ready:
         if asyncio.get_running_loop().time() >= deadline:
             raise AdminRequestError(
                 f"{url} does not serve yet; check in its log that the nodes reach each other's Raft ports, and have the "
@@ -123,10 +124,10 @@ async def _wait_until_ready(http: aiohttp.ClientSession, url: str, deadline: flo
         await asyncio.sleep(POLL_SECONDS)
 
 
-def _record_founding(folder: Path, nodes: Iterable[Status]) -> None:
+def _record_founding(folder: Path, nodes: Iterable[FoundingStatus]) -> None:
     """Record the founders if `folder` is an operator's bundle, or exit if it records others."""
-    path = folder / RECORD_FILE_NAME
-    record = "".join(sorted(f"{each['node']} {each['directory']}\n" for each in nodes)).encode()
+    path = folder / FOUNDING_RECORD_FILE
+    record = "".join(sorted(f"{each.node} {each.directory}\n" for each in nodes)).encode()
     try:
         if path.exists() and path.read_bytes() != record:
             fail(

@@ -7,7 +7,7 @@ not have started, or a firewall may keep this machine out. The leader's connecti
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.cli.cluster.address_probe import (
@@ -17,10 +17,12 @@ from holdfast.cli.cluster.address_probe import (
     probe_http,
 )
 from holdfast.protocol.advice import advise_on_unreachable_learner
+from holdfast.protocol.decoding import decode_response
+from holdfast.protocol.views import ClusterView
 from holdfast_coordinator.cli.catch_up import CatchUpProgress
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Awaitable, Callable
 
     import aiohttp
 
@@ -42,15 +44,15 @@ async def is_listening(address: str) -> bool:
     return True
 
 
-async def find_http_fault(view: Mapping[str, Any], node: str, url: str) -> str | None:
+async def find_http_fault(view: ClusterView, node: str, url: str) -> str | None:
     """Return what is wrong with the HTTP address of `node`, unless that of the member that gave `view` fails too."""
-    urls = {each["name"]: each["http"] for each in view["nodes"] if each["name"] == view["node"]}
-    fault = (await find_http_faults(view["cluster"], urls | {node: url})).get(node)
+    urls = {each.name: each.http or "" for each in view.nodes if each.name == view.node}
+    fault = (await find_http_faults(view.cluster, urls | {node: url})).get(node)
     return fault and f"the HTTP address {url} of {node} {fault}"
 
 
 async def find_wrong_address(
-    http: aiohttp.ClientSession, view: Mapping[str, Any], node: str, url: str, raft: str
+    http: aiohttp.ClientSession, view: ClusterView, node: str, url: str, raft: str
 ) -> str | None:
     """Return which address of a node that is about to be added is evidently wrong, or None."""
     fault = await find_http_fault(view, node, url)
@@ -61,7 +63,7 @@ async def find_wrong_address(
         fault = await find_http_fault(view, node, url)
     if fault is not None or await is_listening(raft):
         return fault
-    if await probe_http(view["cluster"], node, url) is not None:
+    if await probe_http(view.cluster, node, url) is not None:
         return None  # credentials go only to an address that has answered as a node
     own = await _fetch_own_raft_address(http, node, url)
     if own is not None and await is_listening(own):
@@ -75,9 +77,9 @@ async def _fetch_own_raft_address(http: aiohttp.ClientSession, node: str, url: s
 
     try:
         async with http.get(f"{url.rstrip('/')}{wire.API_PREFIX}/cluster") as response:
-            view = await response.json(content_type=None)
-        return next((str(each["raft"]) for each in view["nodes"] if each["name"] == node), None)
-    except (aiohttp.ClientError, TimeoutError, ValueError, KeyError, TypeError):
+            view = decode_response(await response.json(content_type=None), ClusterView)
+        return next((each.raft for each in view.nodes if each.name == node), None)
+    except (aiohttp.ClientError, TimeoutError, ValueError):
         return None
 
 
@@ -90,7 +92,7 @@ def describe_unreachable_learner(node: str, raft: str) -> str:
 
 async def wait_for_promotion(
     node: str,
-    fetch_view: Callable[[], Awaitable[Mapping[str, Any] | None]],
+    fetch_view: Callable[[], Awaitable[ClusterView | None]],
     wait_for_next_poll: Callable[[], Awaitable[bool]],
     report_progress: Callable[[str], None],
     fetch_why_not_ready: Callable[[], Awaitable[str]],
@@ -103,12 +105,12 @@ async def wait_for_promotion(
     progress = CatchUpProgress(node, report_progress)
     while True:
         view = await fetch_view()
-        members = {} if view is None else {each["name"]: each for each in view["nodes"]}
+        members = {} if view is None else {each.name: each for each in view.nodes}
         if (member := members.get(node)) is not None:
-            if member.get("votes"):
+            if member.votes:
                 return None
-            if member["state"] == "unreachable":
-                reason = describe_unreachable_learner(node, member["raft"])
+            if member.state == "unreachable":
+                reason = describe_unreachable_learner(node, member.raft or "")
                 unreachable_polls += 1
             else:
                 if not was_connected:

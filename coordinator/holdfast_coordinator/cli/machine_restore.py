@@ -21,7 +21,7 @@ import subprocess
 from contextlib import ExitStack, closing
 from datetime import UTC, date, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import aiohttp
 import click
@@ -30,6 +30,8 @@ import holdfast
 from holdfast.cli.arguments import INPUT_FILE
 from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.output import print_notice
+from holdfast.protocol.cluster.node_report import NodeReportView
+from holdfast.protocol.decoding import decode_response
 from holdfast.runtime.whole_file import create_whole_file
 from holdfast.table import INCARNATION_MAX
 from holdfast_coordinator.cli import config_loading
@@ -57,7 +59,7 @@ _START_OVER: Final = (
 
 
 def choose_incarnation(
-    origin: Origin, used: int, today: date, reports: Mapping[str, Mapping[str, Any]]
+    origin: Origin, used: int, today: date, reports: Mapping[str, NodeReportView]
 ) -> int:
     """Return an incarnation above `used` and the backup's, which is that of the running nodes if they were just restored.
 
@@ -66,22 +68,17 @@ def choose_incarnation(
     """
     lowest, chosen = max(used, origin.incarnation) + 1, set[int]()
     for name, report in reports.items():
-        index, incarnation = (
-            report["storage"]["snapshot_index"],
-            report["incarnation"]["configured"],
-        )
-        if index == report["term"] == 0:
+        if report.incarnation is None:
+            raise BackupError(f"{name} is too old to report its incarnation; {_START_OVER}")
+        index, incarnation = report.storage.snapshot_index, report.incarnation.configured
+        if index == report.term == 0:
             continue  # it waits with an empty directory
-        if report["leader"] is not None:
+        if report.leader is not None:
             raise BackupError(
                 f"the cluster is serving, according to {name}. One lost machine needs no restore: run install.sh without "
                 f"--restore, and then `holdfast replace-node`. To discard that cluster, {_START_OVER}"
             )
-        if (
-            index != origin.index
-            or report["term"] > origin.term
-            or incarnation <= origin.incarnation
-        ):
+        if index != origin.index or report.term > origin.term or incarnation <= origin.incarnation:
             raise BackupError(
                 f"{name} runs with data that is not from this backup. If that data is newer, stop {name} and make the file "
                 f"with `holdfast backup --data-dir`. Then {_START_OVER}"
@@ -98,7 +95,7 @@ def choose_incarnation(
     return result
 
 
-async def _fetch_reports(config: ClusterConfig, node: str) -> dict[str, Any]:
+async def _fetch_reports(config: ClusterConfig, node: str) -> dict[str, NodeReportView]:
     """Return the report of every other node that runs, using the credential of the bundle in the current folder."""
     listening, reports = backups.find_listening_addresses(config), {}
     token = await asyncio.to_thread(Path("backup.token").read_text, "ascii")
@@ -115,7 +112,7 @@ async def _fetch_reports(config: ClusterConfig, node: str) -> dict[str, Any]:
                 async with http.get(
                     f"{config.http_url(peer)}/v1/cluster/node", ssl=tls
                 ) as response:
-                    reports[peer.name] = await response.json()
+                    reports[peer.name] = decode_response(await response.json(), NodeReportView)
             except (aiohttp.ClientError, TimeoutError) as error:
                 raise BackupError(
                     f"{peer.name} runs, but did not say what data it has ({str(error) or 'timeout'}). Try again, or stop "

@@ -13,6 +13,8 @@ from holdfast.cli.cluster import admin_api
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
 from holdfast.connection.transport import NotSent
 from holdfast.health.denials import TLS_FAILED
+from holdfast.protocol.decoding import decode_response
+from holdfast.protocol.views import ClusterView
 from holdfast.wire import Code
 from holdfast_coordinator.cli import catch_up
 from holdfast_coordinator.cli.joining import find_wrong_address
@@ -199,14 +201,14 @@ class HttpMembershipApi(PollTimer):
         if view is None:
             return None
         members = {
-            each["name"]: Member(
-                NodeAddresses(each["http"], each["raft"]),
-                each.get("votes", True),
-                each["state"] != "unreachable",
+            each.name: Member(
+                NodeAddresses(each.http or "", each.raft or ""),
+                each.votes,
+                each.state != "unreachable",
             )
-            for each in view["nodes"]
+            for each in view.nodes
         }
-        return Membership(view["cluster"], members)
+        return Membership(view.cluster, members)
 
     async def add_member(self, node: str, addresses: NodeAddresses) -> str | None:
         """Add a node to the cluster; return a retryable error's message, or None on success."""
@@ -237,7 +239,13 @@ class HttpMembershipApi(PollTimer):
         return None
 
 
-async def fetch_leader_view(
+async def fetch_leader_view(http: aiohttp.ClientSession, urls: Sequence[str]) -> ClusterView | None:
+    """Fetch the cluster status as `fetch_leader_body` does, and decode the response."""
+    body = await fetch_leader_body(http, urls)
+    return None if body is None else decode_response(body, ClusterView)
+
+
+async def fetch_leader_body(
     http: aiohttp.ClientSession, urls: Sequence[str]
 ) -> dict[str, Any] | None:
     """Fetch `GET /v1/cluster` from the leader, falling back to a node that knows a leader.
@@ -245,17 +253,18 @@ async def fetch_leader_view(
     Only the leader knows the followers' progress. Returns None if no leader is known. Raises `AdminRequestError` if
     access is denied, or if TLS fails and no node answers.
     """
-    follower_views: list[dict[str, Any]] = []
+    bodies_by_term: dict[int, dict[str, Any]] = {}
     has_answer = False
 
     async def read_leader_view(response: aiohttp.ClientResponse) -> dict[str, Any]:
         nonlocal has_answer
-        view = await admin_api.read_json_object(response)
+        body = await admin_api.read_json_object(response)
         has_answer = True
-        if view.get("leader") is not None:
-            if view["leader"] == view["node"]:
-                return view
-            follower_views.append(view)
+        view = decode_response(body, ClusterView)
+        if view.leader == view.node:
+            return body
+        if view.leader is not None:
+            bodies_by_term.setdefault(view.term, body)
         raise NotSent(f"{response.url} is not the leader")
 
     denials = {Code.UNAUTHENTICATED, Code.FORBIDDEN}
@@ -270,7 +279,7 @@ async def fetch_leader_view(
         )  # or plain HTTP at a TLS port
         if error.code in denials or (is_tls_failure and not has_answer):
             raise
-        return max(follower_views, key=lambda view: view["term"], default=None)
+        return bodies_by_term[max(bodies_by_term)] if bodies_by_term else None
 
 
 async def reconcile_members_over_http(

@@ -29,6 +29,8 @@ from holdfast.cli.cluster.admin_api import (
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
 from holdfast.health import denials
 from holdfast.protocol.advice import LOST_QUORUM_ADVICE
+from holdfast.protocol.decoding import decode_response
+from holdfast.protocol.views import ClusterView
 from holdfast_coordinator.cli.catch_up import CatchUpProgress, parse_why_not_ready
 from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error
 from holdfast_coordinator.cli.joining import is_listening
@@ -346,17 +348,18 @@ class HttpReplacementApi(PollTimer):
 
     async def fetch_status(self, node: str) -> NodeStatus | None:
         """Return a node's status, or None if it does not respond."""
-        status, view = await self._get(node, f"{wire.API_PREFIX}/cluster")
+        status, body = await self._get(node, f"{wire.API_PREFIX}/cluster")
         if status != 200:
             return None
         ready, problem = await self._get(node, "/readyz")
-        members = view["nodes"]
+        view = decode_response(body, ClusterView)
+        members = view.nodes
         return NodeStatus(
-            view["cluster"],
-            view.get("epoch", 0),
-            view["leader"],
-            {each["name"]: each["state"] for each in members},
-            {each["name"]: NodeAddresses(each["http"], each["raft"]) for each in members},
+            view.cluster,
+            view.epoch,
+            view.leader,
+            {each.name: each.state for each in members},
+            {each.name: NodeAddresses(each.http or "", each.raft or "") for each in members},
             ready == 200,
             parse_why_not_ready(problem),
         )

@@ -15,10 +15,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 import structlog
 
 from holdfast import wire
+from holdfast.protocol.cluster.administration import FoundingStatus
 from holdfast.table import encode_operation
 from holdfast.table.formats.codec import pack_entry_of_encoded_operations
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
@@ -44,17 +44,6 @@ FIRST_OPERATION: Final = SetVerification(
     "a new cluster has no record of work that was done before it",
     wire.FOUNDER,
 )
-
-
-class FoundingStatus(msgspec.Struct, frozen=True):
-    """A node's view of the cluster that it would found; `Founding` in `openapi.yaml` describes the fields."""
-
-    cluster: str
-    node: str
-    directory: str
-    nodes: dict[str, str]
-    ready: bool
-    obstacle: str | None
 
 
 class FoundableNode(Node):

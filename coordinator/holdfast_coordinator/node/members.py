@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import structlog
 
+from holdfast.protocol.cluster.node_report import PeerReport
 from holdfast_coordinator.config.types import Address
-from holdfast_coordinator.node.diagnostics.report import PeerReport
 from holdfast_coordinator.node.types import AdminRefused, NodeState, NodeStatus
 
 if TYPE_CHECKING:

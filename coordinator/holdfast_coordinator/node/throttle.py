@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, get_args
 
 import structlog
 
+from holdfast.protocol.cluster.node_report import ThrottleStatus
 from holdfast.table.entities import RedisKey
 from holdfast.table.operations import Acquire, ImportRecords, OpenSession, RedisTransaction
 from holdfast.table.outcomes import Overloaded
 from holdfast.table.redis.redis_keys import is_unlock_latch
-from holdfast_coordinator.node.diagnostics.report import ThrottleStatus
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping

@@ -20,6 +20,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from holdfast.protocol.cluster.node_report import BacklogStatus, TimingStatus
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast_coordinator.raft.admin import AdminCommands
 from holdfast_coordinator.raft.core.pysyncobj_adapter import check_library_compatibility
@@ -27,7 +28,7 @@ from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.engine_stats import EngineStats
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.ports import BacklogStatus, StorageStatus, TimingStatus
+from holdfast_coordinator.raft.ports import StorageStatus
 from holdfast_coordinator.raft.resources import EngineResources
 from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.snapshot.backup_reader import BackupReader

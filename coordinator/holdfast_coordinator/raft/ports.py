@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
+from holdfast.protocol.cluster.node_report import BacklogStatus, TimingStatus
+
 if TYPE_CHECKING:
     from pathlib import Path
 
@@ -20,28 +22,6 @@ COPYING: Final = "copying the leader's snapshot"
 """The prefix of `StorageStatus.transfer` during a snapshot transfer. The rest of the text changes only as the transfer advances."""
 REPLAYING: Final = "catching up"
 """The prefix of a node's not-ready reason while it applies the leader's log. The log position follows, ending at a comma."""
-
-
-@dataclass(frozen=True, slots=True)
-class BacklogStatus:
-    """A node's snapshot backlog: the memory held by applied entries that no snapshot covers yet (snapshot/steps.py).
-
-    The diagnostic report includes it unchanged, so its fields are part of the HTTP API.
-
-    Attributes:
-        size_bytes: An estimate of that memory.
-        due_bytes: The size at which a snapshot is due at the latest, or 0 if the node takes none.
-        failure: Why the last snapshot failed, or that the current one has stalled; otherwise None.
-    """
-
-    size_bytes: int = 0
-    due_bytes: int = 0
-    failure: str | None = None
-
-    @property
-    def percent(self) -> int:
-        """The size of the backlog as a percentage of `due_bytes`."""
-        return 100 * self.size_bytes // self.due_bytes if self.due_bytes else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,31 +69,6 @@ class StorageStatus:
     scrub_age_seconds: float = 0.0
     scrub_passes: int = 0
     scrub_damaged_files: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class TimingStatus:
-    """A node's timeouts in force, and the causes for which they exceed the configured ones.
-
-    The diagnostic report includes it unchanged, so its fields are part of the HTTP API.
-
-    Attributes:
-        election_ms_min: The minimum election timeout.
-        election_ms_max: The maximum election timeout.
-        quorum_check_ms: The time without responses from a quorum after which the node steps down as leader.
-        backoff_ms: The amount by which `quorum_check_ms` exceeds its configured value; 0 on a healthy node.
-        slow_sync_ms: The median duration of the recent slow syncs if the disk is persistently slow, or 0.
-        elections_without_leader: Terms that the node has entered since it last knew a leader.
-        slow_disk_transfers: Leadership transfers that the node has started because its disk was slow.
-    """
-
-    election_ms_min: int = 400
-    election_ms_max: int = 800
-    quorum_check_ms: int = 800
-    backoff_ms: int = 0
-    slow_sync_ms: int = 0
-    elections_without_leader: int = 0
-    slow_disk_transfers: int = 0
 
 
 class PartlyAppliedMarker(Enum):

@@ -5,9 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
-from holdfast.results.records import parse_history_gap
+from holdfast.results.parsing import parse_history_gap
 from holdfast_coordinator.raft.snapshot import attachments
 from holdfast_coordinator.record_store import history_salvage
 from holdfast_coordinator.record_store.database import Database, DatabaseKind, StoreDamaged
@@ -132,9 +130,7 @@ class StoreGeneration:
 
     def list_history_warnings(self) -> list[str]:
         """Return warnings for the operator: one if this writer salvaged a damaged history, and one for each gap in the history."""
-        warnings = [
-            str(parse_history_gap(msgspec.structs.asdict(gap))) for gap in self.archive.gaps
-        ]
+        warnings = [str(parse_history_gap(gap)) for gap in self.archive.gaps]
         if self.salvaged_damage is not None:
             outcome = "what was readable is kept" if warnings else "no event was lost"
             warnings.insert(

@@ -22,7 +22,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from holdfast.table.event_log import GENESIS_HASH, EventGap, SealedEventBlock
+from holdfast.table.event_log import GENESIS_HASH, SealedEventBlock
+from holdfast.wire import EventGap
 from holdfast_coordinator.record_store.database import StoreDamaged
 
 if TYPE_CHECKING:

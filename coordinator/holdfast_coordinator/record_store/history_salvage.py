@@ -15,7 +15,8 @@ from collections import Counter
 from contextlib import ExitStack, closing, suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.table.event_log import EventGap, compute_block_hash, decode_event_heads
+from holdfast.table.event_log import compute_block_hash, decode_event_heads
+from holdfast.wire import EventGap
 from holdfast_coordinator.raft.snapshot import attachments
 from holdfast_coordinator.raft.storage.disk import DIRECTORY_MODE
 from holdfast_coordinator.record_store import history

@@ -7,16 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from holdfast.protocol.cluster.node_report import BacklogStatus, TimingStatus
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Member
-from holdfast_coordinator.raft.ports import (
-    UNFINISHED,
-    BacklogStatus,
-    Host,
-    SnapshotPayloadReader,
-    StorageStatus,
-    TimingStatus,
-)
+from holdfast_coordinator.raft.ports import UNFINISHED, Host, SnapshotPayloadReader, StorageStatus
 
 
 class ScriptedEngine:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Any
 from unittest.mock import AsyncMock
 
 import aiohttp
@@ -13,6 +12,7 @@ from aiohttp.test_utils import TestServer
 
 from holdfast.cli.cluster import address_probe
 from holdfast.connection.credentials import Credentials
+from holdfast.protocol.views import ClusterView, MemberView
 from holdfast_coordinator.cli import catch_up, joining
 from holdfast_coordinator.local_cluster import find_free_ports
 
@@ -55,10 +55,10 @@ async def addresses(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[dict[str, 
 async def test_member_add_rejects_an_address_only_if_a_connection_check_shows_it_is_wrong(
     addresses: dict[str, str], member: str, http: str, raft: str, expected: str | None
 ) -> None:
-    nodes = [{"name": "n1", "http": f"http://{member}".format(**addresses)}]
+    nodes = [MemberView("n1", f"http://{member}".format(**addresses))]
     given = f"http://{http}".format(**addresses), raft.format(**addresses)
     async with aiohttp.ClientSession() as session:
-        view = {"cluster": "c", "node": "n1", "nodes": nodes}
+        view = ClusterView(cluster="c", node="n1", nodes=nodes)
         fault = await joining.find_wrong_address(session, view, "n4", *given)
     assert fault is None if expected is None else str(fault).endswith(expected.format(**addresses))
 
@@ -76,13 +76,10 @@ async def test_member_add_stops_waiting_for_learner_that_never_connects(
 ) -> None:
     seen: list[str] = []
 
-    async def fetch_view() -> dict[str, Any]:
+    async def fetch_view() -> ClusterView:
         seen.append(state := states[min(len(seen), len(states) - 1)])
-        return {
-            "nodes": [
-                {"name": "n4", "raft": "host:22199", "state": state, "votes": state == "voter"}
-            ]
-        }
+        member = MemberView("n4", raft="host:22199", state=state, votes=state == "voter")
+        return ClusterView(cluster="c", node="n1", nodes=[member])
 
     async def wait_for_next_poll() -> bool:
         return len(seen) < 100
@@ -96,8 +93,8 @@ async def test_member_add_stops_waiting_for_learner_that_never_connects(
 
 
 async def test_member_add_shows_the_progress_of_the_learner() -> None:
-    learner = {"name": "n4", "state": "follower", "votes": False}
-    views = [{"nodes": [learner]}] * 11 + [{"nodes": [learner | {"votes": True}]}]
+    members = [MemberView("n4", state="follower", votes=votes) for votes in [False] * 11 + [True]]
+    views = [ClusterView(node="n1", nodes=[each]) for each in members]
     reasons = [f"copying the leader's snapshot: {done} of 11 MiB" for done in range(11)]
     said: list[str] = []
     fetch_view, ask_learner = AsyncMock(side_effect=views), AsyncMock(side_effect=reasons)

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import json
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 
+from holdfast.protocol.cluster.node_report import NodeReportView
+from holdfast.protocol.decoding import decode_response
 from holdfast_coordinator.cli.machine_restore import DAY_ZERO, choose_incarnation
 from holdfast_coordinator.offline.backups import BackupError, Origin
 
 
 def report(incarnation, index=50, term=3, leader=None):
-    fields = {"storage": {"snapshot_index": index}, "incarnation": {"configured": incarnation}}
-    return {**fields, "term": term, "leader": leader}
+    body = json.loads((Path(__file__).parents[2] / "fixtures/reports/ef995336.json").read_bytes())
+    body["storage"]["snapshot_index"], body["incarnation"]["configured"] = index, incarnation
+    return decode_response({**body, "term": term, "leader": leader}, NodeReportView)
 
 
 def choose(*reports, day=400, used=0):

@@ -11,12 +11,12 @@ import pytest
 import trustme
 import yaml
 
+from holdfast.protocol.cluster.node_report import DiskSyncTimes
 from holdfast.reading.certificate_dates import earliest_expiry_ms
 from holdfast.table import Entry, Limits, Machine
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_coordinator import config
 from holdfast_coordinator.config import ClusterConfig
-from holdfast_coordinator.node.diagnostics.report import DiskSyncTimes
 from holdfast_coordinator.node.diagnostics.vitals import (
     SYNC_SAMPLES_MAX,
     HealthCollector,

@@ -11,6 +11,7 @@ import aiohttp
 import msgspec
 import pytest
 
+from holdfast.protocol.cluster.node_report import CertificateReport, DiskSyncTimes, PeerReport
 from holdfast.table import (
     Barrier,
     Entry,
@@ -25,13 +26,7 @@ from holdfast.table import (
 )
 from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast_coordinator.http import HttpServer, start_http
-from holdfast_coordinator.node.diagnostics.report import (
-    CertificateReport,
-    DiskSyncTimes,
-    NodeReport,
-    PeerReport,
-    ProcessHealth,
-)
+from holdfast_coordinator.node.diagnostics.report import NodeReport, ProcessHealth
 from holdfast_coordinator.node.types import (
     AdminRefused,
     ClusterStatus,

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from holdfast.protocol.cluster.node_report import TimingStatus
 from holdfast.table.operations import Acquire, OpenSession, Release
 from holdfast.table.outcomes import Detached, Granted
 from holdfast_coordinator.node.orphans import REPEAT_GRACE_MS
 from holdfast_coordinator.node.submissions import UNKNOWN_AFTER_MS
 from holdfast_coordinator.node.types import Submission, Unknown
-from holdfast_coordinator.raft.ports import TimingStatus
 
 from .test_node import SESSION, Cluster, anonymous, ask, done
 

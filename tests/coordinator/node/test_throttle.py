@@ -6,6 +6,7 @@ import msgpack
 import pytest
 
 from holdfast.portable import PortableRecord
+from holdfast.protocol.cluster.node_report import BacklogStatus
 from holdfast.table import operations as op
 from holdfast.table.outcomes import Granted, Overloaded, Refused
 from holdfast_coordinator.node import peer_levels
@@ -13,7 +14,6 @@ from holdfast_coordinator.node.admission import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.diagnostics.readiness import why_not_ready
 from holdfast_coordinator.node.throttle import DELAY_MS_MAX, BacklogReport, decide_throttle
 from holdfast_coordinator.node.types import Unknown
-from holdfast_coordinator.raft.ports import BacklogStatus
 
 from .test_node import SESSION, Cluster, anonymous, ask, done
 

@@ -173,7 +173,7 @@ def test_flipped_bit_found_by_a_read_costs_one_block_and_is_reported_as_a_gap(no
     assert salvage(node) == [(17, 20)]
 
     (gap,) = node.machine.event_log.gaps
-    assert [gap.affects(EventQuery("k", first, 99)) for first in (20, 21)] == [True, False]
+    assert [EventQuery("k", first, 99).overlaps_gap(gap) for first in (20, 21)] == [True, False]
     assert verify_gaps(export(node, after=18)).gaps == ((19, 20),)
     assert verify(export(node, after=20, across_gaps=False)).first_revision == 21
     with pytest.raises(Problem, match="revisions 17 to 20 were lost"):

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.cli.connection import load_credentials
+from holdfast.protocol.decoding import decode_problem, decode_response
+from holdfast.protocol.views import ClusterView
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -56,15 +58,17 @@ async def probe_http(cluster: str, node: str, url: str) -> str | None:
             open_anonymous_session() as http,
             http.get(target, allow_redirects=False) as response,
         ):
-            view = await response.json(content_type=None)
+            body = await response.json(content_type=None)
         if response.status != HTTPStatus.OK:
             is_wrong_port = response.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_FOUND)
-            return "is not a node's HTTP port" if is_wrong_port or "code" not in view else None
-        found = view["node"], view["cluster"]
+            has_code = isinstance(body, dict) and decode_problem(body).code
+            return "is not a node's HTTP port" if is_wrong_port or not has_code else None
+        view = decode_response(body, ClusterView)
+        found = view.node, view.cluster
     except aiohttp.ClientSSLError as error:
         return f"fails TLS ({describe_connect_error(error)})"
     except (aiohttp.ClientError, TimeoutError):
         return NO_ANSWER
-    except (ValueError, KeyError, TypeError):
+    except ValueError:
         return "is not a node's HTTP port"
     return None if found == (node, cluster) else f"belongs to node {found[0]} of cluster {found[1]}"

@@ -23,6 +23,7 @@ from holdfast.connection.retry import FailureKind, RetryPolicy
 from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.errors import UnknownOutcome, Unreachable
 from holdfast.health import denials
+from holdfast.protocol.decoding import decode_problem
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -334,8 +335,8 @@ class _AdminTransport:
 
 
 def _error_from_response(response: Response) -> AdminRequestError:
-    body = response.body
-    message = body.get("detail", f"{response.endpoint} returned HTTP {body['status']}")
-    if body.get("code") == Code.UNAUTHENTICATED:
+    problem = decode_problem(response.body)
+    message = problem.detail or f"{response.endpoint} returned HTTP {problem.status}"
+    if problem.code == Code.UNAUTHENTICATED:
         message = f"{message} ({denials.UNAUTHENTICATED.remedy})"
-    return AdminRequestError(str(message), _exit_code_for_error(body.get("code")), body.get("code"))
+    return AdminRequestError(message, _exit_code_for_error(problem.code), problem.code or None)

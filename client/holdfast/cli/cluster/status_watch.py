@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 from rich.live import Live
 from rich.table import Table
@@ -22,8 +22,15 @@ from holdfast.cli.output import create_console, create_table, print_json, print_
 from holdfast.health import denials
 from holdfast.health.cluster_poll import collect_reports, has_quorum
 from holdfast.health.doubts import count_reported_doubts, format_counts
+from holdfast.protocol.cluster.node_report import LockCountsView
 
 ReportsByUrl = dict[str, "holdfast.NodeReport | holdfast.HoldfastError"]
+
+
+_COUNTERS: Final[dict[str, Callable[[LockCountsView], int]]] = {
+    "grants": lambda locks: locks.grants_total,
+    "expired": lambda locks: locks.expired_total,
+}
 
 
 async def watch_status(endpoints: str, *, seconds: float, rounds: int | None, as_json: bool) -> int:
@@ -61,16 +68,18 @@ async def watch_status(endpoints: str, *, seconds: float, rounds: int | None, as
 def find_report_with_leader(responses: ReportsByUrl) -> holdfast.NodeReport | None:
     """Return the node report with the highest term among those that name a leader."""
     known = [each for each in collect_reports(responses).reports if each.leader is not None]
-    return max(known, key=lambda report: int(report.raw["term"]), default=None)
+    return max(known, key=lambda report: report.view.term, default=None)
 
 
-def counter_rate(before: ReportsByUrl, now: ReportsByUrl, name: str) -> float | None:
+def counter_rate(
+    before: ReportsByUrl, now: ReportsByUrl, read: Callable[[LockCountsView], int]
+) -> float | None:
     """Return a cluster-wide counter's increase per second between two polls, or None if unknown."""
     for url, report in now.items():
         earlier = before.get(url)
         if isinstance(report, holdfast.NodeReport) and isinstance(earlier, holdfast.NodeReport):
             seconds = report.clock - earlier.clock
-            more = report.raw["locks"][name] - earlier.raw["locks"][name]
+            more = read(report.view.locks) - read(earlier.view.locks)
             if seconds > 0 and more >= 0:  # otherwise the node restarted and has not caught up
                 return float(more / seconds)
     return None
@@ -85,21 +94,19 @@ def format_summary(before: ReportsByUrl, now: ReportsByUrl) -> str:
         return "no majority of the nodes is up: locks cannot be granted"
     if informed is None:
         return "no leader: locks cannot be granted"
-    freshest = max(
-        collect_reports(now).reports, key=lambda report: int(report.raw["applied_index"])
-    )
-    locks = freshest.raw["locks"]
+    freshest = max(collect_reports(now).reports, key=lambda report: report.view.applied_index)
+    locks = freshest.view.locks
     parts = [
-        f"leader {informed.leader}, term {informed.raw['term']}",
-        f"{locks['sessions']} sessions, {locks['holds']} holds, {locks['waiters']} waiters",
+        f"leader {informed.leader}, term {informed.view.term}",
+        f"{locks.sessions} sessions, {locks.holds} holds, {locks.waiters} waiters",
     ]
     doubts = count_reported_doubts(collect_reports(now))
     if doubts is not None and doubts.in_doubt + doubts.pending:
         parts.append(format_counts(doubts))
     rates = [
         f"{per_second:.1f} {what}/s"
-        for name, what in (("grants_total", "grants"), ("expired_total", "expired"))
-        if (per_second := counter_rate(before, now, name)) is not None
+        for what, read in _COUNTERS.items()
+        if (per_second := counter_rate(before, now, read)) is not None
     ]
     return "; ".join([*parts, *([", ".join(rates)] if rates else [])])
 
@@ -125,16 +132,16 @@ def build_status_table(before: ReportsByUrl, now: ReportsByUrl) -> Table:
     table.title = format_summary(before, now)
     for url, response in now.items():
         if isinstance(response, holdfast.NodeReport):
-            raw = response.raw
+            view = response.view
             table.add_row(
                 Text(response.node),
                 _format_node_role(response),
-                str(raw["term"]),
+                str(view.term),
                 _format_lag(response),
-                str(raw["applied_index"]),
-                f"{raw['syncs']['p99_us'] / 1000:.1f} ms",
+                str(view.applied_index),
+                f"{view.syncs.p99_us / 1000:.1f} ms",
                 Text(response.version),
-                str(raw["format_levels"]["current"]),
+                str(view.format_levels.current),
                 Text(url),
             )
         else:
@@ -155,9 +162,11 @@ def status_to_json(before: ReportsByUrl, now: ReportsByUrl) -> dict[str, Any]:
     }
     return {
         "leader": None if informed is None else informed.leader,
-        "term": None if informed is None else informed.raw["term"],
-        "grants_per_second": counter_rate(before, now, "grants_total"),
-        "expired_per_second": counter_rate(before, now, "expired_total"),
+        "term": None if informed is None else informed.view.term,
+        **{
+            f"{what}_per_second": counter_rate(before, now, read)
+            for what, read in _COUNTERS.items()
+        },
         "endpoints": nodes,
     }
 
@@ -177,5 +186,5 @@ def _format_node_role(report: holdfast.NodeReport) -> str:
 
 
 def _format_lag(report: holdfast.NodeReport) -> str:
-    lag_ms = report.raw["lag_ms"]
+    lag_ms = report.view.lag_ms
     return "unknown" if lag_ms is None else f"{lag_ms} ms"

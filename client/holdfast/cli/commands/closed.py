@@ -28,6 +28,7 @@ from holdfast.cli.connection import call_client_or_exit, endpoints_option
 from holdfast.cli.formatting import describe_state, format_count, format_time, is_import_event
 from holdfast.cli.options import after_option, json_option
 from holdfast.cli.output import Progress, print_notice
+from holdfast.protocol.decoding import RawItems, decode_response
 from holdfast.results.records import to_unix_ms
 
 CLOSING_EVENTS_MAX: Final = 4
@@ -171,7 +172,8 @@ class _Listing:
             room = None if query.limit is None else query.limit - self.states.total()
             is_filtered = query.has_time_range or query.by == "declined"
             page = await self._read_page(client, after, None if is_filtered else room)
-            rows = list(map(ListedKey, page.closed, page.raw.get("closed") or ()))
+            received = decode_response(page.raw, RawItems).closed or ()
+            rows = list(map(ListedKey, page.closed, received))
             if query.by == "declined":
                 rows = [each for each in rows if each.closed.error is not None]
             if query.needs_done_times:

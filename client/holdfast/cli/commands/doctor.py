@@ -39,8 +39,10 @@ from holdfast.health.cluster_poll import (
 )
 from holdfast.health.finding import Finding, Severity
 from holdfast.health.stalled_nodes import explain_stalls
-from holdfast.once.heartbeat import ReconcilerSummary
 from holdfast.protocol.advice import advise_on_wrong_http_address
+from holdfast.protocol.cluster.node_report import ReconcilerSummary
+from holdfast.protocol.decoding import decode_response
+from holdfast.protocol.views import ClusterView
 from holdfast.runtime.clock import BootClock
 
 POLL_INTERVAL_SECONDS_DEFAULT: Final = 3.0
@@ -170,14 +172,14 @@ async def _poll_and_diagnose(endpoints: str, seconds: float) -> _Diagnosis:
 async def _poll(client: holdfast.AsyncClient) -> ClusterPoll:
     """Poll every node, and add the member list to the reports of versions that leave it out."""
     poll = await poll_all_members(client, load_credentials().tls)
-    if all("members" in report.raw for report in poll.reports):
+    if all(report.view.members for report in poll.reports):
         return poll
     statuses = [
         each
         for each in (await client.statuses()).values()
         if isinstance(each, holdfast.ClusterInfo)
     ]
-    members = {status.node: status.raw["nodes"] for status in statuses}
+    members = {status.node: decode_response(status.raw, ClusterView).nodes for status in statuses}
     reports = (
         replace(report, raw={"members": members.get(report.node, ()), **report.raw})
         for report in poll.reports
@@ -192,9 +194,9 @@ async def _check_http_addresses(poll: ClusterPoll) -> list[Finding]:
         return []
     running = poll.by_node.keys() | find_connected_nodes(poll)
     urls = {
-        name: member["http"]
+        name: member.http
         for name, member in find_member_details(poll).items()
-        if name in running and member["http"] and member["http"] not in poll.errors_by_url
+        if name in running and member.http and member.http not in poll.errors_by_url
     }
     return [
         Finding(
@@ -204,7 +206,7 @@ async def _check_http_addresses(poll: ClusterPoll) -> list[Finding]:
             f"the node is running, but its HTTP address {urls[node]} {fault}",
             advise_on_wrong_http_address(node),
         )
-        for node, fault in (await find_http_faults(best.raw["cluster"], urls)).items()
+        for node, fault in (await find_http_faults(best.view.cluster, urls)).items()
     ]
 
 

@@ -3,24 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING
 
 import click
+import msgspec
 
 from holdfast.cli import exit_codes
 from holdfast.cli.cluster import admin_api
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, print_line
+from holdfast.protocol.cluster.node_report import NodeReportView
+from holdfast.protocol.decoding import decode_response
+from holdfast.protocol.views import ConfigReloadedView
 
 if TYPE_CHECKING:
     import aiohttp
 
-_REMEDIES: Final = {
-    "needs_restart": "restart the node to apply {}",
-    "outdated_limits": "run `holdfast limits apply` to apply {}",
-}
-"""The remedy for each field of a reload response that lists settings which are not yet in force."""
+
+class _ReloadResult(msgspec.Struct):
+    """The result of reloading one node, as `--json` prints it."""
+
+    url: str
+    node: str | None = None
+    outcome: str = "reloaded"
+    detail: str | None = None
+    needs_restart: tuple[str, ...] = ()
+    outdated_limits: tuple[str, ...] = ()
 
 
 @click.command(short_help="Make the nodes read their cluster.yml again.")
@@ -39,15 +48,15 @@ def reload(endpoints: str, as_json: bool) -> None:
       69  no node responded
     """
     results, members = asyncio.run(_reload_nodes(admin_api.parse_node_urls(endpoints)))
-    accepted = {each["node"] for each in results if each["outcome"] in ("reloaded", "incomplete")}
+    accepted = {each.node for each in results if each.outcome in ("reloaded", "incomplete")}
     missing = sorted(members - accepted)
     if as_json:
-        print_json({"nodes": results, "not_reloaded": missing})
+        print_json({"nodes": msgspec.to_builtins(results), "not_reloaded": missing})
     else:
         for each in results:
-            detail = "" if each["detail"] is None else f": {each['detail']}"
-            print_line(f"{each['node'] or each['url']}: {each['outcome']}{detail}")
-    if all(each["outcome"] == "unreachable" for each in results):
+            detail = "" if each.detail is None else f": {each.detail}"
+            print_line(f"{each.node or each.url}: {each.outcome}{detail}")
+    if all(each.outcome == "unreachable" for each in results):
         raise click.exceptions.Exit(exit_codes.UNREACHABLE)
     if missing:
         fail(
@@ -58,31 +67,35 @@ def reload(endpoints: str, as_json: bool) -> None:
         raise click.exceptions.Exit(exit_codes.FAILED)
 
 
-async def _reload_nodes(urls: tuple[str, ...]) -> tuple[list[dict[str, Any]], set[str]]:
+async def _reload_nodes(urls: tuple[str, ...]) -> tuple[list[_ReloadResult], set[str]]:
     """Reload the nodes one at a time, and return each result and the names of the cluster's members."""
     members: set[str] = set()
     async with admin_api.open_http_session(admin_api.ADMIN_TIMEOUT_SECONDS) as http:
         return [await _reload_node(http, url, members) for url in urls], members
 
 
-async def _reload_node(http: aiohttp.ClientSession, url: str, members: set[str]) -> dict[str, Any]:
+async def _reload_node(http: aiohttp.ClientSession, url: str, members: set[str]) -> _ReloadResult:
     """Reload one node and return the result, adding the members that it knows to `members`."""
-    node, outcome, detail = None, "reloaded", None
-    pending: dict[str, list[str]] = {name: [] for name in _REMEDIES}
+    node = None
     try:
         request = admin_api.AdminRequest("GET", "/cluster/node", is_idempotent=True)
-        report = await admin_api.send_to_cluster(http, [url], request)
-        node = report["node"]
-        members.update([node], (peer["name"] for peer in report["peers"]))
-        response = await admin_api.send_to_cluster(
-            http, [url], admin_api.AdminRequest("POST", "/cluster/reload")
-        )
-        pending = {name: response.get(name, []) for name in _REMEDIES}
-        steps = [_REMEDIES[name].format(", ".join(each)) for name, each in pending.items() if each]
-        if steps:
-            outcome, detail = "incomplete", "; ".join([*steps, "the other settings are in force"])
+        body = await admin_api.send_to_cluster(http, [url], request)
+        report = decode_response(body, NodeReportView)
+        node = report.node
+        members.update([node], (peer.name for peer in report.peers))
+        request = admin_api.AdminRequest("POST", "/cluster/reload")
+        body = await admin_api.send_to_cluster(http, [url], request)
     except admin_api.AdminRequestError as error:
-        outcome, detail = "refused" if error.code else "unreachable", str(error)
         if node is not None and error.may_have_acted:
-            outcome = "unknown"
-    return {"url": url, "node": node, "outcome": outcome, "detail": detail, **pending}
+            return _ReloadResult(url, node, "unknown", str(error))
+        return _ReloadResult(url, node, "refused" if error.code else "unreachable", str(error))
+    view = decode_response(body, ConfigReloadedView)
+    pending = {
+        "restart the node": view.needs_restart,
+        "run `holdfast limits apply`": view.outdated_limits,
+    }
+    steps = [f"{step} to apply {', '.join(names)}" for step, names in pending.items() if names]
+    if not steps:
+        return _ReloadResult(url, node)
+    detail = "; ".join([*steps, "the other settings are in force"])
+    return _ReloadResult(url, node, "incomplete", detail, view.needs_restart, view.outdated_limits)

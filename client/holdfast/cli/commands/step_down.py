@@ -11,6 +11,8 @@ from holdfast.cli.cluster.admin_api import AdminRequest, send_or_exit
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import json_option
 from holdfast.cli.output import print_json
+from holdfast.protocol.decoding import decode_response
+from holdfast.protocol.views import SteppedDown
 
 
 @click.command("step-down", short_help="Transfer the leadership to another node.")
@@ -29,4 +31,5 @@ def step_down(endpoints: str, as_json: bool) -> None:
     """
     request = AdminRequest("POST", "/cluster/step-down")
     payload = asyncio.run(send_or_exit(endpoints, request, unconfirmed_exit_code=exit_codes.FAILED))
-    print_json(payload) if as_json else click.echo(f"{payload['leader']} is now the leader")
+    leader = decode_response(payload, SteppedDown).leader
+    print_json(payload) if as_json else click.echo(f"{leader} is now the leader")

@@ -13,7 +13,7 @@ from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.http import response_from_http
 from holdfast.connection.transport import NoResponse
 from holdfast.protocol import stream_entries, stream_wire
-from holdfast.results.records import parse_event_record
+from holdfast.results.parsing import parse_event_record
 
 if TYPE_CHECKING:
     from holdfast.connection.stream.stream_connection import StreamConnection

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from holdfast.protocol import views
-from holdfast.table.event_log import EventGap
+from holdfast.wire import EventGap
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -74,15 +74,15 @@ class BlockerView(msgspec.Struct, frozen=True):
 
     key: str
     token: int
-    session_ref: str
-    owner: str | None
-    context: str | None
+    session_ref: str = ""
+    owner: str | None = None
+    context: str | None = None
 
 
 class ExplainedWaiter(views.QueuedView, frozen=True):
     """A waiter in an explain response, with the holds that block it."""
 
-    waits_for: list[BlockerView]
+    waits_for: list[BlockerView] = msgspec.field(default_factory=list)
 
 
 class DurationsView(msgspec.Struct, frozen=True):
@@ -128,16 +128,16 @@ class StreamStartEvent(msgspec.Struct, frozen=True):
     """The first message of an event stream: events after `revision` follow, and `first_revision` is the oldest retained."""
 
     revision: int
-    first_revision: int
-    node: str
+    first_revision: int = 0
+    node: str = ""
 
 
 class StreamEndEvent(msgspec.Struct, frozen=True):
     """The last message of an event stream that the server ends, with the reason."""
 
-    reason: str
-    detail: str
-    first_revision: int
+    reason: str = ""
+    detail: str = ""
+    first_revision: int = 0
 
 
 def build_event_view(record: EventRecord, keys: Sequence[str] | None = None) -> LockEventView:

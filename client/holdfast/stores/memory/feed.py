@@ -13,7 +13,7 @@ import msgspec
 
 from holdfast.errors import NoLongerKept
 from holdfast.protocol.history.watching import events_dropped_problem, filter_events_by_prefix
-from holdfast.results.records import parse_event_record
+from holdfast.results.parsing import parse_event_record
 from holdfast.table import NoLongerKept as Dropped
 
 if TYPE_CHECKING:

@@ -41,6 +41,7 @@ from holdfast.protocol.history.watching import validate_start_revision
 from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.requests import ListPeriodsBody, StatusBody
+from holdfast.protocol.views import RecordPageView
 from holdfast.stores.base import WAITERS_SHOWN_MAX, session_ref
 from holdfast.stores.memory.feed import ExportStream, MemoryFeed
 from holdfast.stores.memory.node import NODE_NAME, ExpiryTimer, MemoryNode, QueuedAcquire
@@ -203,9 +204,7 @@ def _query_table(request: Request, machine: Machine) -> msgspec.Struct | dict[st
                 WITH_RECORD, *record_calls.parse_records_request(request)
             )
             found = [read_portable_record(machine.state, key) for key in keys]
-            return record_calls.RecordPageView(
-                list(filter(None, found)), following, machine.last_token
-            )
+            return RecordPageView(list(filter(None, found)), following, machine.last_token)
         case ListPeriodsBody():
             return record_calls.build_periods_view(machine.state.periods, machine.cluster_time_ms)
         case StatusBody():

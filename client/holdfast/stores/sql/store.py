@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
-    from holdfast.protocol.record_calls import PeriodsView, RecordPageView, RecordsQuery
-    from holdfast.protocol.views import LockState
+    from holdfast.protocol.record_calls import RecordsQuery
+    from holdfast.protocol.views import LockState, PeriodsView, RecordPageView
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
     from holdfast.table.operations import (

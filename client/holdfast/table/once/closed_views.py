@@ -8,8 +8,9 @@ from holdfast import wire
 from holdfast.table.entities import Closure, DoubtDetails
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.once.moment import Moment
-from holdfast.table.outcomes import ClosedBy, ClosedView, DoubtView
+from holdfast.table.outcomes import ClosedBy, ClosedView
 from holdfast.table.state import State
+from holdfast.wire import DoubtView
 
 
 def classify_closed_key(state: Moment, closure: Closure) -> ClosedBy:

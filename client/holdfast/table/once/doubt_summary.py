@@ -8,29 +8,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from holdfast.table.containers.values import ImmutableRecord
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.state import State
+from holdfast.wire import DoubtSummary
 
 KEYS_PER_STEP: Final = 5_000
 """Closed keys examined per step, which takes about a millisecond."""
-
-
-class DoubtSummary(ImmutableRecord, frozen=True):
-    """The keys that wait for an outcome, counted as a listing classifies them. Responses contain it as it is.
-
-    Attributes:
-        in_doubt: The keys in doubt, including overdue ones and those that an attempt is recovering.
-        overdue: The pending keys whose lookup is due.
-        pending: The pending keys that are not yet due.
-        oldest_age_ms: The age of the oldest doubt since its first attempt ended, or since it was due. 0 without a doubt, and None
-            below format level 8.
-    """
-
-    in_doubt: int
-    overdue: int
-    pending: int
-    oldest_age_ms: int | None
 
 
 class DoubtScan:

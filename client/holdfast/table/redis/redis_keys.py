@@ -20,7 +20,7 @@ from holdfast.table.entities import Hold, RedisKey
 from holdfast.table.formats.levels import LARGE_REDIS_VALUES_LEVEL
 from holdfast.table.operations import DEFAULT_TERMS
 
-SESSION_PREFIX: Final = "redis:"
+SESSION_PREFIX: Final = wire.REDIS_SESSION_PREFIX
 """The prefix of the session ids that represented Redis keys below format level 6, and that views show for them."""
 
 BASE64_PREFIX: Final = "base64:"

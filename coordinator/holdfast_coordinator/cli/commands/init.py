@@ -14,7 +14,7 @@ import click
 from holdfast.cli import exit_codes
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_json, print_line
-from holdfast_coordinator.bundles import BundleError
+from holdfast_coordinator.bundles import FOUNDING_RECORD_FILE, BundleError
 from holdfast_coordinator.cli.config_loading import exit_on_import_or_config_error, print_warnings
 
 if TYPE_CHECKING:
@@ -182,7 +182,7 @@ def _list_update_steps(written: Written, wheel: Path | None) -> list[str]:
         )
     elif not written.has_wheel:
         steps.append(_WHEEL_STEP)
-    if not (written.operator / "founded").exists():
+    if not (written.operator / FOUNDING_RECORD_FILE).exists():
         steps.append(
             f"   Only if this cluster has never run: {_format_source_command(written)} && holdfast found"
         )

@@ -9,6 +9,7 @@ import asyncio
 import dataclasses
 import re
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -19,9 +20,23 @@ from holdfast.cli import exit_codes
 from holdfast.cli.cluster import admin_api
 from holdfast.cli.connection import endpoints_option
 from holdfast.cli.options import CommandFunction, json_option
-from holdfast.cli.output import fail, print_json, print_line, print_notice
+from holdfast.cli.output import (
+    create_console,
+    create_table,
+    fail,
+    print_json,
+    print_line,
+    print_notice,
+)
+from holdfast.protocol.cluster.administration import (
+    LimitChangeView,
+    LimitListView,
+    LimitPreviewView,
+    LimitsChangedView,
+)
+from holdfast.protocol.decoding import RawItems, decode_response
+from holdfast.reading.escaping import escape_unprintable
 from holdfast.wire import Code
-from holdfast_coordinator.cli import limit_tables
 from holdfast_coordinator.cli.config_loading import config_option, load_config, resolve_config_path
 
 _INTEGER: Final = re.compile(r"-?[0-9](?:_?[0-9]){0,18}")
@@ -54,10 +69,10 @@ def limits(context: click.Context, endpoints: str, as_json: bool) -> None:
         _reject_options_before_subcommand(context)
         return
     try:
-        view = asyncio.run(_send_request(endpoints, "limits", None))
+        body = asyncio.run(_send_request(endpoints, "limits", None))
     except admin_api.AdminRequestError as error:
         _exit_with_refusal(error)
-    print_json(view) if as_json else limit_tables.print_limits(view)
+    print_json(body) if as_json else _print_limits(decode_response(body, LimitListView))
 
 
 @limits.command("set", short_help="Change single limits or quotas.")
@@ -122,9 +137,9 @@ def apply(
     values = dataclasses.asdict(config.machine_limits)
     quotas = values.pop("quotas")
     preview = _preview_or_exit(endpoints, {"limits": values, "quotas": quotas})
-    if preview["cluster"] != config.cluster_id:
+    if (cluster := decode_response(preview, LimitPreviewView).cluster) != config.cluster_id:
         fail(
-            f"{config.file} describes the cluster {config.cluster_id}, but the nodes belong to {preview['cluster']}; "
+            f"{config.file} describes the cluster {config.cluster_id}, but the nodes belong to {cluster}; "
             "check --config and --endpoints",
             exit_codes.USAGE,
         )
@@ -172,7 +187,8 @@ def _confirm_and_change(
     endpoints: str, preview: dict[str, Any], *, yes: bool, dry_run: bool, as_json: bool
 ) -> bool:
     """Show a previewed change, make it once it is confirmed, and return whether the limits changed."""
-    cluster, changes = preview["cluster"], preview["changes"]
+    view, received = decode_response(preview, LimitPreviewView), decode_response(preview, RawItems)
+    cluster, changes = view.cluster, received.changes
 
     def report(outcome: str, text: str = "", revision: int | None = None) -> None:
         if as_json:
@@ -182,13 +198,13 @@ def _confirm_and_change(
         elif text:
             print_line(text)
 
-    revision = preview["request"]["revision"]
+    revision = view.request.revision
     if not changes:
         report("unchanged", "the limits already have these values", revision)
         return False
     must_ask = not yes and not dry_run
     if not as_json or (must_ask and _has_terminal()):
-        limit_tables.print_changes(cluster, changes, to_stderr=as_json)
+        _print_changes(cluster, view.changes, to_stderr=as_json)
     if dry_run:
         report("dry_run", "dry run: nothing was changed", revision)
         return False
@@ -199,7 +215,7 @@ def _confirm_and_change(
         )
         fail(f"nothing was changed{remedy}", exit_codes.FAILED)
     try:
-        revision = asyncio.run(_send_request(endpoints, "limits", preview["request"]))["revision"]
+        body = asyncio.run(_send_request(endpoints, "limits", received.request))
     except admin_api.AdminRequestError as error:
         if not error.may_have_acted:
             report("refused")
@@ -210,6 +226,7 @@ def _confirm_and_change(
             f"run this command again. The last error was: {error}",
             exit_codes.UNREACHABLE,
         )
+    revision = decode_response(body, LimitsChangedView).revision
     report("changed", f"the limits were changed (revision {revision})", revision)
     return True
 
@@ -239,3 +256,54 @@ def _exit_with_refusal(error: admin_api.AdminRequestError) -> NoReturn:
             exit_codes.FAILED,
         )
     fail(str(error), error.exit_code)
+
+
+def _print_limits(view: LimitListView) -> None:
+    """Print the response of `GET /v1/cluster/limits`."""
+    print_line(f"cluster {view.cluster}, limits at revision {view.revision}")
+    table = create_table("LIMIT", "VALUE", "USED", "%", "", right_aligned=("VALUE", "USED", "%"))
+    for each in view.limits:
+        value, used = each.value, each.used
+        percent = "-" if used is None else str(used * 100 // value)
+        note = "cache: may be full" if each.cache else ""
+        if each.label != each.limit:
+            note = f"in metrics: {each.label}"
+        name = escape_unprintable(each.limit)
+        table.add_row(
+            name, _format_number(value), _format_number(used), percent, escape_unprintable(note)
+        )
+    create_console().print(table)
+    if not view.changeable:
+        print_notice(
+            "the limits cannot be changed until the upgrade is complete; see `holdfast doctor`"
+        )
+
+
+def _print_changes(cluster: str, changes: Sequence[LimitChangeView], *, to_stderr: bool) -> None:
+    """Print the old and new values of a change, with a note for each new value that is below the usage."""
+    table = create_table("LIMIT", "OLD", "NEW", "USED", right_aligned=("OLD", "NEW", "USED"))
+    for each in changes:
+        values = (
+            _format_number(each.old, "none"),
+            _format_number(each.new, "none"),
+            _format_number(each.used),
+        )
+        table.add_row(escape_unprintable(each.limit), *values)
+    console = create_console()
+    if to_stderr:
+        console.file = sys.stderr
+    console.print(escape_unprintable(f"cluster {cluster}"), table, sep="\n")
+    for each in changes:
+        if each.new is not None and each.used is not None and each.new < each.used:
+            console.print(escape_unprintable(_explain_limit_below_usage(each)))
+
+
+def _explain_limit_below_usage(change: LimitChangeView) -> str:
+    effect = "Nothing is dropped, but requests for more are refused until the usage has fallen"
+    if change.cache or change.limit == "unclean_max":
+        effect = "Nothing is dropped now, but the oldest entries give way to new ones"
+    return f"note: the new {change.limit} is below the usage of {change.used:,}. {effect}."
+
+
+def _format_number(number: int | None, missing: str = "-") -> str:
+    return missing if number is None else f"{number:,}"

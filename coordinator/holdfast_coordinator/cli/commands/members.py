@@ -27,6 +27,8 @@ from holdfast.cli.output import (
     print_notice,
 )
 from holdfast.protocol.advice import advise_on_wrong_http_address
+from holdfast.protocol.decoding import decode_response
+from holdfast.protocol.views import ClusterView
 from holdfast_coordinator.cli import catch_up, joining, membership
 from holdfast_coordinator.cli.config_loading import config_option, load_config, resolve_config_path
 from holdfast_coordinator.cli.replacement import (
@@ -53,16 +55,16 @@ def members(context: click.Context, endpoints: str, as_json: bool) -> None:
     """
     if context.invoked_subcommand is not None:
         return
-    view = asyncio.run(_fetch_cluster_status_or_exit(endpoints))
-    if view is None:
+    body = asyncio.run(_fetch_status_body_or_exit(endpoints))
+    if body is None:
         fail(
             f"{membership.NO_LEADER_MESSAGE}; run `holdfast status` to check each node",
             exit_codes.UNREACHABLE,
         )
     if as_json:
-        print_json(view)
+        print_json(body)
     else:
-        _print_members(view)
+        _print_members(decode_response(body, ClusterView))
 
 
 @members.command("add", short_help="Add a running node that has an empty data directory.")
@@ -196,7 +198,7 @@ def apply(
 
 async def _refuse_wrong_address(endpoints: str, node: str, addresses: NodeAddresses) -> None:
     view = await _fetch_cluster_status_or_exit(endpoints)
-    if view is None or any(member["name"] == node for member in view["nodes"]):
+    if view is None or any(member.name == node for member in view.nodes):
         return  # the cluster's response says what is wrong, if anything
     async with admin_api.open_http_session(REQUEST_TIMEOUT_SECONDS) as http:
         fault = await joining.find_wrong_address(http, view, node, addresses.http, addresses.raft)
@@ -224,23 +226,27 @@ async def _wait_until_voter(
     return True, f"{fault}; {advise_on_wrong_http_address(node)}" if fault else None
 
 
-async def _fetch_cluster_status_or_exit(endpoints: str) -> dict[str, Any] | None:
+async def _fetch_cluster_status_or_exit(endpoints: str) -> ClusterView | None:
+    body = await _fetch_status_body_or_exit(endpoints)
+    return None if body is None else decode_response(body, ClusterView)
+
+
+async def _fetch_status_body_or_exit(endpoints: str) -> dict[str, Any] | None:
     async with admin_api.open_http_session(REQUEST_TIMEOUT_SECONDS) as http:
         try:
-            return await membership.fetch_leader_view(http, admin_api.parse_node_urls(endpoints))
+            return await membership.fetch_leader_body(http, admin_api.parse_node_urls(endpoints))
         except admin_api.AdminRequestError as refused:
             fail(str(refused), refused.exit_code)
 
 
-def _print_members(view: dict[str, Any]) -> None:
-    print_line(f"leader {view['leader']}, term {view['term']}")
-    last = max((member["match_index"] or 0 for member in view["nodes"]), default=0)
+def _print_members(view: ClusterView) -> None:
+    print_line(f"leader {view.leader}, term {view.term}")
+    last = max((member.match_index or 0 for member in view.nodes), default=0)
     table = create_table("NODE", "STATE", "VOTE", "LACKS", "RAFT", "HTTP")
-    for member in view["nodes"]:
-        match = member["match_index"]
+    for member in view.nodes:
+        match = member.match_index
         lacks = "-" if match is None else str(last - match)
-        # Older nodes omit the field; they have no learners.
-        vote = "votes" if member.get("votes", True) else "learns"
-        texts = (member["state"], vote, lacks, member["raft"], member["http"])
-        table.add_row(member["name"], *texts)
+        vote = "votes" if member.votes else "learns"
+        texts = (member.state, vote, lacks, member.raft, member.http)
+        table.add_row(member.name, *texts)
     create_console().print(table)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import web
 
 from holdfast.protocol import queries
+from holdfast.protocol.cluster.node_report import BackupSummary
 from holdfast.protocol.problems import Problem
 from holdfast.table.formats.levels import CLUSTER_ID_LEVEL
 from holdfast.table.once.succession import is_replacing_another
@@ -26,7 +27,6 @@ from holdfast_coordinator.http.routes.handler_context import (
     define_post_route,
     parse_query,
 )
-from holdfast_coordinator.http.server.backup_monitor import BackupSummary
 from holdfast_coordinator.http.server.chunked_response import ChunkedResponse, SlowReaderError
 from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
 

@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import hdrs, web
 
-from holdfast.once.heartbeat import PLACEHOLDER, Heartbeat, ReconcilerSummary
+from holdfast.once.heartbeat import PLACEHOLDER
 from holdfast.protocol import bodies, operations, queries, views
+from holdfast.protocol.cluster.node_report import Heartbeat, NodeReportView, ReconcilerSummary
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.wire import Code
 from holdfast_coordinator.access import Identity, Right
@@ -22,11 +23,7 @@ from holdfast_coordinator.http.routes.handler_context import (
     read_body_rejecting_query,
 )
 from holdfast_coordinator.http.routes.limits import LimitHandlers
-from holdfast_coordinator.http.routes.report_views import (
-    NodeReportView,
-    build_cluster_view,
-    build_node_report_view,
-)
+from holdfast_coordinator.http.routes.report_views import build_cluster_view, build_node_report_view
 from holdfast_coordinator.http.server.problem_responses import translate_admin_refusal
 from holdfast_coordinator.node.diagnostics.readiness import why_not_ready
 

@@ -12,6 +12,12 @@ from msgspec.structs import replace
 from holdfast import wire
 from holdfast.protocol import bodies, record_calls
 from holdfast.protocol.problems import bad_request
+from holdfast.protocol.views import (
+    ImportedView,
+    PeriodsView,
+    RecordPageView,
+    VerificationChangedView,
+)
 from holdfast.table import encode_operation
 from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
 from holdfast.table.outcomes import Imported, VerificationChanged
@@ -42,7 +48,7 @@ _decode_read: Final = bodies.Decoder(bodies.ReadRecordsBody).decode
 _decode_import: Final = bodies.Decoder(bodies.ImportRecordsBody).decode
 
 
-class _ReadPeriodsView(record_calls.PeriodsView, frozen=True):
+class _ReadPeriodsView(PeriodsView, frozen=True):
     """The verification periods, with the staleness of a local read."""
 
     consistency: str | msgspec.UnsetType = msgspec.UNSET
@@ -91,7 +97,7 @@ class RecordHandlers:
         authorize(identity, "POST /v1/verification", (operation.prefix,))
         operation = replace(operation, operator=qualify_operator_name(identity, operation.operator))
         await self._context.submit(identity, operation, VerificationChanged)
-        return build_response(request, record_calls.VerificationChangedView(changed=True))
+        return build_response(request, VerificationChangedView(changed=True))
 
     async def read_records(self, request: web.Request) -> web.Response:
         """Return a page of an export."""
@@ -102,12 +108,12 @@ class RecordHandlers:
         if list_limit_max < wire.LIST_LIMIT_MAX:
             limit = min(limit, list_limit_max)  # a short page is valid, so an export needs no retry
 
-        def page(machine: Machine, scan: KeyPageScan) -> record_calls.RecordPageView:
+        def page(machine: Machine, scan: KeyPageScan) -> RecordPageView:
             found = (read_portable_record(machine.state, key) for key in scan.keys)
             records = fit_page(each for each in found if each is not None)
             is_cut = 0 < len(records) < len(scan.keys)
             following = records[-1].key if is_cut else scan.following
-            return record_calls.RecordPageView(records, following, machine.last_token)
+            return RecordPageView(records, following, machine.last_token)
 
         scan = KeyPageScan(WITH_RECORD, (read.prefix,), read.after, limit)
         view = await self._context.scan_in_slices(scan, "linearizable", page)
@@ -130,7 +136,7 @@ class RecordHandlers:
             raise bad_request("records", detail)
         operation = replace(operation, operator=qualify_operator_name(identity, operation.operator))
         imported = await self._context.submit(identity, operation, Imported)
-        view = record_calls.ImportedView(list(imported.outcomes), imported.floor)
+        view = ImportedView(list(imported.outcomes), imported.floor)
         return build_response(request, view)
 
 

@@ -111,7 +111,7 @@ class HistoryHandlers:
             lambda each: each.key == read.key and read.includes_time(each.wall_ms)
         )
         page = history_views.build_history_page(read.key, records, following, event_log)
-        gaps = [gap for gap in event_log.gaps if gap.affects(search.query)]
+        gaps = [gap for gap in event_log.gaps if search.query.overlaps_gap(gap)]
         page = replace(page, late_writes=late, gaps=gaps or UNSET)
         return build_response(request, context.add_lag_if_local_read(page, consistency))
 

@@ -1,4 +1,4 @@
-"""The request to change replicated limits, and its validation by the rules of cluster.yml."""
+"""Validation of a request to change replicated limits, by the rules of cluster.yml."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import msgspec
 
 from holdfast import wire
 from holdfast.protocol.bodies import Decoder
+from holdfast.protocol.cluster.administration import ChangeLimitsBody, QuotaBody
 from holdfast.protocol.problems import bad_request
 from holdfast.table.limits.definitions import LIMIT_NAMES
 from holdfast_coordinator.config import ConfigError, HttpLimits
@@ -29,27 +30,6 @@ _HTTP_LIMIT_NAMES: Final = frozenset(each.name for each in dataclasses.fields(Ht
 _NOT_REPLICATED: Final = "is not replicated: each node has its own. Change it in cluster.yml, then "
 _NO_FILE: Final = Path()
 """The file name passed to the validators of cluster.yml; only the setting and the detail of their errors are used."""
-
-
-class QuotaBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
-    """One replicated quota in a request."""
-
-    prefix: str | None = None
-    owner: str | None = None
-    sessions: int | None = None
-    holds: int | None = None
-    waiters: int | None = None
-
-
-class ChangeLimitsBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
-    """The request body for previewing or making a change of the replicated limits.
-
-    `quotas` replaces all quotas, and then `limits` sets single values. Text is decoded only to suggest its number.
-    """
-
-    revision: int | None = None
-    limits: dict[str, int | str] = {}
-    quotas: list[QuotaBody] | None = None
 
 
 decode_change_limits: Final = Decoder(ChangeLimitsBody).decode

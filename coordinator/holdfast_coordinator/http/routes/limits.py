@@ -8,10 +8,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import msgspec
 from aiohttp import web
 
 from holdfast.protocol import queries
+from holdfast.protocol.cluster.administration import (
+    ChangeLimitsBody,
+    LimitChangeView,
+    LimitListView,
+    LimitPreviewView,
+    LimitsChangedView,
+    LimitView,
+)
 from holdfast.protocol.problems import Problem, bad_request
 from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
 from holdfast.table.limits.definitions import LIMIT_NAMES
@@ -27,7 +34,6 @@ from holdfast_coordinator.http.routes.handler_context import (
     read_body_rejecting_query,
 )
 from holdfast_coordinator.http.routes.limit_changes import (
-    ChangeLimitsBody,
     build_changed_limits,
     decode_change_limits,
     describe_quotas,
@@ -36,51 +42,6 @@ from holdfast_coordinator.node.diagnostics import usage
 
 if TYPE_CHECKING:
     from holdfast.table import Limits, Machine
-
-
-class LimitView(msgspec.Struct, frozen=True):
-    """One replicated limit with its usage; `label` is its name in metrics and logs, which hides a quota's tenant."""
-
-    limit: str
-    label: str
-    cache: bool
-    value: int
-    used: int | None
-
-
-class LimitListView(msgspec.Struct, frozen=True):
-    """The replicated limits in force, returned by `GET /v1/cluster/limits`."""
-
-    cluster: str
-    revision: int
-    changeable: bool
-    limits: list[LimitView]
-
-
-class LimitChangeView(msgspec.Struct, frozen=True):
-    """The change of one limit; `old` or `new` is None where a quota does not set it."""
-
-    limit: str
-    label: str
-    cache: bool
-    old: int | None
-    new: int | None
-    used: int | None
-
-
-class LimitPreviewView(msgspec.Struct, frozen=True):
-    """The effect that a change would have, and the request that makes exactly this change on any node."""
-
-    cluster: str
-    changes: list[LimitChangeView]
-    request: ChangeLimitsBody
-
-
-class LimitsChangedView(msgspec.Struct, frozen=True):
-    """The revision after a change, and what changed; nothing if the limits already had the requested values."""
-
-    revision: int
-    changes: list[LimitChangeView]
 
 
 class LimitHandlers:

@@ -13,7 +13,12 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from aiohttp import web
 
+from holdfast.health.cluster_poll import ClusterPoll
+from holdfast.health.diagnosis import diagnose
+from holdfast.health.finding import Finding
 from holdfast.protocol import bodies, operations, queries
+from holdfast.protocol.cluster.node_report import NodeReportView
+from holdfast.results.reports import parse_node_report
 from holdfast.table.queries.top import (
     TopKeysSearch,
     TopSessionsSearch,
@@ -25,7 +30,6 @@ from holdfast_coordinator.http.auth.authentication import get_identity
 from holdfast_coordinator.http.auth.rights import authorize, select_readable_keys
 from holdfast_coordinator.http.auth.visibility import filter_readable_keys
 from holdfast_coordinator.http.routes.cluster import read_node_report
-from holdfast_coordinator.http.routes.findings import diagnose_node
 from holdfast_coordinator.http.routes.handler_context import (
     HandlerContext,
     build_response,
@@ -56,6 +60,16 @@ SESSION_REF_CACHE_SIZE: Final = 2_048
 
 SESSION_REFS_PER_STEP: Final = 2_000
 """Session references hashed per scan step, which takes 2 to 3 ms."""
+
+
+SINGLE_NODE_CHECKS: Final = frozenset(
+    {
+        *("majority", "data directory", "members", "lag", "disk", "certificates", "cluster.yml"),
+        *("disk space", "limits", "done records", "redis keys", "history", "timeouts", "doubts"),
+        *("incarnation", "store", "reconcilers"),
+    }
+)
+"""Names of the health checks that need only one node's report, and compare no nodes."""
 
 
 class OverviewHandlers:
@@ -166,7 +180,7 @@ class OverviewHandlers:
         parse_query(request, queries.NO_PARAMETERS)
         report = await read_node_report(self._context, get_identity(request))
         now = datetime.now(UTC)  # certificate expiry uses wall-clock time
-        found = diagnose_node(msgspec.to_builtins(report), int(now.timestamp() * 1000))
+        found = _diagnose_node(report, int(now.timestamp() * 1000))
         views = [
             FindingView(each.check, each.severity, list(each.nodes), each.seen, each.advice)
             for each in found
@@ -181,3 +195,36 @@ def _can_see_session(identity: Identity, session: Session) -> bool:
     wanted = [hold.keys for hold in session.holds.values()]
     wanted += [waiter.keys for waiter in (session.waiters or {}).values()]
     return any(filter_readable_keys(identity, keys) for keys in wanted)
+
+
+def _diagnose_node(report: NodeReportView, now_ms: int) -> list[Finding]:
+    """Return the health problems found in a node's report, most severe first.
+
+    `now_ms` is the Unix time in milliseconds, for checking certificate expiry.
+    """
+    sample = ClusterPoll((parse_node_report(msgspec.to_builtins(report), 0.0, 0.0),))
+    found = [
+        each
+        for each in diagnose(sample, sample, now_ms=now_ms)
+        if each.severity != "ok" and each.check in SINGLE_NODE_CHECKS
+    ]
+    if sample.reports[0].leader is not None:
+        return found
+    # The peers look down from here, but may have a quorum without this node.
+    rest = [each for each in found if each.check not in ("majority", "lag")]
+    return [_build_no_leader_finding(report), *rest]
+
+
+def _build_no_leader_finding(report: NodeReportView) -> Finding:
+    node = report.node
+    unreachable = [peer.name for peer in report.peers if not peer.connected]
+    seen = "this node knows no leader and cannot grant locks"
+    if not unreachable:
+        advice = "a leader election is in progress; if it does not finish, check the nodes' logs"
+        return Finding("leader", "bad", (node,), seen, advice)
+    advice = (
+        f"open the console of {' or '.join(unreachable)}. If the cluster works there, repair the network of {node}; "
+        "otherwise start the nodes that are down"
+    )
+    seen = f"{seen}. It cannot reach {', '.join(unreachable)}"
+    return Finding("leader", "bad", (node,), seen, advice)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from holdfast.protocol.cluster.node_report import BackupSummary
 from holdfast.table.once import doubt_summary
 from holdfast.table.operations import CloseSession, OpenSession, RenewSession
 from holdfast.table.outcomes import Outcome, SessionOpened
@@ -28,12 +29,6 @@ if TYPE_CHECKING:
 
 OWNER: Final = "holdfast backup"
 RENEWAL_SECONDS_MAX: Final = 30.0
-
-
-class BackupSummary(msgspec.Struct, frozen=True):
-    """The cluster time since the last confirmed backup, or None if there has been none."""
-
-    age_ms: int | None = None
 
 
 class _Heartbeats(msgspec.Struct, frozen=True):

@@ -11,7 +11,8 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 
 from holdfast.table.once import doubt_summary
-from holdfast.table.once.doubt_summary import DoubtScan, DoubtSummary
+from holdfast.table.once.doubt_summary import DoubtScan
+from holdfast.wire import DoubtSummary
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -22,11 +22,9 @@ from prometheus_client.utils import floatToGoString
 
 from holdfast import wire
 from holdfast._version import __version__
-from holdfast.once.heartbeat import ReconcilerSummary
-from holdfast.table.once.doubt_summary import DoubtSummary
-from holdfast_coordinator.http.server.backup_monitor import BackupSummary
+from holdfast.protocol.cluster.node_report import BackupSummary, LimitUsage, ReconcilerSummary
+from holdfast.wire import DoubtSummary
 from holdfast_coordinator.node.diagnostics import usage
-from holdfast_coordinator.node.diagnostics.report import LimitUsage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,13 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast.once.heartbeat import (
-    OWNER_PREFIX,
-    Heartbeat,
-    ReconcilerSummary,
-    compile_templates,
-    select_heartbeats,
-)
+from holdfast.once.heartbeat import OWNER_PREFIX, compile_templates, select_heartbeats
+from holdfast.protocol.cluster.node_report import Heartbeat, ReconcilerSummary
 from holdfast.table.once import doubt_summary
 from holdfast_coordinator.http.server.doubt_monitor import SummaryMonitor
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
+from holdfast.protocol.cluster.node_report import HistoryUsage
 from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
 from holdfast.table.limits.definitions import LIMIT_NAMES
 from holdfast.table.once.attempts import KEPT_BYTES_MIN, KEPT_BYTES_PER_KEY
-from holdfast_coordinator.node.diagnostics.report import HistoryUsage
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -29,6 +29,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from holdfast.protocol.cluster.node_report import TimingStatus
 from holdfast_coordinator.raft.core import message_filter, messages, pysyncobj_adapter, sync_history
 from holdfast_coordinator.raft.core.apply import EntryApplier
 from holdfast_coordinator.raft.core.election import Election
@@ -42,7 +43,7 @@ from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure, SnapshotError
 from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
-from holdfast_coordinator.raft.ports import RepairableHost, TimingStatus
+from holdfast_coordinator.raft.ports import RepairableHost
 from holdfast_coordinator.raft.snapshot import members_file
 from holdfast_coordinator.raft.snapshot.install_snapshot import SnapshotInstaller, begin_restore
 from holdfast_coordinator.raft.snapshot.repair import StoreRepair

@@ -29,9 +29,10 @@ import threading
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from holdfast.protocol.cluster.node_report import BacklogStatus
 from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, SnapshotError
-from holdfast_coordinator.raft.ports import AttachmentHost, BacklogStatus
+from holdfast_coordinator.raft.ports import AttachmentHost
 from holdfast_coordinator.raft.snapshot import steps
 from holdfast_coordinator.raft.snapshot.compactor import JOB_VERSION, STEP_PARAMETER, SnapshotJob
 from holdfast_coordinator.raft.snapshot.install_snapshot import announce_attachments

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import UNSET
 
 from holdfast import wire
-from holdfast.table.outcomes import DoubtView
+from holdfast.wire import DoubtView
 
 if TYPE_CHECKING:
     from holdfast_jepsen.model.reference.records import ModelClosure, ModelRequest

@@ -12,12 +12,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any, ClassVar, cast
 
+from holdfast.protocol.cluster.node_report import BacklogStatus, TimingStatus
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
-from holdfast_coordinator.raft.ports import BacklogStatus, StorageStatus, TimingStatus
+from holdfast_coordinator.raft.ports import StorageStatus
 from holdfast_coordinator.raft.snapshot.compaction import Compactor
 from holdfast_coordinator.raft.snapshot.compactor import build_snapshot
 from holdfast_coordinator.raft.snapshot.scrub import Scrubber

@@ -591,8 +591,8 @@ def test_doctor_warns_of_a_nearly_full_limit_using_the_node_with_the_highest_app
     limits = {"done_max": 100, "done_bytes_max": 1_000}
     empty = {"done": 0, "attempts": 0, "done_bytes": 0}
     locks = {"done": 70, "attempts": 10, "done_bytes": 799}
-    lagging = {"limits": limits, "locks": empty, "applied_index": 1}
-    (found,) = wrong(look(n1=lagging, n2={"limits": limits, "locks": locks}))
+    lagging = {"limits": limits, "locks": raw("n1")["locks"] | empty, "applied_index": 1}
+    (found,) = wrong(look(n1=lagging, n2={"limits": limits, "locks": raw("n1")["locks"] | locks}))
     assert (found.check, found.severity) == ("done records", "warning")
     assert found.seen.startswith("done_max is 80 % used (80 of 100)")
     assert found.advice.endswith(
@@ -604,7 +604,7 @@ def upgraded(*usage: tuple[str, str, int, int], **config: Any) -> dict[str, Any]
     """Return the fields that a node adds to its report from format level 7 on."""
     names = ("limit", "kind", "used", "maximum")
     return {
-        "limits": {"changeable": True},
+        "limits": {"done_max": 100, "done_bytes_max": 1_000, "changeable": True},
         "usage": [dict(zip(names, each, strict=True)) for each in usage],
         "config": {"outdated_limits": [], "reload_refused": False, "secondary_secret": False}
         | config,
@@ -672,7 +672,12 @@ def redis_report(keys=0, mode="shared", in_use=(), configured="-"):
     locks = {"done": 0, "attempts": 0, "done_bytes": 0, "redis_keys": keys, "redis_bytes": 0}
     databases = {"mode": mode, "in_use": list(in_use)}
     settings = {"redis_databases": configured}
-    return {"limits": limits, "locks": locks, "redis_databases": databases, "settings": settings}
+    return {
+        "limits": limits,
+        "locks": raw("n1")["locks"] | locks,
+        "redis_databases": databases,
+        "settings": settings,
+    }
 
 
 @pytest.mark.parametrize(

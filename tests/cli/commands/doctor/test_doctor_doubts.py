@@ -16,11 +16,12 @@ from holdfast.health import doubts
 from holdfast.health.cluster_poll import ClusterPoll
 from holdfast.results.reports import parse_node_report
 
+from .test_doctor import raw
+
 
 def poll_of_older_node(leader="n1"):
-    raw = {"node": "n1", "version": "0.1", "leader": leader, "peers": [], "ready": True}
-    raw |= {"clock_us": 0, "term": 1, "applied_index": 1, "locks": {"in_doubt": 2}}
-    return ClusterPoll((parse_node_report(raw, 0.0, 0.0),))
+    body = raw("n1", leader=leader, peers=[], locks__in_doubt=2)
+    return ClusterPoll((parse_node_report(body, 0.0, 0.0),))
 
 
 def client_that_lists_one_key(then):

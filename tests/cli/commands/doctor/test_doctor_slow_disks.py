@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from typing import Any
 
+import msgspec
 import pytest
 
 from holdfast.health.diagnosis import diagnose
 from holdfast.health.finding import Finding
 from holdfast.health.slow_disks import explain_slow_disks
-from holdfast_coordinator.raft.ports import TimingStatus
+from holdfast.protocol.cluster.node_report import TimingStatus
 
 from .test_doctor import NAMES, NOW_MS, look
 
@@ -18,7 +18,7 @@ BACKED_OFF = {"election_ms_max": 4000, "quorum_check_ms": 4000, "backoff_ms": 32
 
 
 def timing(**fields: int) -> dict[str, Any]:
-    return {"timing": asdict(TimingStatus(**fields))}
+    return {"timing": msgspec.to_builtins(TimingStatus(**fields))}
 
 
 def find_problems(**changed: dict[str, Any]) -> list[Finding]:

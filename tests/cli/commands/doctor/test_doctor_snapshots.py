@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
-
+import msgspec
 import pytest
 
 from holdfast.health.snapshot_backlog import check_snapshots
-from holdfast_coordinator.node.diagnostics.report import ThrottleStatus
-from holdfast_coordinator.raft.ports import BacklogStatus
+from holdfast.protocol.cluster.node_report import BacklogStatus, ThrottleStatus
 
 from .test_doctor import NAMES, look
 from .test_doctor_slow_disks import find_problems
@@ -16,7 +14,10 @@ from .test_doctor_slow_disks import find_problems
 
 def report(failure=None, *throttle):
     backlog = BacklogStatus(170 << 20, 64 << 20, failure)
-    return {"backlog": asdict(backlog), "throttle": asdict(ThrottleStatus(*throttle))}
+    return {
+        "backlog": msgspec.to_builtins(backlog),
+        "throttle": msgspec.to_builtins(ThrottleStatus(*throttle)),
+    }
 
 
 def test_doctor_says_that_snapshots_keep_up_only_of_nodes_that_report_them():

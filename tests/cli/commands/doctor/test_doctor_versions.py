@@ -10,6 +10,8 @@ from holdfast.health.cluster_poll import ClusterPoll
 from holdfast.health.versions import check_versions
 from holdfast.results.reports import parse_node_report
 
+from .test_doctor import raw
+
 
 def poll(*builds: tuple[str, int] | None, responding: int = 3) -> ClusterPoll:
     """Poll the first nodes of a cluster with these versions and highest levels; None is a node that is down."""
@@ -24,11 +26,10 @@ def poll(*builds: tuple[str, int] | None, responding: int = 3) -> ClusterPoll:
     ]
     reports = [
         {
-            "node": own["name"],
+            **raw(own["name"]),
             "version": own["version"],
             "format_levels": {"current": 2, "min": 1, "max": own["format_level_max"]},
             "peers": [peer for peer in peers if peer is not own],
-            **{"leader": "n1", "ready": True, "clock_us": 0, "term": 1, "applied_index": 1},
         }
         for own in peers[:responding]
     ]

@@ -11,7 +11,7 @@ import pytest
 import structlog.testing
 import yaml
 
-from holdfast.once.heartbeat import Heartbeat, ReconcilerSummary
+from holdfast.protocol.cluster.node_report import Heartbeat, ReconcilerSummary
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import Metrics, read_openapi_document, start_http
 

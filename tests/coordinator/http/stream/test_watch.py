@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import pytest
@@ -16,9 +16,6 @@ from holdfast.table import Acquire, Machine, OpenSession, Release
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
 from holdfast_coordinator.http.stream import frames
 from kit.waiting import until
-
-if TYPE_CHECKING:
-    pass
 
 WORKER = "a-session-that-works"
 

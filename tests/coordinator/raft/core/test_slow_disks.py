@@ -8,6 +8,7 @@ import pytest
 from one_node import JUST, LONGEST, SHORTEST, Node, follower, leader
 from slow_cluster import SlowCluster
 
+from holdfast.protocol.cluster.node_report import TimingStatus
 from holdfast_coordinator.raft.core.messages import (
     Ack,
     PreVote,
@@ -16,7 +17,6 @@ from holdfast_coordinator.raft.core.messages import (
     VoteRequest,
 )
 from holdfast_coordinator.raft.core.slow_leader import HOLD_DOWN_SECONDS
-from holdfast_coordinator.raft.ports import TimingStatus
 
 FAST = 0.001
 

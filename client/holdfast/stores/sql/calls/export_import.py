@@ -15,7 +15,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects.postgresql import ARRAY
 
 from holdfast.errors import Unsuitable
-from holdfast.protocol.record_calls import RecordPageView
+from holdfast.protocol.views import RecordPageView
 from holdfast.stores.sql.calls import attempts
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.rows import generations, once_rows, periods, token_counter

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from sqlalchemy import Text, func, literal_column, select, update
 
-from holdfast.protocol.record_calls import PeriodsView, build_periods_view
+from holdfast.protocol.record_calls import build_periods_view
+from holdfast.protocol.views import PeriodsView
 from holdfast.stores.base import convert_table_refusal
 from holdfast.stores.sql.losses import markers
 from holdfast.stores.sql.losses.markers import MARKER, MARKER_ROW, PERIODS_ROW, is_reserved_row
