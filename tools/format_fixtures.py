@@ -86,7 +86,7 @@ from holdfast.table.operations import (
     RedisWrite,
     ReleaseWithError,
     ReopenSession,
-    ResolveWithNewGeneration,
+    ResolveWithNewIdempotencyKey,
     SetRedisDatabases,
     SetVerification,
 )
@@ -199,7 +199,7 @@ def doubt_operations(last_token: int) -> list[Operation]:
         Complete(session, last_token + 5, build_error_result("CardDeclined"), DAY_MS),
         attempt("doubts/renewed"),
         Complete(session, last_token + 6, '{"refund":1}', DAY_MS),
-        ResolveWithNewGeneration("doubts/renewed", last_token + 6, "it bounced", "on-call"),
+        ResolveWithNewIdempotencyKey("doubts/renewed", last_token + 6, "it bounced", "on-call"),
         attempt("doubts/reopened"),
         Release(session, last_token + 7),
         attempt("doubts/reopened", lookup=True),

@@ -69,7 +69,7 @@ from holdfast.table.operations import (
     MarkAttempt,
     MarkWithNote,
     ReleaseWithError,
-    ResolveWithNewGeneration,
+    ResolveWithNewIdempotencyKey,
     SetVerification,
 )
 from holdfast.wire import DoubtView
@@ -133,7 +133,7 @@ def read_operation(words: list[str]) -> Operation:
             done = named["result"], int(named["retain"])
             return ResolveDone(plain[0], int(named["token"]), named["why"], named["by"], *done)
         case "resolve":
-            kind = ResolveWithNewGeneration if "new-key" in plain else Resolve
+            kind = ResolveWithNewIdempotencyKey if "new-key" in plain else Resolve
             return kind(plain[0], int(named["token"]), named["why"], named["by"])
         case "release" if "error" in named:
             outcome = cast("Any", named["outcome"])

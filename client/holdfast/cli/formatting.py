@@ -191,8 +191,8 @@ def _describe_resolution(record: holdfast.Record) -> str:
     if record.marked_done:
         is_declined = wire.stored_error_name(record.result_after or "") is not None
         return "marked declined" if is_declined else "marked done"
-    is_renewed = record.context == wire.CONTEXT_NEW_IDEMPOTENCY_KEY
-    return "reopened with a new idempotency key" if is_renewed else "reopened"
+    new_idempotency_key = record.context == wire.CONTEXT_NEW_IDEMPOTENCY_KEY
+    return "reopened with a new idempotency key" if new_idempotency_key else "reopened"
 
 
 def format_history_event(record: holdfast.Record) -> str:

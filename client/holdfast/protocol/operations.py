@@ -303,7 +303,7 @@ def parse_resolve_request(body: bodies.ResolveClosedKeyBody) -> operations.Resol
         if body.retain_ms is not None:
             raise bad_request("retain_ms", "requires result; without a result the key is reopened")
         if body.new_idempotency_key:
-            return operations.ResolveWithNewGeneration(key, token, reason, operator)
+            return operations.ResolveWithNewIdempotencyKey(key, token, reason, operator)
         return operations.Resolve(key, token, reason, operator)
     if body.new_idempotency_key:
         raise bad_request("new_idempotency_key", "reopens the key, so it cannot have a result")

@@ -286,9 +286,9 @@ class OnceResultStore(Protocol):
         ...
 
     async def resolve_closed_key(
-        self, key: str, token: int, done: DoneResult | None, is_renewed: bool = False
+        self, key: str, token: int, done: DoneResult | None, new_idempotency_key: bool = False
     ) -> Resolution | None:
-        """Reopen a key, with a new generation if `is_renewed`, or mark it done. Return None if `token` left nothing to resolve."""
+        """Reopen a key, under a new idempotency key if asked, or mark it done. Return None if `token` left nothing to resolve."""
         ...
 
     async def list_closed_keys(

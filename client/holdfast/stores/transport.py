@@ -42,7 +42,7 @@ from holdfast.table.operations import (
     ReleaseWithOutcome,
     Resolve,
     ResolveDone,
-    ResolveWithNewGeneration,
+    ResolveWithNewIdempotencyKey,
     SetVerification,
 )
 from holdfast.table.outcomes import Completed, Marked, Resolved, VerificationChanged
@@ -170,10 +170,12 @@ class StoreTransport:
         done = None
         if isinstance(operation, ResolveDone):
             done = DoneResult(operation.result, operation.retain_ms)
-        is_renewed = isinstance(operation, ResolveWithNewGeneration)
-        change = await store.resolve_closed_key(operation.key, operation.token, done, is_renewed)
+        new_idempotency_key = isinstance(operation, ResolveWithNewIdempotencyKey)
+        change = await store.resolve_closed_key(
+            operation.key, operation.token, done, new_idempotency_key
+        )
         if change is not None:  # a store has no history that could keep this
-            reopened = "not done, with a new idempotency key" if is_renewed else "not done"
+            reopened = "not done, with a new idempotency key" if new_idempotency_key else "not done"
             log.info(
                 "%s resolved the hold with token %d as %s: %s (key %r, result before %r, after %r)",
                 operation.operator,

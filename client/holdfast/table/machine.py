@@ -69,7 +69,7 @@ HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | N
     operations.ForceReleaseWithin: operator_rules.force_release,
     operations.Resolve: operator_rules.resolve,
     operations.ResolveDone: operator_rules.resolve_done,
-    operations.ResolveWithNewGeneration: operator_rules.resolve,
+    operations.ResolveWithNewIdempotencyKey: operator_rules.resolve,
     operations.SetVerification: import_rules.set_verification,
     operations.ImportRecords: import_rules.import_records,
     operations.SetLease: lease_rules.set_lease,

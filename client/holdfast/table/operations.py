@@ -265,7 +265,7 @@ class ResolveDone(Resolve, tag=19, frozen=True):
     retain_ms: Integer
 
 
-class ResolveWithNewGeneration(Resolve, tag=27, frozen=True):
+class ResolveWithNewIdempotencyKey(Resolve, tag=27, frozen=True):
     """An operator's request to reopen a key, and to give its later attempts a new provider idempotency key."""
 
 
@@ -435,7 +435,7 @@ Operation = (
     | ForceReleaseWithin
     | Resolve
     | ResolveDone
-    | ResolveWithNewGeneration
+    | ResolveWithNewIdempotencyKey
     | SetVerification
     | ImportRecords
     | SetLease

@@ -47,7 +47,7 @@ from holdfast.table.operations import (
     ImportRecords,
     MarkAttempt,
     ReleaseWithError,
-    ResolveWithNewGeneration,
+    ResolveWithNewIdempotencyKey,
     SetVerification,
 )
 
@@ -93,7 +93,7 @@ operations = st.one_of(
     st.builds(Checkpoint, texts, integers, texts),
     st.builds(ForceRelease, texts, st.none() | integers, texts, texts),
     st.builds(Resolve, texts, integers, texts, texts),
-    st.builds(ResolveWithNewGeneration, texts, integers, texts, texts),
+    st.builds(ResolveWithNewIdempotencyKey, texts, integers, texts, texts),
     st.builds(ReleaseWithError, texts, integers, st.sampled_from(("failed", "no_effect")), texts),
     st.builds(MarkAttempt, texts, integers, st.sampled_from(("lookup", "pending")), integers),
     st.builds(Cancel, texts, names),

@@ -21,7 +21,7 @@ from holdfast.table import (
     RenewSession,
     Resolve,
 )
-from holdfast.table.operations import MarkAttempt, ResolveWithNewGeneration
+from holdfast.table.operations import MarkAttempt, ResolveWithNewIdempotencyKey
 from holdfast_jepsen.sim.table.operations import (
     ACTS,
     CONTEXTS,
@@ -94,7 +94,9 @@ _invented: st.SearchStrategy[Operation | Aimed] = st.one_of(
         st.just("olga"),
     ),
     st.builds(Resolve, st.sampled_from(KEYS), _tokens, st.just("seen"), st.just("olga")),
-    st.builds(ResolveWithNewGeneration, st.sampled_from(KEYS), _tokens, _values, st.just("olga")),
+    st.builds(
+        ResolveWithNewIdempotencyKey, st.sampled_from(KEYS), _tokens, _values, st.just("olga")
+    ),
     st.sampled_from(MARKS).flatmap(
         lambda mark: st.builds(MarkAttempt, _anybody, _tokens, *map(st.just, mark))
     ),

@@ -233,8 +233,8 @@ def awaits_booking(closed: holdfast.Closure | None, result: str | None) -> bool:
 def _records_decision(event: holdfast.Record, decision: Decision) -> bool:
     if decision.result is not None:
         return is_same_result(event.result_after, decision.result)
-    is_renewed = event.context == wire.CONTEXT_NEW_IDEMPOTENCY_KEY
-    return not event.marked_done and is_renewed == (decision.action == REOPEN_NEW_KEY)
+    new_idempotency_key = event.context == wire.CONTEXT_NEW_IDEMPOTENCY_KEY
+    return not event.marked_done and new_idempotency_key == (decision.action == REOPEN_NEW_KEY)
 
 
 def _is_reopened(lock: holdfast.LockInfo, token: int) -> bool:

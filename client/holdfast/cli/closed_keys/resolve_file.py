@@ -197,14 +197,14 @@ class _Report:
         click.echo(escape_unprintable(line), err=self._as_json)
 
 
-def list_risks_of_reopening(closed: holdfast.Closure, is_renewed: bool) -> list[str]:
+def list_risks_of_reopening(closed: holdfast.Closure, new_idempotency_key: bool) -> list[str]:
     """Return what an operator should know before reopening a key, with or without a new idempotency key."""
     risks = []
     if closed.result is not None:
         risks.append("the stored result is deleted, and the work runs again")
     if describe_state(closed) in ("pending", "overdue"):
         risks.append("the provider has accepted the work, and may still complete it")
-    if is_renewed and closed.result is None:
+    if new_idempotency_key and closed.result is None:
         risks.append(
             "under a new idempotency key, the work is done twice if the old request took effect"
         )

@@ -166,7 +166,7 @@ def resolve(
     if not yes and has_terminal():
         lock = call_client_or_exit(endpoints, lambda client: client.read_lock(key))
         if lock.closed is not None and lock.closed.token == token:
-            _confirm_or_exit(lock.closed, result, is_renewed=new_idempotency_key)
+            _confirm_or_exit(lock.closed, result, new_idempotency_key=new_idempotency_key)
     elif not yes:
         closed = call_client_or_exit(endpoints, lambda client: _read_if_allowed(client, key))
         if closed and closed.token == token and closed.doubt and closed.doubt.note is not None:
@@ -200,7 +200,7 @@ def resolve(
             f"{key} is decided, and stays open until the next call or `holdfast reconcile` has booked it"
         )
     elif resolved:
-        print_line(f"{key} is {_describe_outcome(result, is_renewed=new_idempotency_key)}")
+        print_line(f"{key} is {_describe_outcome(result, new_idempotency_key=new_idempotency_key)}")
     if not resolved:
         fail(
             f"{key!r}: nothing to resolve under token {token}, or a call is recovering the key; check its current state with "
@@ -260,9 +260,11 @@ def _check_file_options(options: decisions.ReadOptions, operator: str) -> None:
         ) from None
 
 
-def _confirm_or_exit(closed: holdfast.Closure, result: str | None, *, is_renewed: bool) -> None:
+def _confirm_or_exit(
+    closed: holdfast.Closure, result: str | None, *, new_idempotency_key: bool
+) -> None:
     """Ask before a change that loses a result or may repeat work that the provider has accepted."""
-    risks = list_risks_of_reopening(closed, is_renewed) if result is None else []
+    risks = list_risks_of_reopening(closed, new_idempotency_key) if result is None else []
     if result is not None and closed.result not in (None, result):
         risks = ["the stored result is replaced"]
     if closed.doubt is not None and closed.doubt.note is not None:
@@ -271,7 +273,7 @@ def _confirm_or_exit(closed: holdfast.Closure, result: str | None, *, is_renewed
         )
     if not risks:
         return
-    after = _describe_outcome(result, is_renewed=is_renewed)
+    after = _describe_outcome(result, new_idempotency_key=new_idempotency_key)
     if result is not None and wire.stored_error_name(result) is None:
         after = f"done: {result}"
     print_notice(f"before: {format_closed_key_reason(closed)}")
@@ -282,9 +284,9 @@ def _confirm_or_exit(closed: holdfast.Closure, result: str | None, *, is_renewed
         fail("nothing was changed", exit_codes.FAILED)
 
 
-def _describe_outcome(result: str | None, *, is_renewed: bool) -> str:
+def _describe_outcome(result: str | None, *, new_idempotency_key: bool) -> str:
     if result is None:
-        renewal = ", under a new idempotency key" if is_renewed else ""
+        renewal = ", under a new idempotency key" if new_idempotency_key else ""
         return f"open: the next request runs the work again{renewal}"
     if wire.stored_error_name(result) is not None:
         return f"{format_result(result)}: requests get that error instead of running the work"

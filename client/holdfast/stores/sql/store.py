@@ -174,10 +174,12 @@ class SqlStore:
         return left_ms
 
     async def resolve_closed_key(
-        self, key: str, token: int, done: DoneResult | None, is_renewed: bool = False
+        self, key: str, token: int, done: DoneResult | None, new_idempotency_key: bool = False
     ) -> Resolution | None:
         """Reopen a closed key or mark it as done, or return None if there is nothing to resolve."""
-        return await self._write_txn(endings.resolve_closed_key, key, token, done, is_renewed)
+        return await self._write_txn(
+            endings.resolve_closed_key, key, token, done, new_idempotency_key
+        )
 
     async def list_closed_keys(
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int

@@ -87,7 +87,7 @@ OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.SetLimits: STORED_RECORDS_LEVEL,
     operations.ReleaseWithError: DOUBT_DETAILS_LEVEL,
     operations.MarkAttempt: DOUBT_DETAILS_LEVEL,
-    operations.ResolveWithNewGeneration: DOUBT_DETAILS_LEVEL,
+    operations.ResolveWithNewIdempotencyKey: DOUBT_DETAILS_LEVEL,
     operations.SetVerification: DOUBT_DETAILS_LEVEL,
     operations.ImportRecords: DOUBT_DETAILS_LEVEL,
     operations.MarkWithNote: PAYMENTS_LEVEL,

@@ -16,13 +16,14 @@ from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.limits.definitions import REPORTED_FORCED_TOKENS_MAX
 from holdfast.table.once import done_records, doubts, generations
 from holdfast.table.once.attempts import check_result_capacity
+from holdfast.table.once.resolution import ResolveDecision, decide_resolution
 from holdfast.table.operations import (
     ForceRelease,
     ForceReleaseWithin,
     Origin,
     Resolve,
     ResolveDone,
-    ResolveWithNewGeneration,
+    ResolveWithNewIdempotencyKey,
 )
 from holdfast.table.outcomes import Ended, ForceReleased, Refused, Resolved
 from holdfast.table.redis.redis_rules import end_key
@@ -128,28 +129,29 @@ def _record_forced_token(session: Session, hold: Hold) -> None:
 def resolve(state: State, origin: Origin, operation: Resolve, out: OutcomeList) -> Steps | None:
     """Reopen a closed key and mark its last hold as resolved by an operator."""
     key, token = operation.key, operation.token
-    is_renewed = type(operation) is ResolveWithNewGeneration
+    new_idempotency_key = type(operation) is ResolveWithNewIdempotencyKey
     refusal = check_operator_request(operation)
-    if refusal is None and is_renewed:
+    if refusal is None and new_idempotency_key:
         refusal = generations.check_room_for_generation(state, key)
     if refusal is not None:
         out.append((origin, refusal))
         return None
     closure = state.find_closure(key)
-    is_closed = closure is not None and closure.token == token
-    # The doubt belongs to the attempt that is recovering it, and returns if that attempt fails.
-    was_unclean = key not in state.recoveries and state.history.resolve(key, token)
-    out.append((origin, Resolved(is_closed or was_unclean)))
+    target, marks_last_hold, _ = _decide(state, operation, None, closure)
+    out.append((origin, Resolved(target is not None)))
+    if target is None:
+        return None
+    if marks_last_hold:
+        state.history.resolve(key, token)
+    is_closed = target is closure
     if closure is not None and is_closed:
         reopen_key(state, closure)
         if (closure.by, closure.ended) == ("in_doubt", "released"):
             keep_checkpoint_for_next_holder(state, key, evictable=True)
-    if not is_closed and not was_unclean:
-        return None
     if is_closed or key not in state.occupants:  # a running attempt keeps its idempotency key
-        generation = token if is_renewed else generations.find_generation(state, key)
+        generation = token if new_idempotency_key else generations.find_generation(state, key)
         generations.keep_generation(state, key, generation)
-    context = wire.CONTEXT_NEW_IDEMPOTENCY_KEY if is_renewed else None
+    context = wire.CONTEXT_NEW_IDEMPOTENCY_KEY if new_idempotency_key else None
     before = closure.result if closure is not None and is_closed else None
     ended = None if closure is None else closure.ended
     _append_resolved_event(state, operation, ended, context, before)
@@ -177,22 +179,22 @@ def resolve_done(
     key, token, result = operation.key, operation.token, operation.result
     closure = state.find_closure(key)
     refusal = check_operator_request(operation) or check_result_and_retention(operation)
-    ended = _hold_end_reason_if_resolvable(state, key, token)
-    is_repeat = closure is not None and doubts.repeats_operator_result(closure, result, token)
-    if refusal is None and ended is not None and not is_repeat:
+    target, marks_last_hold, is_repeat = _decide(state, operation, result, closure)
+    if refusal is None and target is not None:
         done_records.forget_if_expired(state, key)
         refusal = _check_room_for_result(state, closure, result) or check_tokens_not_exhausted(
             state
         )
-    out.append((origin, refusal or Resolved(is_repeat or ended is not None)))
-    if refusal is not None or ended is None or is_repeat:
+    out.append((origin, refusal or Resolved(is_repeat or target is not None)))
+    if refusal is not None or target is None:
         return None
     if closure is not None:
         reopen_key(state, closure)
-    state.history.resolve(key, token)
+    if marks_last_hold:
+        state.history.resolve(key, token)
     drop_checkpoint(state, key)
     _append_resolved_event(
-        state, operation, ended, wire.CONTEXT_DONE, closure and closure.result, result
+        state, operation, target.ended, wire.CONTEXT_DONE, closure and closure.result, result
     )
     deadline_ms = state.cluster_time_ms + operation.retain_ms
     digest = None if closure is None else closure.digest
@@ -202,13 +204,14 @@ def resolve_done(
     return run_first_steps(_close_key_as_done(state, unbooked or done, out))
 
 
-def _hold_end_reason_if_resolvable(state: State, key: str, token: int) -> Ended | None:
-    """Return how the hold `token` ended, if it closed `key` or was the last to leave its work unfinished."""
-    occupant = state.find_occupant(key)
-    if occupant is not None:
-        return occupant.ended if type(occupant) is Closure and occupant.token == token else None
-    previous = state.history.last_hold(key) if state.history.is_unfinished(key) else None
-    return previous.ended if previous is not None and previous.token == token else None
+def _decide(
+    state: State, operation: Resolve, result: str | None, closure: Closure | None
+) -> ResolveDecision:
+    key = operation.key
+    # A doubt belongs to the attempt that is recovering it, and returns if that attempt fails.
+    last = None if key in state.recoveries else state.history.last_hold(key)
+    is_held = not isinstance(state.occupants.get(key), Closure | None)
+    return decide_resolution(operation.token, result, closure, last, is_held=is_held)
 
 
 def _check_room_for_result(state: State, closure: Closure | None, result: str) -> Refused | None:

@@ -51,7 +51,7 @@ from holdfast.table.operations import (
     RedisTransaction,
     ReleaseWithError,
     ReopenSession,
-    ResolveWithNewGeneration,
+    ResolveWithNewIdempotencyKey,
     SetLimits,
     SetVerification,
 )
@@ -99,7 +99,7 @@ def required_format_level(op: Operation) -> int:
         return doubts.PAYMENTS_LEVEL
     if attempt and attempt != Attempt(attempt.key, attempt.digest, attempt.recover):
         return doubts.LEVEL
-    if isinstance(op, MarkAttempt | ReleaseWithError | ResolveWithNewGeneration):
+    if isinstance(op, MarkAttempt | ReleaseWithError | ResolveWithNewIdempotencyKey):
         return doubts.LEVEL
     if isinstance(op, SetVerification | ImportRecords):
         return doubts.LEVEL

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from holdfast.table import EventRecord, Resolve, Resolved
-from holdfast.table.operations import ResolveWithNewGeneration
+from holdfast.table.operations import ResolveWithNewIdempotencyKey
 from holdfast.wire import NOTE_BYTES_MAX
 from holdfast_jepsen.model.reference import doubts
 from holdfast_jepsen.model.reference.records import ModelClosure, refused
@@ -22,17 +22,17 @@ if TYPE_CHECKING:
 
 def reopen(table: Table, op: Resolve) -> Outcome:
     """Apply an operator's request to reopen a key that the ended hold `op.token` left blocked or marked as ended uncleanly."""
-    is_renewed = isinstance(op, ResolveWithNewGeneration)
+    new_idempotency_key = isinstance(op, ResolveWithNewIdempotencyKey)
     is_full = len(table.generations) >= table.limits.in_doubt_max
-    if is_renewed and is_full and table.generation(op.key) is None:
+    if new_idempotency_key and is_full and table.generation(op.key) is None:
         table.count("no room for a generation")
         return refused("limit_reached", limit="in_doubt_max")
     if any(doubt.key == op.key for doubt in table.doubts_in_recovery()):
         return Resolved(False)
     was_unclean = _mark_resolved(table, op)
     closure = table.closure(op.key)
-    generation = op.token if is_renewed else table.generation(op.key)
-    context = "new_idempotency_key" if is_renewed else None
+    generation = op.token if new_idempotency_key else table.generation(op.key)
+    context = "new_idempotency_key" if new_idempotency_key else None
     if closure is None or closure.token != op.token:
         if was_unclean:
             _log(table, op, closure and closure.ended, context)

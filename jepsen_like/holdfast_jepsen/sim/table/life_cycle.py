@@ -26,7 +26,7 @@ from holdfast.table import (
     Terms,
 )
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, PAYMENTS_LEVEL
-from holdfast.table.operations import MarkAttempt, ReleaseWithError, ResolveWithNewGeneration
+from holdfast.table.operations import MarkAttempt, ReleaseWithError, ResolveWithNewIdempotencyKey
 from holdfast_jepsen.sim.table.operations import (
     CONTEXTS,
     DECLINES,
@@ -126,7 +126,7 @@ def _draw_doubt_step(rng: random.Random, model: ReferenceModel, key: str) -> Ope
     holds, closure, chance = model.holding(key), model.closure(key), rng.random()
     decline = rng.choice(DECLINES)
     if closure and chance < 0.1:
-        return ResolveWithNewGeneration(key, closure.token, "it bounced", "olga")
+        return ResolveWithNewIdempotencyKey(key, closure.token, "it bounced", "olga")
     if closure and chance < 0.13:
         return ResolveDone(key, closure.token, "declined", "olga", decline, wire.RETAIN_MS_MIN)
     if not holds:

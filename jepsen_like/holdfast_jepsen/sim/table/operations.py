@@ -39,7 +39,7 @@ from holdfast.table.operations import (
     MarkWithNote,
     QuotaValues,
     ReleaseWithError,
-    ResolveWithNewGeneration,
+    ResolveWithNewIdempotencyKey,
     SetLimits,
 )
 from holdfast_jepsen.model.reference.machine import ReferenceModel
@@ -340,7 +340,7 @@ def aim(model: ReferenceModel, aimed: Aimed) -> Operation:
         if act == "pay closed":
             return as_payment(_attempt_at(closure.key, pick), pick)
         if act == "renew closed":
-            return ResolveWithNewGeneration(closure.key, closure.token, "it bounced", "olga")
+            return ResolveWithNewIdempotencyKey(closure.key, closure.token, "it bounced", "olga")
         if act == "mark closed done":
             return _mark_done(closure.key, closure.token, pick)
         if act == "ask closed":
@@ -443,7 +443,7 @@ def _aimed_at(request: ModelRequest, act: str, pick: int) -> Operation:
         case "decline":
             return Complete(session, token, DECLINES[pick % len(DECLINES)], RETAINED[pick % 2])
         case "renew ended":
-            return ResolveWithNewGeneration(key, token, "it bounced", "olga")
+            return ResolveWithNewIdempotencyKey(key, token, "it bounced", "olga")
         case "replace":
             return ReplaceHold(session, token, f"next{pick}", 300)
         case "mark ended done":

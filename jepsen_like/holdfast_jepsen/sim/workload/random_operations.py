@@ -36,7 +36,7 @@ from holdfast.table.operations import (
     ReplaceHold,
     Resolve,
     ResolveDone,
-    ResolveWithNewGeneration,
+    ResolveWithNewIdempotencyKey,
     SetLease,
     SetVerification,
     Terms,
@@ -311,7 +311,9 @@ class RandomOperationsWorkload:
             case "note":
                 return MarkWithNote(session, token, "pending", 0, rng.choice(NOTES))
             case "new generation":
-                return ResolveWithNewGeneration(key, hold.recovering or token, "it bounced", "olga")
+                return ResolveWithNewIdempotencyKey(
+                    key, hold.recovering or token, "it bounced", "olga"
+                )
             case "resolve done":
                 return ResolveDone(key, token, "found it", "olga", value, retain_ms)
             case "checkpoint":

@@ -29,6 +29,7 @@ from holdfast.stores.sql.rows.statements import LOCK_HOLD, NEXT_COUNTER_VALUE, R
 from holdfast.stores.sql.schema.migration import can_use_records_table, require_records_table
 from holdfast.table.entities import Closure
 from holdfast.table.once import doubts
+from holdfast.table.once.resolution import decide_resolution
 from holdfast.table.outcomes import Previous
 from holdfast.table.rules.holder_rules import check_mark_fits
 from holdfast.wire import Code
@@ -154,9 +155,13 @@ def complete_hold(
 
 
 def resolve_closed_key(
-    connection: Connection, key: str, token: int, done: DoneResult | None, is_renewed: bool = False
+    connection: Connection,
+    key: str,
+    token: int,
+    done: DoneResult | None,
+    new_idempotency_key: bool = False,
 ) -> Resolution | None:
-    """Reopen a key, with a new generation if `is_renewed`, or mark it done. Return None if `token` left nothing to resolve.
+    """Reopen a key, under a new idempotency key if asked, or mark it done. Return None if `token` left nothing to resolve.
 
     The done record gets a new token, so that a second operator who still sees the doubt cannot reopen finished work.
     """
@@ -164,22 +169,22 @@ def resolve_closed_key(
     rows = key_rows.create_and_lock_rows(connection, [key])
     _, free, found = attempts.read_locked_keys(connection, rows)
     record = found[key].closure if key in found else None
-    if record and done and doubts.repeats_operator_result(record, done.result, token):
-        return Resolution(done.result)
-    last = free.get(key)
-    if last is not None and not (last.token == token and key_rows.has_failed_or_expired(last)):
-        last = None
-    has_unresolved_unclean_end = (
-        last is not None and not last.resolved and (record is not None or not last.failed)
+    # Unlike the lock table, this store resolves no hold of a key that is held again, or that another token has closed.
+    last = free.get(key) if record is None or record.token == token else None
+    if last is not None and last.failed:
+        # A row does not say whether a failure was unclean, but only an unclean failure leaves a record.
+        last = replace(last, unclean=record is not None)
+    result = None if done is None else done.result
+    decision = decide_resolution(
+        token, result, record, last, is_held=record is None and key not in free
     )
-    is_unfinished = has_unresolved_unclean_end if done is None else last is not None
-    if not (is_unfinished if record is None else record.token == token):
-        return None
-    if last is not None and has_unresolved_unclean_end:
+    if decision.target is None:
+        return Resolution(result) if decision.is_repeat else None
+    if last is not None and decision.marks_last_hold:
         key_rows.free_keys(connection, {key: replace(last, resolved=True)})
     if done is None:
         once_rows.delete_record(connection, key)
-        if is_renewed:
+        if new_idempotency_key:
             generations.start_generation(connection, key, token)
         else:
             generations.extend_generations(connection, [key])
