@@ -32,15 +32,15 @@ from holdfast.protocol.decoding import decode_problem
 from holdfast.results.granted import GrantResponse
 from holdfast.runtime.contexts import TaskAndThreadNames
 from holdfast.sessions.hold import MANUAL, ClientHold
-from holdfast.sessions.kept_holds import show_borrowed_keys
 from holdfast.sessions.lease import HoldTimeLimit
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from holdfast.connection.requester import FirstAttempt, Requester
     from holdfast.grant import Grant
     from holdfast.options import LockOptions
+    from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.holds import HoldRegistry
     from holdfast.sessions.pool import SessionPool
     from holdfast.sessions.session import Session
@@ -133,7 +133,7 @@ class Acquirer:
             hold.lenders = tuple(set(lenders.values()))
             for lender in hold.lenders:
                 lender.users[hold] = None
-            show_borrowed_keys(cast("Grant", hold.grant), keys, lenders)
+            _show_borrowed_keys(cast("Grant", hold.grant), keys, lenders)
             return hold
         if (lenders or options.reentrant) and (
             held := self._find_hold_to_enter(keys, options, holder, lenders)
@@ -207,7 +207,7 @@ class Acquirer:
             )
         grant = self._make_grant() if options.mode == "exclusive" else _new_shared_grant()
         wrap_hold(grant, lenders[keys[0]])
-        show_borrowed_keys(grant, keys, lenders)
+        _show_borrowed_keys(grant, keys, lenders)
         return lenders[keys[0]]
 
     async def _open_session(
@@ -332,3 +332,18 @@ def _is_final_refusal(response: Response) -> bool:
     """Return whether a refusal ends the acquire, rather than calling for a retry on a new session."""
     code = response.code
     return code not in SESSION_GONE_CODES and code != wire.Code.NOT_HELD
+
+
+def _show_borrowed_keys(
+    grant: Grant, keys: tuple[str, ...], lenders: Mapping[str, ClientHold]
+) -> None:
+    """Let a grant stand for the requested keys. Its token is the highest of the transaction, so that no fence refuses it."""
+    uses = [each.kept for each in lenders.values() if each.kept is not None]
+    grant.token = max(grant.token, *(each.newest_token for each in uses))
+    for each in uses:
+        each.newest_token = grant.token
+    grant.keys = keys
+    own = {key: fence for key, fence in grant.fences.items() if key in keys}
+    grant.fences = own | dict.fromkeys(lenders, grant.token)
+    grant.previous_by_key = {key: grant.previous_by_key.get(key) for key in keys}
+    grant.checkpoint_by_key = {key: grant.checkpoint_by_key.get(key) for key in keys}

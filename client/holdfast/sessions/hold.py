@@ -57,7 +57,15 @@ NO_HOOKS: Final = Hooks()
 
 @dataclass(eq=False, slots=True)
 class TransactionUse:
-    """The user of an attempt that stands for the application's open transaction. See `kept_holds.py`."""
+    """The user of an attempt that stands for the application's open transaction.
+
+    The transaction keeps the hold after the call has ended, so the driver of the call leaves without a release. The caller may ask
+    for one of the further keys again, and would wait for itself:
+
+        time 0  a view collects payment 1, with the customer's key as a further key, which its transaction now keeps
+        time 1  it collects payment 2 of that customer: only the payment's key is acquired, and the customer's is borrowed
+        time 2  that body commits: the first hold must last, and ends when the borrower does
+    """
 
     has_ended: Callable[[], bool]
     """Whether the transaction is over, for an end that the framework does not report. It is called on any thread."""

@@ -6,7 +6,7 @@ The order of work within one entry is:
 
 0. **Level.** An entry of a higher format level raises the state to it (`levels.py`).
 1. **Time.** `elapsed_ms`, at most 500, counts only if the previous entry had the same term.
-2. **Origins.** One scan in order decides which operations are live (`origins.py`). The others have no effect.
+2. **Origins.** One scan in order decides which operations are live (`OriginDeduplicator`). The others have no effect.
 3. **Renewals**, in order: every live renewal whose session exists at the start of this entry. Its deadline may have passed in
    step 1; the renewal saves it. A renewal of a session that does not exist (yet) stays in its place.
 4. **Newer boots.** Waiters without an idempotency key from older boots of a node are withdrawn, before an expiry could grant to

@@ -16,8 +16,7 @@ from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.sql import obsolete_rows, sweeping
 from holdfast.stores.sql.calls import acquires, endings, session_calls
 from holdfast.stores.sql.rows import generations, once_rows
-from holdfast.stores.sql.schema import migration
-from holdfast.stores.sql.schema import tables as schema
+from holdfast.stores.sql.schema import migration, tables
 from holdfast.table import Granted
 from holdfast.table.operations import Attempt
 from kit.waiting import until
@@ -45,7 +44,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 def engine(url: str) -> Iterator[Engine]:
     made = create_engine(url)
     with made.begin() as connection:
-        schema.prepare_database(connection)
+        tables.prepare_database(connection)
         migration.create_records_table(connection)
         session_calls.open_session(connection, SESSION, 3_600_000, None)
     yield made
@@ -82,7 +81,7 @@ async def test_once_commits_one_transaction_before_calling_the_function_and_one_
         @hf.once("k")
         async def collect(card: str) -> None:
             with engine.connect() as connection:
-                assert card not in str(connection.execute(select(schema.records)).one())
+                assert card not in str(connection.execute(select(tables.records)).one())
             steps.append("body")
 
         assert await hf.acquire_lock("opens-the-session")
@@ -121,7 +120,7 @@ def test_cleanup_deletes_expired_results_in_bounded_batches_and_keeps_unresolved
     """Each batch of the sweep deletes a limited number of expired records, and nothing else."""
     monkeypatch.setitem(obsolete_rows.ROWS_PER_BATCH, engine.name, 5)
     monkeypatch.setattr(sweeping, "PREVIOUS_HOLDS_RETAINED", 0)
-    expired = select(func.count()).where(schema.records.c.expires_ms == 1)
+    expired = select(func.count()).where(tables.records.c.expires_ms == 1)
     with engine.begin() as connection:
         attempt(connection, 1)
         endings.release_hold(connection, SESSION, attempt(connection, 2), "failed")
@@ -132,7 +131,7 @@ def test_cleanup_deletes_expired_results_in_bounded_batches_and_keeps_unresolved
             connection, SESSION, attempt(connection, 3), DoneResult("r", 600_000), None
         )
         assert connection.execute(expired).scalar() == 7
-        connection.execute(update(schema.sessions).values(deadline_ms=1))
+        connection.execute(update(tables.sessions).values(deadline_ms=1))
         for left in (2, 0):
             run_batch(connection)
             assert connection.execute(expired).scalar() == left
@@ -146,9 +145,9 @@ def test_cleanup_deletes_expired_results_in_bounded_batches_and_keeps_unresolved
 
 def dump_tables(engine: Engine) -> str:
     with engine.connect() as connection:
-        tables = (*schema.metadata.sorted_tables, schema.records, schema.generations)
+        dumped = (*tables.metadata.sorted_tables, tables.records, tables.generations)
         # The text of a `Row` shortens its long values.
-        return str([tuple(row) for each in tables for row in connection.execute(select(each))])
+        return str([tuple(row) for each in dumped for row in connection.execute(select(each))])
 
 
 @pytest.mark.parametrize("end", ["recover", "resolve", "reopen"])
@@ -192,12 +191,12 @@ def test_sweep_deletes_abandoned_lookups_and_the_expired_generations_of_free_key
         attempt(connection, 2)
         for key in ("k1", "k2"):
             generations.start_generation(connection, key, 7)
-        connection.execute(update(schema.generations).values(expires_ms=1))
+        connection.execute(update(tables.generations).values(expires_ms=1))
         generations.start_generation(connection, "recent", 7)
-        connection.execute(update(schema.sessions).values(deadline_ms=1))
+        connection.execute(update(tables.sessions).values(deadline_ms=1))
         run_batch(connection)
-        assert connection.execute(select(schema.records.c.key)).all() == [("k2",)]
-        kept = select(schema.generations.c.key).where(schema.generations.c.expires_ms > 1)
+        assert connection.execute(select(tables.records.c.key)).all() == [("k2",)]
+        kept = select(tables.generations.c.key).where(tables.generations.c.expires_ms > 1)
         assert set(connection.execute(kept).scalars()) == {"k2", "recent"}
         assert generations.read_generation(connection, "k1") is None
     assert "card-4242" not in dump_tables(engine)
@@ -244,7 +243,7 @@ async def test_old_lock_rows_are_deleted_even_when_no_new_session_is_opened(
                 await grant.complete("r", retain=600)
         await until(
             lambda: asyncio.to_thread(
-                read_scalar, engine, select(func.count() == 0).where(schema.locks.c.key == "old")
+                read_scalar, engine, select(func.count() == 0).where(tables.locks.c.key == "old")
             )
         )
         assert (await hf.read_lock("old")).closed is not None
@@ -265,7 +264,7 @@ async def test_storing_a_result_is_refused_if_the_session_expires_during_a_row_l
             endings.complete_hold(own, SESSION, token, DoneResult("late", 60_000), None)
 
     with engine.begin() as connection:
-        connection.execute(update(schema.sessions).values(deadline_ms=1))
+        connection.execute(update(tables.sessions).values(deadline_ms=1))
         session_calls.open_session(connection, "the-other-session", 60_000, None)
         ask = StoreAcquireRequest("the-other-session", 1, ("k1",), 0, -1, None, None)
         assert isinstance(acquires.acquire(connection, ask, True), Refusal)

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
 from collections.abc import Callable
 from functools import partial
@@ -16,7 +17,7 @@ import msgspec
 from holdfast import wire
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.transport import NoResponse, Response
-from holdfast.errors import ClientClosed
+from holdfast.errors import ClientClosed, NoLongerKept
 from holdfast.protocol import bodies, operations, record_calls, views
 from holdfast.protocol.calls import (
     CALLS_BY_TYPE,
@@ -37,13 +38,17 @@ from holdfast.protocol.history.history_views import (
     build_history_page,
     explanation_view,
 )
-from holdfast.protocol.history.watching import validate_start_revision
+from holdfast.protocol.history.watching import (
+    events_dropped_problem,
+    filter_events_by_prefix,
+    validate_start_revision,
+)
 from holdfast.protocol.operations import is_attempt
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.requests import ListPeriodsBody, StatusBody
 from holdfast.protocol.views import RecordPageView
+from holdfast.results.parsing import parse_event_record
 from holdfast.stores.base import WAITERS_SHOWN_MAX, session_ref
-from holdfast.stores.memory.feed import ExportStream, MemoryFeed
 from holdfast.stores.memory.node import NODE_NAME, ExpiryTimer, MemoryNode, QueuedAcquire
 from holdfast.stores.transport import (
     ResponseBody,
@@ -52,19 +57,28 @@ from holdfast.stores.transport import (
     single_node_status,
     success_response,
 )
+from holdfast.table import NoLongerKept as Dropped
 from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from holdfast.protocol.history.history_search import IncrementalSearch
     from holdfast.protocol.requests import Request
+    from holdfast.results.records import Record
     from holdfast.runtime.clock import Clock
+    from holdfast.stores.memory.node import ExpiryTimer, MemoryNode
     from holdfast.table import Machine
+    from holdfast.table.event_log import EventRecord as LogRecord
     from holdfast.table.outcomes import LockView
 
 T = TypeVar("T")
 
 SESSION_ID_BYTES: Final = 16
+
+RECORDS_PER_STEP_MAX: Final = 256
+"""The maximum number of events read while the table is locked; about two milliseconds of work."""
 
 
 class MemoryTransport:
@@ -214,3 +228,62 @@ def _query_table(request: Request, machine: Machine) -> msgspec.Struct | dict[st
 
 def _new_session_id() -> str:
     return secrets.token_hex(SESSION_ID_BYTES)
+
+
+class MemoryFeed:
+    """An event feed that reads the in-process event log. It never times out."""
+
+    def __init__(self, node: MemoryNode, keeper: ExpiryTimer, prefix: str, after: int) -> None:
+        self.revision: int = after
+        self._node = node
+        self._keeper = keeper
+        self._prefixes = (prefix,)
+        self._loop = asyncio.get_running_loop()
+        self._has_new_events = asyncio.Event()
+        self._subscription = node.add_event_listener(self._on_new_events)
+
+    async def read(self, seconds: float) -> list[Record]:
+        """Wait for new events and return those under the prefix; raise `NoLongerKept` if some were dropped."""
+        while True:
+            self._has_new_events.clear()
+            try:
+                records = self._node.query_table(self._read_batch)
+            except Dropped:
+                first_revision = self._node.query_table(
+                    lambda table: table.event_log.first_revision
+                )
+                detail = events_dropped_problem(first_revision).detail
+                raise NoLongerKept(detail, detail=detail, first_revision=first_revision) from None
+            if records:
+                events = filter_events_by_prefix(self._prefixes, records)
+                self.revision = records[-1].revision
+                return [parse_event_record(msgspec.to_builtins(each)) for each in events]
+            with self._keeper:  # expiries produce events too
+                await self._has_new_events.wait()
+
+    def close(self) -> None:
+        """Unsubscribe from the lock table's events."""
+        self._node.remove_event_listener(self._subscription)
+
+    def _read_batch(self, machine: Machine) -> list[LogRecord]:
+        return machine.event_log.read(self.revision, RECORDS_PER_STEP_MAX)
+
+    def _on_new_events(self) -> None:
+        # A closed loop has no reader to wake.
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._has_new_events.set)
+
+
+class ExportStream:
+    """A byte stream that yields the chunks of an in-process history export."""
+
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        self._chunks = chunks
+
+    async def read(self, seconds: float) -> bytes:
+        """Return the next chunk of the export, or empty bytes at its end."""
+        await asyncio.sleep(0)
+        return next(self._chunks, b"")
+
+    def close(self) -> None:
+        """Do nothing, because an in-process export holds no connection."""

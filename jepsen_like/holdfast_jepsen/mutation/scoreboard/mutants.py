@@ -16,11 +16,12 @@ import msgspec
 from holdfast.connection.failures import RetryState
 from holdfast.errors import Unreachable
 from holdfast.sessions.lease_keeper import LeaseKeeper
-from holdfast.table import origins, table
+from holdfast.table import table
 from holdfast.table.entities import Closure, SharedHoldGroup
 from holdfast.table.event_log import EventLog
 from holdfast.table.machine import Machine
 from holdfast.table.rules import holder_rules, lock_rules
+from holdfast.table.state import OriginDeduplicator
 from holdfast_coordinator.node.peer_levels import FormatLevelTracker
 from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.core.election import Election
@@ -371,7 +372,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("forgets-requests", "G6", "a retry of a granted acquire counts as a new request",
            _patch(lock_rules, "replay_outcome", _treat_retry_as_new)),
     Mutant("repeats-origins", "G6", "an operation that is forwarded twice is applied twice",
-           _patch(origins.OriginDeduplicator, "admit", lambda book, origin: True,
+           _patch(OriginDeduplicator, "admit", lambda book, origin: True,
                   kinds=DEPOSED, workload="implicit")),
     Mutant("boots-again", "D15", "a node on a replaced disk counts its boots from 1 again",
            _patch(PeerRegistry, "boot_id", lambda book, opened: opened, kinds=("truncate", "kill-leader"))),

@@ -20,8 +20,7 @@ from sqlalchemy.exc import DBAPIError
 from holdfast.errors import Unsuitable
 from holdfast.stores.sql.connections.engines import get_sqlstate
 from holdfast.stores.sql.losses import origin
-from holdfast.stores.sql.schema import ddl
-from holdfast.stores.sql.schema import tables as schema
+from holdfast.stores.sql.schema import ddl, tables
 from holdfast.stores.sql.schema.namespaces import DDL_DENIED, get_schema, quote
 from holdfast.stores.sql.schema.tables import (
     ADDED_TABLES,
@@ -63,7 +62,7 @@ def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
     Empty tables that an owner has made for a new store, with `holdfast sql-schema`, count as made now.
     """
     before = _list_objects(connection)
-    is_new = schema.prepare_database(connection)
+    is_new = tables.prepare_database(connection)
     create_records_table(connection)
     if (where := get_schema(connection)) is not None:
         _require_primary_keys(connection, where)
@@ -74,8 +73,8 @@ def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
         model = locks if locks.name in before else survivors[0]
         for name in sorted(created):
             _copy_grants(connection, model, name)
-    if is_new and schema.store.name in before:
-        others = (table for table in survivors if table is not schema.store)
+    if is_new and tables.store.name in before:
+        others = (table for table in survivors if table is not tables.store)
         if not any(connection.execute(select(table).limit(1)).first() for table in others):
             created |= before
     return is_new, created
@@ -83,9 +82,9 @@ def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
 
 def are_tables_ready(connection: Connection) -> bool:
     """Return whether `prepare_tables` would find nothing to do on PostgreSQL."""
-    if len(_list_objects(connection)) < len(schema.TABLE_SET.privileges):
+    if len(_list_objects(connection)) < len(tables.TABLE_SET.privileges):
         return False
-    is_current = connection.scalar(select(schema.store.c.version)) == schema.VERSION
+    is_current = connection.scalar(select(tables.store.c.version)) == tables.VERSION
     return is_current and not _list_tables_without_key(connection)
 
 
@@ -100,16 +99,16 @@ def _list_tables_without_key(connection: Connection) -> list[Table]:
 
 def _require_primary_keys(connection: Connection, where: str) -> None:
     """Raise `Unsuitable` if a table lacks its key. Adding it here would make a restore fail that is still running."""
-    if not (tables := _list_tables_without_key(connection)):
+    if not (keyless := _list_tables_without_key(connection)):
         return
     repairs = "; ".join(
         f"ALTER TABLE {quote(where)}.{each.name} ADD PRIMARY KEY ({', '.join(each.primary_key.columns.keys())})"
-        for each in tables
+        for each in keyless
     )
     raise Unsuitable(
-        f"the primary key of {', '.join(each.name for each in tables)} is missing, as during a restore or after "
+        f"the primary key of {', '.join(each.name for each in keyless)} is missing, as during a restore or after "
         f"`pg_restore --table`. Unless a restore is running, have the owner run `{repairs}`, and then the SQL that "
-        f"`{schema.TABLE_SET.command} --schema {shlex.quote(where)}` prints, which adds missing indexes"
+        f"`{tables.TABLE_SET.command} --schema {shlex.quote(where)}` prints, which adds missing indexes"
     )
 
 
@@ -127,7 +126,7 @@ def build_creation_script(where: str, roles: Sequence[str]) -> str:
     """Return the SQL that creates the store's tables in the PostgreSQL schema `where`, and grants `roles` their use."""
     further = [origin.build_creation(where)]
     return ddl.build_script(
-        schema.TABLE_SET, where, roles, tables=TABLES, sequences=SEQUENCES, further=further
+        tables.TABLE_SET, where, roles, tables=TABLES, sequences=SEQUENCES, further=further
     )
 
 
@@ -136,7 +135,7 @@ def _list_objects(connection: Connection) -> frozenset[str]:
     names = set(inspector.get_table_names(where))
     if connection.dialect.supports_sequences:
         names.update(inspector.get_sequence_names(where))
-    return frozenset(name for _, name in schema.TABLE_SET.privileges if name in names)
+    return frozenset(name for _, name in tables.TABLE_SET.privileges if name in names)
 
 
 def _create_table(connection: Connection, table: Table) -> None:
