@@ -136,7 +136,7 @@ class Grant:
                 "only the grant of a `once` function has an idempotency_key; use holdfast.fencing.idempotency"
             )
         # Equal to the field in a node's grant, which older nodes do not send.
-        return derive_attempt_key(self.key, self._hold.response.generation)
+        return derive_attempt_key(self.key, self._hold.response.attempt.generation)
 
     def mark_failed(self) -> None:
         """Record the hold as failed when it is released, as if its block had raised an exception."""

@@ -269,3 +269,38 @@ class DoubtSummary(msgspec.Struct, frozen=True):
     overdue: int
     pending: int
     oldest_age_ms: int | None
+
+
+class AttemptDetails(msgspec.Struct, frozen=True, gc=False):
+    """The fields that only the grant of an attempt has.
+
+    The HTTP body and the stream entry of a grant are derived from this class, and have its fields beside their own. The stream
+    identifies a field by its position, so a new field goes last and defaults to None. `describe_inheritance` sets the values.
+
+    Attributes:
+        recovering: The token of the in-doubt attempt that this attempt takes over.
+        generation: The token that an operator resolved when giving the key a new idempotency key.
+        doubt_age_ms: The `age_ms` of the inherited doubt (see `DoubtView`). Below format level 8, no `doubt_` field is set.
+        doubt_later_attempts: The `later_attempts` of the inherited doubt.
+        doubt_check_after_ms: The `check_after_ms` of the inherited doubt.
+        verification: The number of the verification period in which the attempt has found its key without a record. The attempt
+            of a payment also gets the number when it inherits a doubt.
+        idempotency_key: The key for the provider, which is set only when a grant is encoded. The Python client derives the key
+            itself, because older nodes do not send it.
+        doubt_first_age_ms: The time since the first attempt of a payment began, if that time is known.
+        doubt_note: What the earlier attempts of a payment have recorded.
+    """
+
+    recovering: int | None = None
+    generation: int | None = None
+    doubt_age_ms: int | None = None
+    doubt_later_attempts: int = 0
+    doubt_check_after_ms: int | None = None
+    verification: int | None = None
+    idempotency_key: str | None = None
+    doubt_first_age_ms: int | None = None
+    doubt_note: str | None = None
+
+
+NO_ATTEMPT_DETAILS: Final = AttemptDetails()
+"""The attempt details in the grant of an ordinary lock."""

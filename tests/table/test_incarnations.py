@@ -305,7 +305,7 @@ def test_first_verifying_attempt_after_a_restore_is_a_lookup_that_leaves_no_doub
     new.pass_time(2_000)
     new.level = DOUBT_DETAILS_LEVEL
     granted = verify(new, "paid after the backup")
-    assert granted.verification == BASE + 1
+    assert granted.attempt.verification == BASE + 1
     period = new.machine.state.periods[""]
     assert (period.cause, period.deadline_ms - period.started_ms) == ("restore", wire.RETAIN_MS_MAX)
     new.do(Release(granted.session, granted.token))
@@ -317,7 +317,7 @@ def test_cluster_that_was_never_restored_starts_no_period_at_format_level_8(
 ) -> None:
     cluster.level = DOUBT_DETAILS_LEVEL
     granted = verify(cluster, "k")
-    assert granted.verification is None
+    assert granted.attempt.verification is None
     cluster.do(Release(granted.session, granted.token))
     assert cluster.machine.counts().in_doubt == 1
 
@@ -326,9 +326,9 @@ def test_restore_ends_the_exemptions_of_the_backup_and_shortens_no_period(cluste
     cluster.level, long_ms = DOUBT_DETAILS_LEVEL, 2 * wire.RETAIN_MS_MAX
     cluster.do(SetVerification("start", "pay/", long_ms, "moved", "olga"))
     cluster.do(SetVerification("end", "pay/test/", 0, "harmless", "olga"))
-    assert verify(cluster, "pay/test/1").verification is None
+    assert verify(cluster, "pay/test/1").attempt.verification is None
     new = restored(cluster.backup(), keep_holds=False)
-    assert verify(new, "pay/test/2").verification == BASE + 1
+    assert verify(new, "pay/test/2").attempt.verification == BASE + 1
     assert new.machine.state.periods["pay/"].deadline_ms == long_ms
 
 
@@ -340,7 +340,7 @@ def test_doubt_ages_anew_after_a_restore(cluster: Cluster, is_recovering: bool) 
     cluster.do(Release(granted.session, granted.token))
     cluster.pass_time(3_000)
     if is_recovering:
-        assert verify(cluster, "k").doubt_age_ms == 3_000
+        assert verify(cluster, "k").attempt.doubt_age_ms == 3_000
     doubt = restored(cluster.backup(), keep_holds=True).machine.closure("k").doubt
     assert doubt is not None
     assert (doubt.age_ms, doubt.recovering) == (0, is_recovering)

@@ -72,7 +72,7 @@ from holdfast.table.operations import (
     ResolveWithNewIdempotencyKey,
     SetVerification,
 )
-from holdfast.wire import DoubtView
+from holdfast.wire import NO_ATTEMPT_DETAILS, DoubtView
 
 STORIES = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))
 
@@ -216,24 +216,14 @@ def write_outcome(outcome: Outcome) -> str:
     hidden = {"mode", "previous_horizon"}
     if getattr(outcome, "mode", "exclusive") == "exclusive":
         hidden.add("fence")
-    hidden |= {
-        name
-        for name in ("checkpoints", "limit", "forced", "recovering", "doubt_later_attempts")
-        if not getattr(outcome, name, None)
-    }
-    hidden |= {
-        name
-        for name in ("generation", "doubt_age_ms", "doubt_check_after_ms", "verification")
-        if getattr(outcome, name, None) is None
-    }
-    hidden |= {
-        name
-        for name in ("doubt_first_age_ms", "doubt_note")
-        if getattr(outcome, name, None) is None
-    }
+    fields = asdict(outcome)
+    hidden |= {name for name in ("checkpoints", "limit", "forced") if not fields.get(name)}
     hidden |= {"cluster_id"}
-    fields = [name for name in outcome.__struct_fields__ if name not in hidden]
-    values = [f"{name}={write_value(getattr(outcome, name))}" for name in fields]
+    attempt, blank = asdict(fields.pop("attempt", NO_ATTEMPT_DETAILS)), asdict(NO_ATTEMPT_DETAILS)
+    fields |= {name: value for name, value in attempt.items() if value != blank[name]}
+    values = [
+        f"{name}={write_value(value)}" for name, value in fields.items() if name not in hidden
+    ]
     return " ".join([type(outcome).__name__.lower(), *values])
 
 

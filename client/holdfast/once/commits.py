@@ -135,7 +135,7 @@ class KeptAttempt:
 
     def _store_late(self, text: str) -> Flow:
         """Take over the doubt that the lost hold has left, and store the result. A reopened key gets it too."""
-        call, own, is_payment = self._call, self.hold.response, self._call.options.payment
+        call, own, is_payment = self._call, self.hold.response.attempt, self._call.options.payment
         call.options = replace(
             call.options,
             recover=True,
@@ -148,10 +148,10 @@ class KeptAttempt:
             yield from call.take_key()
         except AlreadyDone:  # by a duplicate or `reconcile`
             return
-        found = call.hold.response
+        found = call.hold.response.attempt
         # Any later lookup of a payment may have recorded a newer outcome.
         later_attempts = 0 if own.recovering is None else own.doubt_later_attempts + 1
-        if found.recovering not in (None, own.token, own.recovering) or (
+        if found.recovering not in (None, self.hold.response.token, own.recovering) or (
             is_payment and found.doubt_later_attempts > later_attempts
         ):
             call.hold.outcome = "unused"
@@ -283,7 +283,9 @@ def complete_now_or_after_commit(call: CallState, text: str) -> Flow:
         yield Complete(text, call.function.retain_ms)
         return
     # A lookup of an unused key would leave no doubt. A payment leaves one, because it has recorded its outcome.
-    if call.hold.response.recovering is None and not (call.has_run_body or call.options.payment):
+    if call.hold.response.attempt.recovering is None and not (
+        call.has_run_body or call.options.payment
+    ):
         yield Mark("body")
     call.hold.outcome = "failed"
     _keep(call, awaited, text, NotCommitted)

@@ -188,10 +188,10 @@ class OnceCall:
         return self._read_stored_result(done)
 
     def _recover_or_run_body(self, report: Callable[[Outcome], object]) -> Flow:
-        response, options = self.hold.response, self.options
-        is_lookup = options.lookup or (options.verify and response.verification is not None)
-        if is_lookup or response.recovering is not None:
-            if response.doubt_age_ms is not None and not is_lookup:
+        attempt, options = self.hold.response.attempt, self.options
+        is_lookup = options.lookup or (options.verify and attempt.verification is not None)
+        if is_lookup or attempt.recovering is not None:
+            if attempt.doubt_age_ms is not None and not is_lookup:
                 # A worker that dies in `recover` then leaves the doubt, and its token, as they were.
                 yield Mark("lookup")
                 is_lookup = True
@@ -200,8 +200,8 @@ class OnceCall:
                 report("recovered")
                 return (yield from self.store_result(result))
             self._raise_if_pending()
-        elif response.verification is not None:
-            self.function.warn_of_unverified_attempt(self.keys[0], response.verification)
+        elif attempt.verification is not None:
+            self.function.warn_of_unverified_attempt(self.keys[0], attempt.verification)
         if is_lookup:
             yield Mark("body")
         report("executed")
@@ -264,7 +264,7 @@ class OnceCall:
 
     def _raise_if_pending(self) -> None:
         """Raise `Pending` if the provider had accepted the work, although `recover` does not find it."""
-        check_after_ms = self.hold.response.doubt_check_after_ms
+        check_after_ms = self.hold.response.attempt.doubt_check_after_ms
         if check_after_ms is not None:
             self.hold.outcome, self.hold.error_name = "no_effect", NotDone.__name__
             pending = Pending(
@@ -282,7 +282,10 @@ class OnceCall:
         except Exception as error:
             kind = yield from self._record_error(error)
             # Below format level 8, the store would delete the doubt of an earlier attempt too.
-            is_safe = hold.response.recovering is None or hold.response.doubt_age_ms is not None
+            is_safe = (
+                hold.response.attempt.recovering is None
+                or hold.response.attempt.doubt_age_ms is not None
+            )
             if kind == "no_effect" and is_safe and hold.outcome != "unused":
                 hold.outcome = "no_effect"
             raise

@@ -134,11 +134,11 @@ class KeyLookup:
                     detail = "the attempt had other arguments; declare renamed= or payload=() after a deploy, or resolve the key"
                     return self._report("no_arguments", detail)
         hold, listed = call.hold, self._closed
-        response = hold.response
+        attempt = hold.response.attempt
         checks = 0 if listed.doubt is None else listed.doubt.later_attempts
-        if (response.recovering, response.doubt_later_attempts) != (listed.token, checks):
+        if (attempt.recovering, attempt.doubt_later_attempts) != (listed.token, checks):
             hold.outcome = "unused"
-            if response.recovering is None:
+            if attempt.recovering is None:
                 return self._report("changed", "it has been reopened meanwhile")
             return self._report("busy", "another call has just tried it")
         if isinstance(call, PaymentCall):
@@ -149,7 +149,7 @@ class KeyLookup:
         if result is not NOT_DONE:
             yield from call.store_result(result)
             return self._report("settled")
-        if response.doubt_check_after_ms is not None:
+        if attempt.doubt_check_after_ms is not None:
             hold.outcome = "no_effect"
             return self._report("missing", PENDING_NOT_FOUND_MESSAGE)
         return (yield from self._reopen_or_rerun(restored))
@@ -192,8 +192,8 @@ class KeyLookup:
 
     def _measure_first_age(self) -> float:
         """Return the seconds since the first attempt, by the store's clocks. Each run of the body restarts the doubt's own age."""
-        response, listed = self._call.hold.response, self._closed
-        age = (response.doubt_age_ms or 0) / MS_PER_SECOND
+        attempt, listed = self._call.hold.response.attempt, self._closed
+        age = (attempt.doubt_age_ms or 0) / MS_PER_SECOND
         doubt = listed.doubt
         if doubt is None or doubt.later_at is None or listed.ended_at is None:
             return age
@@ -202,7 +202,7 @@ class KeyLookup:
 
     def _reopen_or_rerun(self, restored: RestoredCall) -> Flow:
         call, options = restored.call, self._options
-        left = options.reopen_after - (call.hold.response.doubt_age_ms or 0) / MS_PER_SECOND
+        left = options.reopen_after - (call.hold.response.attempt.doubt_age_ms or 0) / MS_PER_SECOND
         if left <= 0 and options.rerun and restored.is_complete:
             if (age := self._measure_first_age()) >= options.rerun_within:
                 call.hold.outcome = "no_effect"

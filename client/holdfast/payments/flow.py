@@ -169,7 +169,7 @@ class PaymentCall(OnceCall):
                 "%r is %r, but its lookup has failed", self.keys[0], outcome, exc_info=error
             )
             return outcome
-        is_pending = hold.response.doubt_check_after_ms is not None
+        is_pending = hold.response.attempt.doubt_check_after_ms is not None
         if found is None and not is_pending:
             found = yield from self._handle_unfound(may_send, has_all_arguments)
             if found is None:
@@ -185,7 +185,7 @@ class PaymentCall(OnceCall):
     def _find(self) -> Flow:
         function = self.function
         if not function.can_find:
-            if (period := self.hold.response.verification) is not None:
+            if (period := self.hold.response.attempt.verification) is not None:
                 function.warn_of_unverified_attempt(self.keys[0], period)
             return None
         call = function.build_recover_call(self._body.args, self._body.kwargs)
@@ -200,8 +200,8 @@ class PaymentCall(OnceCall):
 
     def _handle_unfound(self, may_send: bool, has_all_arguments: bool) -> Flow:
         """Send a payment of which the provider has no trace, or give it up. Return None if neither is allowed."""
-        function, response = self.function, self.hold.response
-        if response.recovering is None:
+        function, attempt = self.function, self.hold.response.attempt
+        if attempt.recovering is None:
             return (yield from self._send()) if may_send else self._leave_unused()
         if not function.can_find:
             return self._leave_open("review", f"{function.name} has find=None; {_RESOLVE}")
@@ -212,7 +212,7 @@ class PaymentCall(OnceCall):
         if age is not None and age < function.resend_for:
             return (yield from self._send()) if may_send else self._leave_unused()
         # This age is from the grant, so it precedes the lookup.
-        left = LATE_REQUEST_SECONDS - (response.doubt_age_ms or 0) / MS_PER_SECOND
+        left = LATE_REQUEST_SECONDS - (attempt.doubt_age_ms or 0) / MS_PER_SECOND
         if left <= 0:
             return NOT_FOUND
         detail = (
@@ -222,8 +222,8 @@ class PaymentCall(OnceCall):
         return self._leave_open("not_done", detail)
 
     def _send(self) -> Flow:
-        hold, response = self.hold, self.hold.response
-        if self.options.lookup or response.recovering or response.verification:
+        hold, attempt = self.hold, self.hold.response.attempt
+        if self.options.lookup or attempt.recovering or attempt.verification:
             yield Mark("body")
         hold.raise_if_lost()
         hold.outcome, self.has_run_body = None, True
@@ -257,8 +257,8 @@ class PaymentCall(OnceCall):
 
     def _measure_first_age(self) -> float | None:
         """Return the seconds since the first attempt began, or None if the store does not know them."""
-        response = self.hold.response
-        age_ms = 0 if response.recovering is None else response.doubt_first_age_ms
+        attempt = self.hold.response.attempt
+        age_ms = 0 if attempt.recovering is None else attempt.doubt_first_age_ms
         if age_ms is None:
             return None
         return age_ms / MS_PER_SECOND + self.hold.measure_seconds_since_request()
@@ -267,7 +267,7 @@ class PaymentCall(OnceCall):
 
     def _read_progress(self) -> Progress:
         try:
-            return decode_note(self.hold.response.doubt_note)
+            return decode_note(self.hold.response.attempt.doubt_note)
         except ValueError as error:
             raise InDoubt(
                 f"the recorded outcome of {self.keys[0]!r} cannot be read ({error}); upgrade this client, or {_RESOLVE}",
@@ -276,9 +276,9 @@ class PaymentCall(OnceCall):
 
     def _record(self, progress: Progress, found: Decision) -> Flow:
         """Return the state after an outcome, which is durable if it is news."""
-        response = self.hold.response
-        is_first_send = self.has_run_body and response.recovering is None
-        is_tracked = response.doubt_note is not None and response.verification is None
+        attempt = self.hold.response.attempt
+        is_first_send = self.has_run_body and attempt.recovering is None
+        is_tracked = attempt.doubt_note is not None and attempt.verification is None
         advanced = progress.advance(found, has_whole_history=is_first_send or is_tracked)
         if advanced != progress:
             yield Mark("pending", 0, advanced.encode_note())
@@ -323,10 +323,10 @@ class PaymentCall(OnceCall):
     def _keep_processing(self, found: Processing | None) -> Flow:
         """Set the next lookup of a processing payment, or leave it overdue if it has vanished or takes too long."""
         function, key = self.function, self.keys[0]
-        due_ms = self.hold.response.doubt_check_after_ms
+        due_ms = self.hold.response.attempt.doubt_check_after_ms
         age = self._measure_first_age()
         if age is None:
-            age = (self.hold.response.doubt_age_ms or 0) / MS_PER_SECOND
+            age = (self.hold.response.attempt.doubt_age_ms or 0) / MS_PER_SECOND
         left = function.processing_max - age
         if found is None:
             if function.can_find:

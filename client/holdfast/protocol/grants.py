@@ -1,10 +1,12 @@
-"""The response to a successful acquire, and its conversion from the lock table's outcome."""
+"""The HTTP response to a successful acquire: its types, its conversion from the lock table's outcome, and its decoding."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from types import NoneType
+from typing import TYPE_CHECKING, Any, Final, TypeVar, Union, get_args
 
 import msgspec
+from msgspec.structs import asdict, fields, replace
 
 from holdfast.protocol.idempotency import derive_attempt_key
 from holdfast.protocol.views import (
@@ -13,17 +15,18 @@ from holdfast.protocol.views import (
     build_previous_hold_view,
     checkpoint_view,
 )
+from holdfast.wire import NO_ATTEMPT_DETAILS, AttemptDetails
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from holdfast.table import outcomes
 
 T = TypeVar("T")
 
 
-class GrantView(msgspec.Struct, frozen=True):
-    """The response to a successful acquire. For several keys, `previous` and `checkpoint` are mappings by key."""
+class LockGrantView(msgspec.Struct, frozen=True):
+    """The fields of every grant in an API response. For several keys, `previous` and `checkpoint` are mappings by key."""
 
     token: int
     fence: int | dict[str, int] | None
@@ -35,24 +38,60 @@ class GrantView(msgspec.Struct, frozen=True):
     previous_horizon: int
     checkpoint: CheckpointView | dict[str, CheckpointView | None] | None
     limit: int | msgspec.UnsetType = msgspec.UNSET
-    recovering: int | msgspec.UnsetType = msgspec.UNSET
-    generation: int | msgspec.UnsetType = msgspec.UNSET
-    doubt_age_ms: int | msgspec.UnsetType = msgspec.UNSET
-    doubt_later_attempts: int | msgspec.UnsetType = msgspec.UNSET
-    doubt_check_after_ms: int | msgspec.UnsetType = msgspec.UNSET
-    verification: int | msgspec.UnsetType = msgspec.UNSET
-    idempotency_key: str | msgspec.UnsetType = msgspec.UNSET
-    doubt_first_age_ms: int | msgspec.UnsetType = msgspec.UNSET
-    doubt_note: str | msgspec.UnsetType = msgspec.UNSET
 
 
-def grant_view(granted: outcomes.Granted, *, is_attempt: bool = False) -> GrantView:
+def _replace_none_by_unset(annotation: Any) -> Any:
+    members = [each for each in get_args(annotation | None) if each is not NoneType]
+    return Union[*members, msgspec.UnsetType]
+
+
+GrantView: Final[Any] = msgspec.defstruct(
+    "GrantView",
+    [
+        (each.name, _replace_none_by_unset(each.type), msgspec.UNSET)
+        for each in fields(AttemptDetails)
+    ],
+    bases=(LockGrantView,),
+    module=__name__,
+)
+"""The whole response to a successful acquire: a `LockGrantView`, followed by the fields of `AttemptDetails` that are set."""
+
+
+class SingleKeyGrantView(LockGrantView, frozen=True, kw_only=True):
+    """The grant of one key as a client decodes it. msgspec cannot decode the union of a struct and a mapping."""
+
+    previous: PreviousHoldView | None = None
+    checkpoint: CheckpointView | None = None
+
+
+class MultiKeyGrantView(LockGrantView, frozen=True, kw_only=True):
+    """The grant of several keys as a client decodes it."""
+
+    previous: dict[str, PreviousHoldView | None] | None = None
+    checkpoint: dict[str, CheckpointView | None] | None = None
+
+
+def decode_grant(
+    body: Mapping[str, Any],
+) -> tuple[SingleKeyGrantView | MultiKeyGrantView, AttemptDetails]:
+    """Split the HTTP body of a grant into the fields of the lock and the details of the attempt."""
+    kind: Any = SingleKeyGrantView if len(body["keys"]) == 1 else MultiKeyGrantView
+    return msgspec.convert(body, kind), msgspec.convert(body, AttemptDetails)
+
+
+def add_idempotency_key(granted: outcomes.Granted) -> AttemptDetails:
+    """Return the details of a granted attempt together with the idempotency key for its provider."""
+    key = derive_attempt_key(granted.keys[0], granted.attempt.generation)
+    return replace(granted.attempt, idempotency_key=key)
+
+
+def grant_view(granted: outcomes.Granted, *, is_attempt: bool = False) -> LockGrantView:
     """Convert a grant to the response of an acquire. The grant of an attempt gets the provider's idempotency key."""
     keys = granted.keys
     fence = granted.fence
     # The table omits the checkpoints if no key has one.
     checkpoints = granted.checkpoints or (None,) * len(keys)
-    view = GrantView(
+    view: LockGrantView = GrantView(
         granted.token,
         dict(zip(keys, fence, strict=True)) if isinstance(fence, tuple) else fence,
         list(keys),
@@ -64,27 +103,14 @@ def grant_view(granted: outcomes.Granted, *, is_attempt: bool = False) -> GrantV
         _one_value_or_by_key(keys, [checkpoint_view(each) for each in checkpoints]),
         msgspec.UNSET if granted.limit is None else granted.limit,
     )
-    if not (is_attempt or granted.recovering or granted.generation or granted.verification):
-        return view
-    has_details = granted.doubt_age_ms is not None
-    provider_key = derive_attempt_key(keys[0], granted.generation) if is_attempt else None
-    return msgspec.structs.replace(
-        view,
-        recovering=_omit_none(granted.recovering),
-        generation=_omit_none(granted.generation),
-        doubt_age_ms=_omit_none(granted.doubt_age_ms),
-        doubt_later_attempts=granted.doubt_later_attempts if has_details else msgspec.UNSET,
-        doubt_check_after_ms=_omit_none(granted.doubt_check_after_ms),
-        verification=_omit_none(granted.verification),
-        idempotency_key=_omit_none(provider_key),
-        doubt_first_age_ms=_omit_none(granted.doubt_first_age_ms),
-        doubt_note=_omit_none(granted.doubt_note),
-    )
+    attempt = add_idempotency_key(granted) if is_attempt else granted.attempt
+    if attempt != NO_ATTEMPT_DETAILS:
+        present = {name: value for name, value in asdict(attempt).items() if value is not None}
+        if attempt.doubt_age_ms is None:
+            del present["doubt_later_attempts"]
+        view = replace(view, **present)
+    return view
 
 
 def _one_value_or_by_key(keys: tuple[str, ...], values: Sequence[T]) -> T | dict[str, T]:
     return values[0] if len(keys) == 1 else dict(zip(keys, values, strict=True))
-
-
-def _omit_none(value: T | None) -> T | msgspec.UnsetType:
-    return msgspec.UNSET if value is None else value

@@ -8,12 +8,13 @@ belong in a subclass: a sender uses the shortest class that holds its values, an
 
 from __future__ import annotations
 
-from typing import Any, ClassVar, Final, Literal
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal
 
-from msgspec import Struct
+from msgspec import Struct, defstruct
+from msgspec.structs import astuple, fields
 
 from holdfast.protocol import bodies, requests, stream_wire
-from holdfast.wire import AttemptMark, ReleaseOutcome
+from holdfast.wire import NO_ATTEMPT_DETAILS, AttemptDetails, AttemptMark, ReleaseOutcome
 
 
 class Entry(Struct, array_like=True, gc=False):
@@ -273,34 +274,38 @@ class GrantWithCheckpointsEntry(ShortGrantEntry):
 
     checkpoints: tuple[CheckpointItem | None, ...] = ()
 
-
-class RecoveringGrantEntry(GrantWithCheckpointsEntry):
-    """A grant that may take over the attempt in doubt with the token `recovering`."""
-
-    recovering: int | None = None
-
-
-class DetailedGrantEntry(RecoveringGrantEntry):
-    """A grant of an attempt that may have the generation of its key, and the details of a doubt or a verification period."""
-
-    generation: int | None = None
-    doubt_age_ms: int | None = None
-    doubt_later_attempts: int = 0
-    doubt_check_after_ms: int | None = None
-    verification: int | None = None
+    @property
+    def attempt(self) -> AttemptDetails:
+        """The details of an attempt, which the longer grant entries append field by field."""
+        return AttemptDetails(*astuple(self)[_ATTEMPT_START:])
 
 
-class AttemptGrantEntry(DetailedGrantEntry):
-    """The grant of an attempt. The Python client ignores its key, because it must derive that for older nodes."""
+_ATTEMPT_START: Final = len(GrantWithCheckpointsEntry.__struct_fields__)
+_ATTEMPT_FIELDS: Final = [(each.name, each.type, each.default) for each in fields(AttemptDetails)]
+_GRANT_ENTRY_TYPES: Final[dict[int, Any]] = {
+    count: defstruct(
+        "GrantEntry", _ATTEMPT_FIELDS[:count], bases=(GrantWithCheckpointsEntry,), module=__name__
+    )
+    for count in (0, 1, 6, 7, *range(9, len(_ATTEMPT_FIELDS) + 1))
+}
+"""The grant entries by their number of attempt fields. Fields that entered the protocol together are sent together."""
 
-    idempotency_key: str | None = None
+if TYPE_CHECKING:
+    GrantEntry = GrantWithCheckpointsEntry
+else:
+    GrantEntry = _GRANT_ENTRY_TYPES[
+        len(_ATTEMPT_FIELDS)
+    ]  # clients decode every grant as the longest entry
 
 
-class GrantEntry(AttemptGrantEntry):
-    """A grant with all fields, as a payment's attempt gets it with a doubt. Clients decode every grant as this."""
-
-    doubt_first_age_ms: int | None = None
-    doubt_note: str | None = None
+def extend_grant_entry(
+    grant: ShortGrantEntry, checkpoints: tuple[CheckpointItem | None, ...], attempt: AttemptDetails
+) -> Entry:
+    """Return the shortest entry that holds a grant, its checkpoints and the details of its attempt."""
+    values, defaults = astuple(attempt), astuple(NO_ATTEMPT_DETAILS)
+    count = next(each for each in _GRANT_ENTRY_TYPES if values[each:] == defaults[each:])
+    entry: Entry = _GRANT_ENTRY_TYPES[count](*astuple(grant), checkpoints, *values[:count])
+    return entry
 
 
 class ReleasedEntry(Entry, tag=stream_wire.RELEASE):

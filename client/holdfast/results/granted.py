@@ -1,6 +1,6 @@
 """The client's form of a successful acquire, built from a typed grant or parsed from an HTTP body.
 
-Malformed input raises `KeyError`, `TypeError` or `ValueError`.
+Malformed input raises `KeyError`, `TypeError`, `ValueError` or `msgspec.ValidationError`.
 """
 
 from __future__ import annotations
@@ -8,21 +8,24 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from holdfast.results.closed import Checkpoint, parse_checkpoints_by_key, parse_fences
-from holdfast.results.locks import MS_PER_SECOND, Previous, parse_previous_by_key
+from holdfast.protocol.grants import SingleKeyGrantView, decode_grant, grant_view
+from holdfast.results.closed import Checkpoint
+from holdfast.results.locks import MS_PER_SECOND, Previous
+from holdfast.wire import NO_ATTEMPT_DETAILS, AttemptDetails
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from holdfast.protocol.stream_entries import GrantEntry, PreviousItem
+    from holdfast.protocol.stream_entries import CheckpointItem, GrantEntry, PreviousItem
+    from holdfast.protocol.views import CheckpointView, PreviousHoldView
     from holdfast.table import outcomes
 
 
-class GrantResponse(NamedTuple):
+class GrantResponse(msgspec.Struct, frozen=True, gc=False):
     """The parsed response to a successful acquire, from which a `Grant` is built.
 
     The lease is valid for `remaining` seconds from `sent_at`, the time at which the request was sent.
@@ -38,17 +41,7 @@ class GrantResponse(NamedTuple):
     previous_horizon: int
     checkpoint_by_key: Mapping[str, Checkpoint | None]
     limit: int | None
-    recovering: int | None = None
-    generation: int | None = None
-    doubt_age_ms: int | None = None
-    doubt_later_attempts: int = 0
-    doubt_check_after_ms: int | None = None
-    verification: int | None = None
-    doubt_first_age_ms: int | None = None
-    doubt_note: str | None = None
-
-
-_new_tuple: Final = tuple.__new__  # skips the Python-level constructor
+    attempt: AttemptDetails = NO_ATTEMPT_DETAILS
 
 
 def build_grant_response(
@@ -68,26 +61,35 @@ def build_grant_response(
         previous = {key: None if hold is None else _convert_previous(hold)}
         checkpoints = {key: None}
     else:
-        fences = (
-            dict(zip(keys, fence, strict=True))
-            if type(fence) is tuple
-            else parse_fences(keys, fence)
-        )
+        fences = _map_fences(keys, fence)
         previous = dict(zip(keys, map(_convert_previous, grant.previous), strict=True))
-        checkpoints = {
-            key: None if each is None else Checkpoint(each.token, each.value)
-            for key, each in zip(keys, grant.checkpoints or (None,) * len(keys), strict=True)
-        }
-    parts = (
+        stored = grant.checkpoints or (None,) * len(keys)
+        checkpoints = dict(zip(keys, map(_convert_checkpoint, stored), strict=True))
+    return GrantResponse(
         sent_at, grant.remaining_ms / MS_PER_SECOND, grant.token, fences, keys, mode,
-        previous, grant.previous_horizon, checkpoints, limit, grant.recovering, grant.generation,
-        grant.doubt_age_ms, grant.doubt_later_attempts, grant.doubt_check_after_ms,
-        grant.verification, grant.doubt_first_age_ms, grant.doubt_note,
+        previous, grant.previous_horizon, checkpoints, limit, grant.attempt,
     )  # fmt: skip
-    return _new_tuple(GrantResponse, parts)
 
 
-def _convert_previous(hold: PreviousItem | outcomes.Previous | None) -> Previous | None:
+def _map_fences(
+    keys: tuple[str, ...], fence: int | tuple[int, ...] | dict[str, int] | None
+) -> dict[str, int]:
+    if isinstance(fence, int):
+        return dict.fromkeys(keys, fence)
+    if isinstance(fence, tuple):
+        return dict(zip(keys, fence, strict=True))
+    return {} if fence is None else {key: fence[key] for key in keys}
+
+
+def _convert_checkpoint(
+    stored: CheckpointItem | CheckpointView | outcomes.StoredCheckpoint | None,
+) -> Checkpoint | None:
+    return None if stored is None else Checkpoint(stored.token, stored.value)
+
+
+def _convert_previous(
+    hold: PreviousItem | PreviousHoldView | outcomes.Previous | None,
+) -> Previous | None:
     if hold is None:
         return None
     return Previous(hold.token, hold.ended, hold.floor, hold.resolved, hold.failed)
@@ -106,20 +108,14 @@ class GrantBody(Mapping[str, Any]):
 
     @cached_property
     def _http_body(self) -> dict[str, Any]:
-        from holdfast.protocol.grants import grant_view  # both load the lock table
-        from holdfast.table import Granted
+        from holdfast.table import Granted  # loads the lock table
 
-        # An entry and its items have the attributes of the table's outcome, except for those of the request.
-        request = {
-            "keys": self.names,
-            "mode": self.mode,
-            "limit": self.limit,
-            "session": self.session,
-        }
-        fields = msgspec.structs.asdict(self.grant) | request
-        fields.pop("call", None)
-        fields.pop("idempotency_key", None)
-        return dict(msgspec.to_builtins(grant_view(Granted(**fields), is_attempt=self.is_attempt)))
+        grant: Any = self.grant  # the items of an entry have the attributes of the table's records
+        granted = Granted(
+            grant.token, grant.fence, self.names, self.mode, self.session, grant.remaining_ms,
+            grant.previous, grant.previous_horizon, grant.checkpoints, self.limit, grant.attempt,
+        )  # fmt: skip
+        return dict(msgspec.to_builtins(grant_view(granted, is_attempt=self.is_attempt)))
 
     def __getitem__(self, name: str) -> Any:
         return self._http_body[name]
@@ -135,24 +131,16 @@ def parse_grant_body(sent_at: float, body: Mapping[str, Any]) -> GrantResponse:
     """Parse the body of a successful acquire whose request was sent at `sent_at`."""
     if type(body) is GrantBody:
         return build_grant_response(sent_at, body.grant, body.names, body.mode, body.limit)
-    keys = tuple([str(each) for each in body["keys"]])
+    view, attempt = decode_grant(body)
+    keys = tuple(view.keys)
+    if isinstance(view, SingleKeyGrantView):
+        previous = {keys[0]: _convert_previous(view.previous)}
+        checkpoints = {keys[0]: _convert_checkpoint(view.checkpoint)}
+    else:
+        previous = {key: _convert_previous((view.previous or {}).get(key)) for key in keys}
+        checkpoints = {key: _convert_checkpoint((view.checkpoint or {}).get(key)) for key in keys}
+    limit = None if view.limit is msgspec.UNSET else view.limit
     return GrantResponse(
-        sent_at,
-        int(body["remaining_ms"]) / MS_PER_SECOND,
-        int(body["token"]),
-        parse_fences(keys, body["fence"]),
-        keys,
-        str(body.get("mode", "exclusive")),
-        parse_previous_by_key(keys, body.get("previous")),
-        int(body.get("previous_horizon") or 0),
-        parse_checkpoints_by_key(keys, body.get("checkpoint")),
-        body.get("limit"),
-        body.get("recovering"),
-        body.get("generation"),
-        body.get("doubt_age_ms"),
-        body.get("doubt_later_attempts") or 0,
-        body.get("doubt_check_after_ms"),
-        body.get("verification"),
-        body.get("doubt_first_age_ms"),
-        body.get("doubt_note"),
-    )
+        sent_at, view.remaining_ms / MS_PER_SECOND, view.token, _map_fences(keys, view.fence), keys,
+        view.mode, previous, view.previous_horizon, checkpoints, limit, attempt,
+    )  # fmt: skip

@@ -18,6 +18,8 @@ import math
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+import msgspec
+
 from holdfast import wire
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.hedging import HEDGED_ATTEMPT_SECONDS
@@ -296,7 +298,7 @@ class Session:
         """Decode a grant, or raise `UnknownOutcome` if it is malformed."""
         try:
             return parse_grant_body(response.sent_at, response.body)
-        except (KeyError, TypeError, ValueError) as error:
+        except (KeyError, TypeError, ValueError, msgspec.ValidationError) as error:
             raise UnknownOutcome(f"the grant cannot be read: {error!r}") from error
 
     def accept_grant(self, hold: ClientHold, user: object) -> bool:

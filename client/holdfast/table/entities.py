@@ -37,7 +37,7 @@ class Hold(Struct, eq=False, gc=False):
 
     `ended` is None while the hold is active; afterwards only its stored request refers to it. `doubt` is the in-doubt closure
     that a recovering attempt has taken over. `stage`, `check_at_ms` and `note` follow the marks of an attempt; without a stage, the
-    body may have begun. `error` is set only while the hold ends. `verification` is as in `Granted`. Only the attempt of a payment
+    body may have begun. `error` is set only while the hold ends. `verification` is as in a grant. Only the attempt of a payment
     has `granted_wall_ms`, and `reopened`: the done record that it has turned into its `doubt`.
     """
 

@@ -10,7 +10,7 @@ from typing import Final, Literal
 
 from holdfast.portable import ImportOutcome
 from holdfast.table.containers.values import ImmutableRecord
-from holdfast.wire import DoubtView
+from holdfast.wire import NO_ATTEMPT_DETAILS, AttemptDetails, DoubtView
 
 Ended = Literal["released", "completed", "expired", "forced"]
 """How a hold ended. `released` and `completed` are clean; after `expired` or `forced` the work may be half done."""
@@ -170,11 +170,7 @@ class Granted(ImmutableRecord, frozen=True, gc=False):
 
     `fence` is the token itself for an exclusive hold, the token that opened each key's shared phase for a shared hold, and None
     for a semaphore. `previous` and `checkpoints` are parallel to `keys`; `checkpoints` is empty if no key has one. Previous
-    holds up to the token `previous_horizon` may have been evicted. `recovering` is the token of the in-doubt attempt taken
-    over; from format level 8 on, the `doubt_` fields describe it as `DoubtView` does. `generation` is set if an operator has given
-    the key of an attempt a new idempotency key. `verification` is the number of the verification period in which an attempt has
-    found its key without a record. The attempt of a payment gets it with a doubt too, and also `doubt_note` and
-    `doubt_first_age_ms`, the time since the first attempt began, if that is known.
+    holds up to the token `previous_horizon` may have been evicted.
     """
 
     token: int
@@ -187,14 +183,7 @@ class Granted(ImmutableRecord, frozen=True, gc=False):
     previous_horizon: int
     checkpoints: tuple[StoredCheckpoint | None, ...] = ()
     limit: int | None = None
-    recovering: int | None = None
-    generation: int | None = None
-    doubt_age_ms: int | None = None
-    doubt_later_attempts: int = 0
-    doubt_check_after_ms: int | None = None
-    verification: int | None = None
-    doubt_first_age_ms: int | None = None
-    doubt_note: str | None = None
+    attempt: AttemptDetails = NO_ATTEMPT_DETAILS
 
 
 class Queued(ImmutableRecord, frozen=True, gc=False):

@@ -60,7 +60,7 @@ class PreviousHoldChecker:
             is_named = previous is not None and previous.token in (last, found)
             if previous is not None and (previous.failed or previous.ended in UNCLEAN):
                 self._unfinished[key, grant.token] = previous.token
-            elif key == grant.keys[0] and (is_lookup or grant.recovering is not None):
+            elif key == grant.keys[0] and (is_lookup or grant.attempt.recovering is not None):
                 self._unfinished[key, grant.token] = 0 if previous is None else previous.token
             if grant.previous_horizon < found and last < grant.token and not is_named:
                 violation = (

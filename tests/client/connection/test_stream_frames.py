@@ -15,10 +15,14 @@ from holdfast.protocol.calls import CALLS_BY_TYPE
 from holdfast.results.granted import GrantBody, parse_grant_body
 from holdfast.stores.transport import build_outcome_body, success_response
 from holdfast.table import Granted, Previous, StoredCheckpoint
+from holdfast.table.operations import Acquire, Attempt, Terms
+from holdfast.wire import AttemptDetails
 from holdfast_coordinator.http.stream import frames
 
 ACQUIRE = {"session": "s", "request_id": 1}
 SHORT_ACQUIRE = [4, 0, "s", 1, "k", 0, None, None, None]
+FIRST_KEY = "637bb630-f935-5b38-bc62-9fc85526166d"
+SECOND_KEY = "fad51156-394d-5427-8e10-2006bd3ca736"
 PREVIOUS_ITEMS = {
     None: None,
     Previous(3, "expired"): [3, "expired"],
@@ -78,7 +82,7 @@ def test_mark_without_a_note_goes_over_http_because_older_nodes_have_no_entry_fo
     [
         ({}, []),
         ({"checkpoints": (StoredCheckpoint(3, "half", 1),)}, [[[3, "half"]]]),
-        ({"recovering": 3}, [[None], 3]),
+        ({"attempt": AttemptDetails(recovering=3)}, [[None], 3]),
     ],
 )
 def test_encoded_grant_includes_optional_fields_only_if_they_are_set(hold, item, fields, appended):
@@ -97,7 +101,17 @@ def test_grant_decodes_the_same_from_stream_http_and_database_backend(keys, mode
     for hold, checkpoints, recovering in itertools.product(PREVIOUS_ITEMS, notes, (None, 3)):
         previous = (hold, None)[: len(keys)]
         granted = Granted(
-            7, fence, keys, mode, "s", 900, previous, 2, checkpoints, limit, recovering
+            7,
+            fence,
+            keys,
+            mode,
+            "s",
+            900,
+            previous,
+            2,
+            checkpoints,
+            limit,
+            AttemptDetails(recovering),
         )
         http_body = msgspec.json.decode(msgspec.json.encode(grants.grant_view(granted)))
         expected = parse_grant_body(1.0, http_body)
@@ -114,9 +128,57 @@ def test_grant_decodes_the_same_from_stream_http_and_database_backend(keys, mode
             assert stream_frames.decode_acquire_outcome(entry, keys, "s", 1.0, "a") == expected
 
 
+@pytest.mark.parametrize(
+    ("attempt", "items", "members"),
+    [
+        (
+            AttemptDetails(),
+            [None, None, None, 0, None, None, FIRST_KEY],
+            f'"idempotency_key":"{FIRST_KEY}"',
+        ),
+        (
+            AttemptDetails(3, doubt_age_ms=0, doubt_first_age_ms=0),
+            [3, None, 0, 0, None, None, FIRST_KEY, 0, None],
+            '"recovering":3,"doubt_age_ms":0,"doubt_later_attempts":0,'
+            f'"idempotency_key":"{FIRST_KEY}","doubt_first_age_ms":0',
+        ),
+        (
+            AttemptDetails(3, 1, 60, 2, 0, 4, None, 70, ""),
+            [3, 1, 60, 2, 0, 4, SECOND_KEY, 70, ""],
+            '"recovering":3,"generation":1,"doubt_age_ms":60,"doubt_later_attempts":2,'
+            f'"doubt_check_after_ms":0,"verification":4,"idempotency_key":"{SECOND_KEY}",'
+            '"doubt_first_age_ms":70,"doubt_note":""',
+        ),
+    ],
+)
+def test_grant_of_an_attempt_keeps_its_released_flat_encodings(attempt, items, members):
+    granted = Granted(7, 7, ("k",), "exclusive", "s", 900, (None,), 2, attempt=attempt)
+    acquire = Acquire(
+        session="s", request_id=1, keys=("k",), terms=Terms(attempt=Attempt("k", "d"))
+    )
+    entry = frames.build_success_response(5, granted, acquire)
+    assert on_the_wire(entry) == [4, 5, 7, 900, 7, 2, [None], [None], *items]
+    body = msgspec.json.encode(grants.grant_view(granted, is_attempt=True))
+    assert body.decode() == (
+        '{"token":7,"fence":7,"keys":["k"],"mode":"exclusive","session":"s","remaining_ms":900,'
+        f'"previous":null,"previous_horizon":2,"checkpoint":null,{members}}}'
+    )
+    assert receive(entry)[0].attempt == AttemptDetails(*items)
+    assert parse_grant_body(1.0, msgspec.json.decode(body)).attempt == AttemptDetails(*items)
+
+
+def test_grant_of_a_plain_lock_keeps_its_released_msgpack_body():
+    view = grants.grant_view(Granted(7, 7, ("k",), "shared", "s", 9, (None,), 2))
+    assert msgspec.msgpack.encode(view) == (
+        b"\xde\x00\x09\xa5token\x07\xa5fence\x07\xa4keys\x91\xa1k\xa4mode\xa6shared\xa7session\xa1s"
+        b"\xacremaining_ms\x09\xa8previous\xc0\xb0previous_horizon\x02\xaacheckpoint\xc0"
+    )
+
+
 def test_fields_that_a_newer_node_appends_are_ignored():
     known = [4, 5, 7, 900, 7, 2, [[3, "vanished", None, False, False]], [[3, "half"]], 3]
     known += [1, 60_000, 2, None, None, "an idempotency key", 70_000, "a note"]
+    known += [None] * len(stream_entries.GrantEntry.__struct_fields__[len(known) - 1 :])
     newer = [*known[:6], [[*known[6][0], "new"]], [[3, "half", "new"]], *known[8:], "new"]
     assert receive(newer) == receive(known)
     assert type(receive(newer)[0]) is stream_entries.GrantEntry

@@ -88,7 +88,7 @@ class ScriptedNode:
                 try:
                     lock: Lock[Any] = Lock(client, keys, options)
                     async with lock as grant:
-                        seen.append(grant._hold.response.recovering)
+                        seen.append(grant._hold.response.attempt.recovering)
                         seen += [grant.remaining(), *(getattr(grant, f) for f in GRANT_FIELDS)]
                         if completes:
                             await grant._hold.session.complete(grant._hold, "r", 1_000)

@@ -65,13 +65,13 @@ def recorded(note):
 def test_reopening_fits_when_done_records_and_their_bytes_are_at_the_limit():
     table = Table(done_max=1, done_bytes_max=wire.RESULT_BYTES_MAX)
     table.do(Complete("s", table.take().token, "ch_1", 9_000))
-    assert table.take().doubt_note == "ch_1"
+    assert table.take().attempt.doubt_note == "ch_1"
 
 
 def test_reopened_key_with_an_empty_result_does_not_read_as_one_without_an_outcome():
     table = Table()
     table.do(Complete("s", table.take().token, "", 9_000))
-    assert table.take().doubt_note == "null"
+    assert table.take().attempt.doubt_note == "null"
 
 
 def test_payment_that_waits_for_a_delayed_key_reopens_it_when_an_operator_marks_it_done():
@@ -81,7 +81,7 @@ def test_payment_that_waits_for_a_delayed_key_reopens_it_when_an_operator_marks_
     attempt = Attempt("k", "d", True, payment=True, reopen=True)
     table.do(Acquire(("k",), "s", wait_ms=9_000, terms=Terms(attempt=attempt)))
     granted = table.do(ResolveDone("k", token, "found it", "olga", "ch_1", 9_000))
-    assert granted.doubt_note == "ch_1"
+    assert granted.attempt.doubt_note == "ch_1"
 
 
 @pytest.mark.parametrize("is_running", [True, False])
@@ -91,7 +91,7 @@ def test_first_age_includes_an_outage_during_or_after_the_first_attempt(is_runni
     table.wall_ms += HOUR_MS * is_running
     table.do(Release("s", token))
     table.wall_ms += HOUR_MS * (not is_running)
-    assert table.take().doubt_first_age_ms == HOUR_MS
+    assert table.take().attempt.doubt_first_age_ms == HOUR_MS
 
 
 @pytest.mark.parametrize(("is_payment", "note"), [(True, ""), (False, None)])
@@ -100,13 +100,16 @@ def test_empty_note_remains_only_while_every_attempt_is_that_of_a_payment(is_pay
     table.do(Release("s", table.take().token))
     table.do(Release("s", table.take(payment=is_payment).token))
     granted = table.take()
-    assert (type(granted), granted.doubt_note) == (Granted, note)
+    assert (type(granted), granted.attempt.doubt_note) == (Granted, note)
 
 
 def test_later_export_replaces_an_imported_note():
     table = Table()
     outcomes = [table.load(recorded(each)) for each in ("paid", "paid", "reversed")]
-    assert (outcomes, table.take().doubt_note) == (["added", "unchanged", "updated"], "reversed")
+    assert (outcomes, table.take().attempt.doubt_note) == (
+        ["added", "unchanged", "updated"],
+        "reversed",
+    )
 
 
 @pytest.mark.parametrize("record", [recorded("paid"), PortableRecord("k", "d", "ch_1", 9_000)])
@@ -114,7 +117,7 @@ def test_import_does_not_replace_an_outcome_that_was_recorded_after_an_earlier_i
     table = Table()
     table.load(recorded("paid"))
     table.record("reversed")
-    assert (table.load(record), table.take().doubt_note) == ("other_attempt", "reversed")
+    assert (table.load(record), table.take().attempt.doubt_note) == ("other_attempt", "reversed")
 
 
 @pytest.mark.parametrize(

@@ -160,7 +160,7 @@ def test_tokens_after_an_import_are_above_its_generations():
     store = Store()
     store.load(PortableRecord("a", generation=900))
     granted = store.attempt("a")
-    assert (granted.generation, granted.token) == (900, 902)
+    assert (granted.attempt.generation, granted.token) == (900, 902)
 
 
 @pytest.mark.parametrize(

@@ -175,7 +175,7 @@ class _OnceRun:
         if status not in self._request.no_effect:
             print_notice(f"{ending}, so {key!r} is in doubt. {_format_remedy(key, grant.token)}")
             raise CommandFailed
-        if hold_of(grant).response.recovering is not None:
+        if hold_of(grant).response.attempt.recovering is not None:
             print_notice(f"{ending} and had no effect; {key!r} stays in doubt from an earlier run")
         elif not self._lock.quiet:
             print_notice(f"{ending} and had no effect; it may run again for {key!r}")
@@ -211,7 +211,7 @@ class _OnceRun:
         time 1   a lookup without this wait finds nothing, and the command starts again
         time 2   the first command finishes within its grace period
         """
-        age_ms, previous = hold_of(grant).response.doubt_age_ms, grant.previous
+        age_ms, previous = hold_of(grant).response.attempt.doubt_age_ms, grant.previous
         if age_ms is None or previous is None or previous.ended not in ("expired", "forced"):
             return
         # A holder may learn of a force only at the end of its lease.
@@ -255,7 +255,10 @@ class _OnceRun:
         """Settle the doubt that this run's own attempt has left, or say that the success may be unrecorded."""
 
         async def confirm(key: str) -> str | holdfast.NotDone:
-            is_own = hold_of(holdfast.current_grant()).response.recovering in (None, self._token)
+            is_own = hold_of(holdfast.current_grant()).response.attempt.recovering in (
+                None,
+                self._token,
+            )
             return self._request.result if is_own else holdfast.NOT_DONE
 
         lock = self._lock

@@ -97,27 +97,28 @@ def describe_inheritance(
     state: Moment, hold: Hold, generation: int | None, granted: Granted
 ) -> Granted:
     """Add to the grant of an attempt its doubt or its verification period, and a generation, where there are any."""
-    if (doubt := hold.doubt) is None:
-        if generation is None and hold.verification is None:
-            return granted
-        return replace(granted, generation=generation, verification=hold.verification)
-    granted = replace(granted, recovering=doubt.token, generation=generation)
-    if doubt.details is None:
-        return granted
-    if hold.terms.attempt is not None and hold.terms.attempt.payment:
-        granted = replace(
-            granted,
-            verification=hold.verification,
-            doubt_first_age_ms=measure_first_age(state, doubt.details),
-            doubt_note=doubt.details.note,
-        )
-    view = build_doubt_view(state, doubt.key, doubt.details)
-    return replace(
-        granted,
-        doubt_age_ms=view.age_ms,
-        doubt_later_attempts=view.later_attempts,
-        doubt_check_after_ms=view.check_after_ms,
+    doubt = hold.doubt
+    attempt = wire.AttemptDetails(
+        recovering=None if doubt is None else doubt.token,
+        generation=generation,
+        verification=hold.verification if doubt is None else None,
     )
+    if doubt is not None and doubt.details is not None:
+        view = build_doubt_view(state, doubt.key, doubt.details)
+        attempt = replace(
+            attempt,
+            doubt_age_ms=view.age_ms,
+            doubt_later_attempts=view.later_attempts,
+            doubt_check_after_ms=view.check_after_ms,
+        )
+        if hold.terms.attempt is not None and hold.terms.attempt.payment:
+            attempt = replace(
+                attempt,
+                verification=hold.verification,
+                doubt_first_age_ms=measure_first_age(state, doubt.details),
+                doubt_note=doubt.details.note,
+            )
+    return replace(granted, attempt=attempt)
 
 
 def check_result_capacity(state: State, records: int, size: int) -> Refused | None:

@@ -16,7 +16,7 @@ from holdfast.protocol import stream_entries as entries
 from holdfast.protocol import stream_wire
 from holdfast.protocol.bodies import raise_validation_problem
 from holdfast.protocol.calls import CALLS_BY_TYPE
-from holdfast.protocol.idempotency import derive_attempt_key
+from holdfast.protocol.grants import add_idempotency_key
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.routes import PATHS
 from holdfast.protocol.stream_entries import (
@@ -41,7 +41,7 @@ from holdfast.table.outcomes import (
     Renewed,
     SessionOpened,
 )
-from holdfast.wire import MS_PER_SECOND
+from holdfast.wire import MS_PER_SECOND, NO_ATTEMPT_DETAILS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -248,30 +248,14 @@ def build_success_response(
         call, outcome.token, outcome.remaining_ms, outcome.fence, outcome.previous_horizon, previous
     )
     is_attempt = type(operation) is Acquire and operation.terms.attempt is not None
-    has_details = (
-        is_attempt or outcome.generation or outcome.verification or outcome.doubt_age_ms is not None
-    )
-    if not (outcome.checkpoints or outcome.recovering or has_details):
+    attempt = add_idempotency_key(outcome) if is_attempt else outcome.attempt
+    if not outcome.checkpoints and attempt == NO_ATTEMPT_DETAILS:
         return grant
     checkpoints = tuple(
         None if each is None else entries.CheckpointItem(each.token, each.value)
         for each in outcome.checkpoints or (None,) * len(previous)
     )
-    fields: tuple[Any, ...] = (*msgspec.structs.astuple(grant), checkpoints)
-    if not (outcome.recovering or has_details):
-        return entries.GrantWithCheckpointsEntry(*fields)
-    fields += (outcome.recovering,)
-    if not has_details:
-        return entries.RecoveringGrantEntry(*fields)
-    fields += (outcome.generation, outcome.doubt_age_ms)
-    fields += (outcome.doubt_later_attempts, outcome.doubt_check_after_ms, outcome.verification)
-    if not is_attempt:
-        return entries.DetailedGrantEntry(*fields)
-    fields += (derive_attempt_key(outcome.keys[0], outcome.generation),)
-    if outcome.doubt_first_age_ms is None and outcome.doubt_note is None:
-        return entries.AttemptGrantEntry(*fields)
-    fields += (outcome.doubt_first_age_ms, outcome.doubt_note)
-    return entries.GrantEntry(*fields)
+    return entries.extend_grant_entry(grant, checkpoints, attempt)
 
 
 def build_error_entry(call: int, problem: Problem) -> Entry:

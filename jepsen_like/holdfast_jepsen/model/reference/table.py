@@ -21,6 +21,7 @@ from holdfast.table import (
     StoredCheckpoint,
     Terms,
 )
+from holdfast.wire import AttemptDetails
 from holdfast_jepsen.model.reference import attempts, doubts, periods
 from holdfast_jepsen.model.reference.records import (
     ModelClosure,
@@ -430,14 +431,16 @@ class Table:
             r.horizon,
             r.notes,
             r.terms.limit,
-            None if r.doubt is None else r.doubt.token,
-            self.generation(r.keys[0]) if r.terms.attempt else None,
-            None if doubt is None else doubt.age_ms,
-            0 if doubt is None else doubt.later_attempts,
-            None if doubt is None else doubt.check_after_ms,
-            r.period,
-            first_age,
-            note,
+            AttemptDetails(
+                recovering=None if r.doubt is None else r.doubt.token,
+                generation=self.generation(r.keys[0]) if r.terms.attempt else None,
+                doubt_age_ms=None if doubt is None else doubt.age_ms,
+                doubt_later_attempts=0 if doubt is None else doubt.later_attempts,
+                doubt_check_after_ms=None if doubt is None else doubt.check_after_ms,
+                verification=r.period,
+                doubt_first_age_ms=first_age,
+                doubt_note=note,
+            ),
         )
 
     def log_event(self, kind: Any, r: ModelRequest, **more: Any) -> None:

@@ -88,7 +88,10 @@ def _grant_lookup_only_if_asked(hold: Any, periods: Any, now_ms: int) -> None:
 
 
 def _repeat_grant_without_period(state: Any, hold: Any, granted: Any) -> Any:
-    return msgspec.structs.replace(_add_attempt_fields(state, hold, granted), verification=None)
+    attempt = _add_attempt_fields(state, hold, granted).attempt
+    return msgspec.structs.replace(
+        granted, attempt=msgspec.structs.replace(attempt, verification=None)
+    )
 
 
 def _ignore_verify(call: OnceCall, report: Any) -> Any:

@@ -52,12 +52,13 @@ def _without_marks(method: Callable[..., Flow]) -> Callable[..., Flow]:
 
 
 def _find_only_after_attempt(call: PaymentCall) -> Flow:
-    is_first_send = call.hold.response.recovering is None and not call.options.lookup
+    is_first_send = call.hold.response.attempt.recovering is None and not call.options.lookup
     return None if is_first_send else (yield from _find(call))
 
 
 def _give_up_at_once(call: PaymentCall, *args: Any) -> Flow:
-    call.hold.response = call.hold.response._replace(doubt_age_ms=_DAY_MS)
+    attempt = msgspec.structs.replace(call.hold.response.attempt, doubt_age_ms=_DAY_MS)
+    call.hold.response = msgspec.structs.replace(call.hold.response, attempt=attempt)
     return _handle_unfound(call, *args)
 
 

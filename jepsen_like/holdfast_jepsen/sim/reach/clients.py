@@ -116,7 +116,7 @@ def _is_no_effect_under_doubt(
 
 
 def _was_pending(call: OnceCall) -> bool:
-    return call.hold.response.doubt_check_after_ms is not None
+    return call.hold.response.attempt.doubt_check_after_ms is not None
 
 
 def _is_verifying(hold: Any) -> bool:
@@ -176,7 +176,7 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=lambda call, error: isinstance(error, Declined) and _was_pending(call)),
     Probe("recover looks up pending work", OnceCall, "run_recover", before=_was_pending),
     Probe("settle finds work that no attempt has begun", OnceCall, "store_result",
-          before=lambda call, _: call.options.lookup and call.hold.response.recovering is None),
+          before=lambda call, _: call.options.lookup and call.hold.response.attempt.recovering is None),
     Probe("a result of once is stored after the caller's commit", commits.KeptAttempt, "finish",
           before=lambda attempt: attempt.text is not None),
     Probe("a rollback releases an attempt of once", commits.KeptAttempt, "finish",

@@ -40,7 +40,7 @@ def _probe_advance(
 
 # fmt: off
 PROBES: Final[tuple[Probe, ...]] = (
-    Probe("a payment is sent again", PaymentCall, "_send", before=lambda call: call.hold.response.recovering),
+    Probe("a payment is sent again", PaymentCall, "_send", before=lambda call: call.hold.response.attempt.recovering),
     Probe("settle finds no news of a finished payment", PaymentCall, "_finish",
           before=lambda call, progress: call.options.reopen and not progress.unbooked),
     _probe_advance("an unfound payment is declined", lambda old, found, new: found is NOT_FOUND),

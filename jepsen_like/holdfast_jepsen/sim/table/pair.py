@@ -80,16 +80,18 @@ def kinds_of(outcome: Outcome) -> list[str]:
         kinds += ["granted after a floor" for each in known if each.floor is not None]
         kinds += ["granted after a resolution" for each in known if each.resolved]
         kinds += ["granted after a failure" for each in known if each.failed]
-        kinds += ["granted to recover"] * (outcome.recovering is not None)
-        kinds += ["granted with a generation"] * (outcome.generation is not None)
-        kinds += ["granted in a period"] * (outcome.verification is not None)
-        kinds += ["granted after later attempts"] * (outcome.doubt_later_attempts > 0)
-        kinds += ["granted while pending"] * bool(outcome.doubt_check_after_ms)
-        kinds += ["granted when overdue"] * (outcome.doubt_check_after_ms == 0)
-        kinds += ["granted with a note"] * bool(outcome.doubt_note)
-        kinds += ["granted with an empty note"] * (outcome.doubt_note == "")
-        kinds += ["granted with a first age"] * bool(outcome.doubt_first_age_ms)
-        kinds += ["granted a doubt in a period"] * bool(outcome.recovering and outcome.verification)
+        kinds += ["granted to recover"] * (outcome.attempt.recovering is not None)
+        kinds += ["granted with a generation"] * (outcome.attempt.generation is not None)
+        kinds += ["granted in a period"] * (outcome.attempt.verification is not None)
+        kinds += ["granted after later attempts"] * (outcome.attempt.doubt_later_attempts > 0)
+        kinds += ["granted while pending"] * bool(outcome.attempt.doubt_check_after_ms)
+        kinds += ["granted when overdue"] * (outcome.attempt.doubt_check_after_ms == 0)
+        kinds += ["granted with a note"] * bool(outcome.attempt.doubt_note)
+        kinds += ["granted with an empty note"] * (outcome.attempt.doubt_note == "")
+        kinds += ["granted with a first age"] * bool(outcome.attempt.doubt_first_age_ms)
+        kinds += ["granted a doubt in a period"] * bool(
+            outcome.attempt.recovering and outcome.attempt.verification
+        )
         kinds += ["granted past the horizon"] * (outcome.previous_horizon > 0)
     elif isinstance(outcome, Imported):
         kinds += [f"imported {each}" for each in outcome.outcomes]

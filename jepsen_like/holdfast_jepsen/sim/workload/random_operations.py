@@ -312,7 +312,7 @@ class RandomOperationsWorkload:
                 return MarkWithNote(session, token, "pending", 0, rng.choice(NOTES))
             case "new generation":
                 return ResolveWithNewIdempotencyKey(
-                    key, hold.recovering or token, "it bounced", "olga"
+                    key, hold.attempt.recovering or token, "it bounced", "olga"
                 )
             case "resolve done":
                 return ResolveDone(key, token, "found it", "olga", value, retain_ms)

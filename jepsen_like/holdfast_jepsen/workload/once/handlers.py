@@ -200,7 +200,7 @@ class Handlers:
         grant = holdfast.current_grant()
         self._began_at[grant.token] = self.now()
         await self.step("before search")
-        doubt = grant._hold.response.recovering
+        doubt = grant._hold.response.attempt.recovering
         is_deferred = self.session is not None
         request = Request("search", order, grant.token, doubt=doubt, in_transaction=is_deferred)
         response = await self.send(request)

@@ -39,7 +39,7 @@ log = logging.getLogger("holdfast")
 PAUSE_SECONDS: Final = 5.0
 """How long the path is not used after a failure. On a slow database it would time out, and double the load."""
 
-_read_grant_fields: Final = attrgetter(*entries.DetailedGrantEntry.__struct_fields__[1:])
+_read_grant_fields: Final = attrgetter(*entries.GrantWithCheckpointsEntry.__struct_fields__[1:])
 
 
 class DirectCalls:
@@ -124,6 +124,4 @@ class DirectCalls:
         if type(outcome) is not Granted:
             return None  # it waits in a queue
         self._granted.add(entry.session, entry.request_id, outcome)
-        grant = entries.GrantEntry(0, *_read_grant_fields(outcome))
-        grant.doubt_first_age_ms, grant.doubt_note = outcome.doubt_first_age_ms, outcome.doubt_note
-        return grant
+        return entries.GrantEntry(0, *_read_grant_fields(outcome), *astuple(outcome.attempt))
