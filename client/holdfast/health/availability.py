@@ -27,7 +27,8 @@ from holdfast.health.cluster_poll import (
 )
 from holdfast.health.damaged_stores import find_damaged_nodes
 from holdfast.health.finding import Finding
-from holdfast.protocol.advice import LOST_QUORUM_ADVICE, advise_on_unreachable_learner
+from holdfast.protocol.cluster.advice import LOST_QUORUM_ADVICE, advise_on_unreachable_learner
+from holdfast.results.reports import view_of
 
 LAG_MS_BAD: Final = 1_000
 
@@ -59,11 +60,11 @@ def check_availability(first: ClusterPoll, second: ClusterPoll) -> list[Finding]
 
 
 def _find_starting_nodes(first: ClusterPoll, second: ClusterPoll) -> set[str]:
-    boots = {report.node: report.view.boot for report in first.reports}
+    boots = {report.node: view_of(report).boot for report in first.reports}
     return {
         report.node
         for report in second.reports
-        if not report.ready and boots.get(report.node) != report.view.boot
+        if not report.ready and boots.get(report.node) != view_of(report).boot
     }
 
 
@@ -150,7 +151,7 @@ def _find_uncounted_voters(first: ClusterPoll, second: ClusterPoll) -> set[str]:
         uncounted |= {
             name
             for name, match in _find_match_indexes(first).items()
-            if matches.get(name) == match < earlier.view.commit_index
+            if matches.get(name) == match < view_of(earlier).commit_index
         }
     return uncounted & followers
 
@@ -202,7 +203,7 @@ def _check_tolerance(poll: ClusterPoll, spare: int) -> list[Finding]:
         return []  # the leader check reports it
     failures = "one node failure" if spare == 1 else f"{spare} node failures"
     reports = [each for each in poll.reports if each.node in voters]
-    cut = {peer.name for each in reports for peer in each.view.peers if not peer.connected}
+    cut = {peer.name for each in reports for peer in view_of(each).peers if not peer.connected}
     if find_leader_report(poll) is None:
         reason = f"only the leader knows which nodes replicate, and {best.leader} sent no report"
         advice = "give the addresses of all nodes in --endpoints"
@@ -222,7 +223,7 @@ def _check_peer_connections(poll: ClusterPoll, explained: set[str]) -> list[Find
     cut = []
     by_node = poll.by_node
     for one, other in combinations(sorted(by_node.keys() - explained), 2):
-        links = {peer.name: peer.connected for peer in by_node[one].view.peers}
+        links = {peer.name: peer.connected for peer in view_of(by_node[one]).peers}
         if not links.get(other, True):
             cut.append(f"{one} and {other}")
     if not cut:
@@ -240,7 +241,7 @@ def _check_lag(poll: ClusterPoll, explained: set[str]) -> list[Finding]:
         return []  # the leader check reports the cause
     behind = []
     for report in poll.reports:
-        lag_ms = report.view.lag_ms
+        lag_ms = view_of(report).lag_ms
         if report.node in explained:
             continue
         if not report.ready or lag_ms is None or lag_ms > LAG_MS_BAD:

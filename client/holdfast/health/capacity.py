@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast.health.finding import Finding, Severity
 from holdfast.protocol.cluster.node_report import LimitUsage, NodeReportView
 from holdfast.results.parsing import parse_history_gap
+from holdfast.results.reports import view_of
 
 if TYPE_CHECKING:
     from holdfast.health.cluster_poll import ClusterPoll
@@ -50,7 +51,7 @@ _ALTERNATIVE_BY_LIMIT: Final = {
 
 def check_limits(poll: ClusterPoll) -> list[Finding]:
     """Warn of each replicated limit, quota and node limit that is nearly reached. Caches never warn."""
-    reports = [report.view for report in poll.reports if report.view.limits is not None]
+    reports = [view_of(report) for report in poll.reports if view_of(report).limits is not None]
     if not reports:
         return []
     newest = max(reports, key=lambda view: (view.usage is not None, view.applied_index))
@@ -75,7 +76,7 @@ def check_history_budget(poll: ClusterPoll) -> list[Finding]:
     """Warn of each node on which the disk budget, and not the retention time, will end the history."""
     findings = []
     for report in poll.reports:
-        history = report.view.history
+        history = view_of(report).history
         if history is None or not _is_nearly_full(history.bytes, history.bytes_max):
             continue
         needed, budget = history.needed_bytes, history.bytes_max
@@ -100,7 +101,7 @@ def check_history_damage(poll: ClusterPoll) -> list[Finding]:
     """Warn of each node whose history is damaged, or has lost events to damage."""
     findings = []
     for report in poll.reports:
-        if (history := report.view.history) is None:
+        if (history := view_of(report).history) is None:
             continue
         if history.damaged:
             seen = "the history is damaged; locks and done records are not affected"
@@ -120,7 +121,7 @@ def check_disk_space(poll: ClusterPoll) -> list[Finding]:
     """Report each node whose data disk has little free space, in bytes or in percent."""
     findings = []
     for report in poll.reports:
-        storage = report.view.storage
+        storage = view_of(report).storage
         free, used = storage.free_bytes, storage.used_bytes
         if free is None:
             continue

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from holdfast.errors import HoldfastError
 from holdfast.protocol.views import MemberView
-from holdfast.results.reports import NodeReport
+from holdfast.results.reports import NodeReport, view_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,12 +26,12 @@ class ClusterPoll:
 def find_best_informed(poll: ClusterPoll) -> NodeReport | None:
     """Return the report with the most current membership, or None if no node has ever had a leader."""
     return max(
-        (report for report in poll.reports if report.view.term > 0),
+        (report for report in poll.reports if view_of(report).term > 0),
         key=lambda report: (
             report.leader is not None,
-            report.view.term,
+            view_of(report).term,
             report.leader == report.node,
-            report.view.applied_index,
+            view_of(report).applied_index,
         ),
         default=None,
     )
@@ -41,14 +41,14 @@ def find_members(poll: ClusterPoll) -> set[str]:
     """Return the names of the cluster's voters and learners; before the first election, every reported name."""
     best = find_best_informed(poll)
     informed = poll.reports if best is None else (best,)
-    peers: set[str] = {peer.name for report in informed for peer in report.view.peers}
+    peers: set[str] = {peer.name for report in informed for peer in view_of(report).peers}
     return peers | {report.node for report in informed}
 
 
 def find_member_details(poll: ClusterPoll) -> dict[str, MemberView]:
     """Return each member's `http` and `raft` addresses and whether it `votes`, as far as they are reported."""
     best = find_best_informed(poll)
-    return {} if best is None else {each.name: each for each in best.view.members}
+    return {} if best is None else {each.name: each for each in view_of(best).members}
 
 
 def find_learners(poll: ClusterPoll) -> set[str]:
@@ -69,7 +69,9 @@ def find_non_members(poll: ClusterPoll) -> set[str]:
 
 def find_connected_nodes(poll: ClusterPoll) -> set[str]:
     """Return the nodes to which a responding node has a Raft connection."""
-    return {peer.name for report in poll.reports for peer in report.view.peers if peer.connected}
+    return {
+        peer.name for report in poll.reports for peer in view_of(report).peers if peer.connected
+    }
 
 
 def find_rolled_back_nodes(poll: ClusterPoll) -> set[str]:
@@ -86,14 +88,14 @@ def find_unadmitted_nodes(poll: ClusterPoll) -> set[str]:
     if best is None:
         return set()  # perhaps all of them are new
     reported = _find_refused(poll, "another data directory")
-    accepted = {peer.name for peer in best.view.peers if peer.connected}
-    is_older_version = best.view.refused_directories is None
+    accepted = {peer.name for peer in view_of(best).peers if peer.connected}
+    is_older_version = view_of(best).refused_directories is None
     return {
         report.node
         for report in poll.reports
         if report.leader is None
-        and report.node not in (report.view.refused_directories or {})
-        and (report.node in reported or (report.view.term == 0 and is_older_version))
+        and report.node not in (view_of(report).refused_directories or {})
+        and (report.node in reported or (view_of(report).term == 0 and is_older_version))
     } & (find_voters(poll) - accepted)
 
 
@@ -101,7 +103,7 @@ def _find_refused(poll: ClusterPoll, verdict: str) -> set[str]:
     return {
         name
         for report in poll.reports
-        for name, reported in (report.view.refused_directories or {}).items()
+        for name, reported in (view_of(report).refused_directories or {}).items()
         if reported == verdict
     }
 
@@ -114,7 +116,7 @@ def find_refused_nodes(poll: ClusterPoll) -> set[str]:
 def has_never_had_leader(poll: ClusterPoll) -> bool:
     """Return whether all members respond but none has ever seen a leader: they wait with empty data directories."""
     return find_members(poll) <= poll.by_node.keys() and all(
-        report.leader is None and report.view.term == 0 for report in poll.reports
+        report.leader is None and view_of(report).term == 0 for report in poll.reports
     )
 
 

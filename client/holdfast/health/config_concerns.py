@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast.health.finding import Finding
+from holdfast.results.reports import view_of
 
 if TYPE_CHECKING:
     from holdfast.health.cluster_poll import ClusterPoll
@@ -43,7 +44,7 @@ def check_config_concerns(poll: ClusterPoll) -> list[Finding]:
     """Return one warning for each kind of concern, shared by the nodes that report the same settings."""
     nodes_by_concern: dict[tuple[str, str], list[str]] = {}
     for report in poll.reports:
-        concerns = report.view.config.concerns if report.view.config else {}
+        concerns = config.concerns if (config := view_of(report).config) else {}
         for kind, settings in concerns.items():
             nodes_by_concern.setdefault((kind, ", ".join(settings)), []).append(report.node)
     return [

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast.health.finding import Finding
+from holdfast.results.reports import view_of
 
 if TYPE_CHECKING:
     from holdfast.health.cluster_poll import ClusterPoll
@@ -15,7 +16,7 @@ SCRUB_AGE_SECONDS_MAX: Final = 86_400
 
 def find_damaged_nodes(poll: ClusterPoll) -> set[str]:
     """Return the nodes that await a peer's copy of the store. Their reports describe an empty lock table."""
-    return {each.node for each in poll.reports if each.view.storage.damage}
+    return {each.node for each in poll.reports if view_of(each).storage.damage}
 
 
 def check_stores(poll: ClusterPoll) -> list[Finding]:
@@ -24,7 +25,7 @@ def check_stores(poll: ClusterPoll) -> list[Finding]:
 
 
 def _check_store(report: NodeReport) -> Finding | None:
-    storage, nodes = report.view.storage, (report.node,)
+    storage, nodes = view_of(report).storage, (report.node,)
     if damage := storage.damage:
         cause = "enlarge its disk" if storage.removed_for_room else "check its disk"
         advice = f"wait: the node votes, and is fetching a copy from the leader. Then {cause}"

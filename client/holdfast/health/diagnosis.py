@@ -43,7 +43,7 @@ from holdfast.health.slow_disks import explain_slow_disks
 from holdfast.health.snapshot_backlog import check_snapshots
 from holdfast.health.stalled_nodes import find_stalls
 from holdfast.health.versions import check_versions, find_builds
-from holdfast.results.reports import NodeReport
+from holdfast.results.reports import NodeReport, view_of
 from holdfast.wire import Code
 
 SYNC_US_WARNING: Final = 20_000
@@ -146,13 +146,13 @@ def _advise_on_error(error: HoldfastError) -> str:
 
 
 def _check_cluster_id(poll: ClusterPoll) -> list[Finding]:
-    names = sorted({report.view.cluster for report in poll.reports})
+    names = sorted({view_of(report).cluster for report in poll.reports})
     if len(names) == 1:
         return []
     seen = f"the addresses belong to different clusters: {', '.join(names)}"
     advice = "give the addresses of one cluster"
     if len({name.partition("#")[0] for name in names}) == 1:
-        nodes = ", ".join(f"{report.node} has {report.view.cluster}" for report in poll.reports)
+        nodes = ", ".join(f"{report.node} has {view_of(report).cluster}" for report in poll.reports)
         seen = f"the nodes have different incarnations (the number after #): {nodes}"
         advice = (
             "if a restore is unfinished, restore the remaining nodes from the same file. If the restored cluster serves, write "
@@ -162,7 +162,7 @@ def _check_cluster_id(poll: ClusterPoll) -> list[Finding]:
 
 
 def _check_format_levels(poll: ClusterPoll) -> list[Finding]:
-    current = max(report.view.format_levels.current for report in poll.reports)
+    current = max(view_of(report).format_levels.current for report in poll.reports)
     known = {node: build.level_max for node, build in find_builds(poll).items()}
     common, highest = min(known.values()), max(known.values())
     if has_never_had_leader(poll):
@@ -186,7 +186,7 @@ def _check_format_levels(poll: ClusterPoll) -> list[Finding]:
 def _check_disks(poll: ClusterPoll) -> list[Finding]:
     findings = []
     for report in poll.reports:
-        syncs = report.view.syncs
+        syncs = view_of(report).syncs
         slow = syncs.p99_us
         is_outside = report.node in find_refused_nodes(poll) | find_learners(poll)
         if syncs.count == 0 and (is_outside or has_never_had_leader(poll)):
@@ -203,14 +203,14 @@ def _check_disks(poll: ClusterPoll) -> list[Finding]:
             advice = "move data_dir to a faster, dedicated disk; network and shared disks are a common cause"
             severity: Severity = "bad" if slow > SYNC_US_BAD else "warning"
             findings.append(Finding("disk", severity, (report.node,), seen, advice))
-    slowest = max(report.view.syncs.p99_us for report in poll.reports)
+    slowest = max(view_of(report).syncs.p99_us for report in poll.reports)
     seen = f"p99 fsync latency is at most {slowest / 1000:.1f} ms on every node"
     return findings or _build_ok_finding(poll, "disk", seen)
 
 
 def _check_redis_port(poll: ClusterPoll) -> list[Finding]:
     """Warn if Redis databases are not isolated as their users may expect."""
-    reports = [report.view for report in poll.reports if report.view.redis_databases]
+    reports = [view_of(report) for report in poll.reports if view_of(report).redis_databases]
     newest = max(reports, key=lambda view: view.applied_index, default=None)
     if newest is None or newest.redis_databases is None:
         return []
@@ -240,15 +240,15 @@ def _check_redis_port(poll: ClusterPoll) -> list[Finding]:
 def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
     """Report the settings that differ between the nodes that know them."""
     findings = []
-    names = {name for report in poll.reports for name in report.view.settings}
+    names = {name for report in poll.reports for name in view_of(report).settings}
     names.discard("format_level_max")  # it differs during every upgrade, and has its own check
-    if any(report.view.limits and report.view.limits.changeable for report in poll.reports):
+    if any((limits := view_of(report).limits) and limits.changeable for report in poll.reports):
         names.discard("limits")  # they are replicated, so only a lagging node differs
     for name in sorted(names):
         values: dict[str, list[str]] = {}
         for report in poll.reports:
-            if name in report.view.settings:
-                values.setdefault(report.view.settings[name], []).append(report.node)
+            if name in view_of(report).settings:
+                values.setdefault(view_of(report).settings[name], []).append(report.node)
         if len(values) == 1 or (name == "nodes" and _differ_only_in_members(poll, values)):
             continue
         seen = f"{name} differs: " + "; ".join(
@@ -257,7 +257,7 @@ def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
         advice = "give all nodes the same cluster.yml, and restart those whose file changed"
         if name == "limits":
             advice += "; nodes with different limits or quotas refuse each other"
-        elif name in _RELOADED_SETTINGS and all(each.view.config for each in poll.reports):
+        elif name in _RELOADED_SETTINGS and all(view_of(each).config for each in poll.reports):
             advice = "give all nodes the same cluster.yml, then run: holdfast reload"
         severity: Severity = "bad" if name == "limits" else "warning"
         if _differs_only_between_versions(poll, name):
@@ -280,16 +280,16 @@ def _differs_only_between_versions(poll: ClusterPoll, setting: str) -> bool:
     """Return whether all nodes of the same build agree on a setting."""
     builds = find_builds(poll)
     pairs = {
-        (builds[report.node], report.view.settings[setting])
+        (builds[report.node], view_of(report).settings[setting])
         for report in poll.reports
-        if setting in report.view.settings
+        if setting in view_of(report).settings
     }
     return len(pairs) == len({build for build, _ in pairs})
 
 
 def _check_config_files(poll: ClusterPoll) -> list[Finding]:
     """Report nodes whose cluster.yml is outdated or was refused, and note a secret rotation in progress."""
-    configs = {each.node: each.view.config for each in poll.reports if each.view.config}
+    configs = {each.node: config for each in poll.reports if (config := view_of(each).config)}
     nodes_by_limits: dict[str, list[str]] = {}
     for node, config in configs.items():
         if config.outdated_limits:
@@ -341,7 +341,7 @@ def _check_clock_drift(first: ClusterPoll, second: ClusterPoll) -> list[Finding]
     pairs = {
         name: (before[name], after[name])
         for name in sorted(before.keys() & after.keys())
-        if after[name].view.boot == before[name].view.boot
+        if view_of(after[name]).boot == view_of(before[name]).boot
         and after[name].asked_at > before[name].answered_at
         and after[name].clock > before[name].clock
     }
@@ -373,7 +373,7 @@ def _check_clock_drift(first: ClusterPoll, second: ClusterPoll) -> list[Finding]
 def _check_certificates(poll: ClusterPoll, now_ms: int) -> list[Finding]:
     findings, seen_any = [], False
     for report in poll.reports:
-        for certificate in report.view.certificates:
+        for certificate in view_of(report).certificates:
             seen_any = True
             what = f"{certificate.use} ({certificate.file})"
             if certificate.not_after_ms is None:
@@ -400,13 +400,13 @@ def _check_leader_changes_and_stalls(first: ClusterPoll, second: ClusterPoll) ->
     before = first.by_node
     for report in second.reports:
         earlier = before.get(report.node)
-        if earlier is None or earlier.view.boot != report.view.boot:
+        if earlier is None or view_of(earlier).boot != view_of(report).boot:
             continue
-        if report.view.leader_changes > earlier.view.leader_changes:
+        if view_of(report).leader_changes > view_of(earlier).leader_changes:
             seen = "the leader changed during the check"
             advice = "if this recurs, check for slow disks, CPU overload and network problems"
             findings.append(Finding("leader changes", "warning", (report.node,), seen, advice))
-        if report.view.stalls > earlier.view.stalls:
+        if view_of(report).stalls > view_of(earlier).stalls:
             seen = "the node's process stalled for half an election timeout"
             advice = "give the node a dedicated CPU core"
             findings.append(Finding("stalls", "warning", (report.node,), seen, advice))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from holdfast.health.finding import Finding
+from holdfast.results.reports import view_of
 
 if TYPE_CHECKING:
     from holdfast.health.cluster_poll import ClusterPoll
@@ -15,7 +16,7 @@ def check_incarnation(poll: ClusterPoll) -> list[Finding]:
     above = {
         report.node: found
         for report in poll.reports
-        if (found := report.view.incarnation) and found.of_tokens > found.configured
+        if (found := view_of(report).incarnation) and found.of_tokens > found.configured
     }
     if not above:
         return []

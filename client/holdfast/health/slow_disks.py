@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from holdfast.health.cluster_poll import find_members
 from holdfast.health.finding import Finding, Severity
 from holdfast.protocol.cluster.node_report import TimingStatus
+from holdfast.results.reports import view_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -34,9 +35,9 @@ def explain_slow_disks(findings: Sequence[Finding], poll: ClusterPoll) -> list[F
 
 def _measure_slow_sync_ms(report: NodeReport) -> int:
     """Return the usual sync duration of a node whose disk is persistently slow, or 0."""
-    if report.view.timing is not None:
-        return report.view.timing.slow_sync_ms
-    median_ms = report.view.syncs.median_us // 1000
+    if timing := view_of(report).timing:
+        return timing.slow_sync_ms
+    median_ms = view_of(report).syncs.median_us // 1000
     return median_ms if median_ms >= SLOW_MEDIAN_MS else 0
 
 
@@ -67,7 +68,7 @@ def _rate(sync_ms: int) -> Severity:
 
 
 def _describe_slow_disk(report: NodeReport, sync_ms: int) -> Finding:
-    timing = report.view.timing
+    timing = view_of(report).timing
     if report.leader != report.node:
         seen = f"the disk is slow: fsync takes {sync_ms} ms, which delays requests at this node"
         if timing is not None and timing.slow_disk_transfers:
@@ -88,7 +89,7 @@ def _check_timeouts(poll: ClusterPoll, slow: Mapping[str, int]) -> list[Finding]
     """Report the nodes whose timeouts have backed off, grouped by cause."""
     by_cause: dict[tuple[str, str], dict[str, int]] = {}
     for report in poll.reports:
-        if (timing := report.view.timing) and timing.backoff_ms:
+        if (timing := view_of(report).timing) and timing.backoff_ms:
             timeouts_ms = by_cause.setdefault(_find_backoff_cause(report, timing, slow), {})
             timeouts_ms[report.node] = timing.quorum_check_ms
     findings = []

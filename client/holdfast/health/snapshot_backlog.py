@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from holdfast.health.finding import Finding
 from holdfast.protocol.cluster.node_report import BacklogStatus
+from holdfast.results.reports import view_of
 
 if TYPE_CHECKING:
     from holdfast.health.cluster_poll import ClusterPoll
@@ -14,13 +15,13 @@ if TYPE_CHECKING:
 
 def check_snapshots(poll: ClusterPoll) -> list[Finding]:
     """Report each node whose last snapshot failed, and each that throttles new work. Older versions report neither."""
-    reports = [each for each in poll.reports if each.view.backlog is not None]
-    backlogs = {each.node: each.view.backlog for each in reports if each.view.backlog}
+    reports = [each for each in poll.reports if view_of(each).backlog is not None]
+    backlogs = {each.node: backlog for each in reports if (backlog := view_of(each).backlog)}
     failing = {node: each for node, each in backlogs.items() if each.failure is not None}
     findings = [_describe_failure(node, backlog) for node, backlog in failing.items()]
     by_cause: dict[tuple[str, str | None], list[NodeReport]] = {}
     for report in reports:
-        if (throttle := report.view.throttle).state != "none":
+        if (throttle := view_of(report).throttle).state != "none":
             by_cause.setdefault((throttle.state, throttle.cause), []).append(report)
     for (state, cause), throttling in by_cause.items():
         findings.append(_describe_throttle(state, cause, throttling, is_failing=cause in failing))
@@ -48,7 +49,7 @@ def _describe_throttle(
         advice = f"repair the snapshots of {cause}"
     advice += "; this ends by itself when they have caught up"
     if state == "delaying":
-        delay_ms = max(each.view.throttle.delay_ms for each in reports)
+        delay_ms = max(view_of(each).throttle.delay_ms for each in reports)
         seen = f"new work is delayed by {delay_ms} ms, because the snapshots of {cause} are behind"
         return Finding("throttle", "warning", nodes, seen, advice)
     seen = f"new work is refused, because the snapshots of {cause} are too far behind; running work continues"

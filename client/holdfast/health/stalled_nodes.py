@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from holdfast.health.finding import Finding
-from holdfast.protocol.stalls import Stall, StallCause, parse_stall
+from holdfast.protocol.cluster.stalls import Stall, StallCause, parse_stall
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

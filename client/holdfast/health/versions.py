@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from holdfast.health.cluster_poll import find_members
 from holdfast.health.finding import Finding
+from holdfast.results.reports import view_of
 
 if TYPE_CHECKING:
     from holdfast.health.cluster_poll import ClusterPoll
@@ -27,11 +28,12 @@ def find_builds(poll: ClusterPoll) -> dict[str, Build]:
     builds = {
         peer.name: Build(peer.version, peer.format_level_max)
         for report in poll.reports
-        for peer in report.view.peers
+        for peer in view_of(report).peers
         if peer.connected and peer.version and peer.format_level_max
     }
     return builds | {
-        report.node: Build(report.version, report.view.format_levels.max) for report in poll.reports
+        report.node: Build(report.version, view_of(report).format_levels.max)
+        for report in poll.reports
     }
 
 

@@ -36,9 +36,13 @@ class NodeReport:
     raw: Mapping[str, Any] = field(repr=False, compare=False)
 
     @cached_property
-    def view(self) -> NodeReportView:
-        """The fields of `raw` as attributes, with defaults for the fields that an older node omits."""
+    def _view(self) -> NodeReportView:
         return decode_response(self.raw, NodeReportView)
+
+
+def view_of(report: NodeReport) -> NodeReportView:
+    """Return the fields of a report's `raw` as attributes, with defaults for the fields that an older node omits."""
+    return report._view  # noqa: SLF001 - the wire type is not part of the public API
 
 
 def parse_node_report(raw: Mapping[str, Any], asked_at: float, answered_at: float) -> NodeReport:

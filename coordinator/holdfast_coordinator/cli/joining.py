@@ -16,7 +16,7 @@ from holdfast.cli.cluster.address_probe import (
     find_http_faults,
     probe_http,
 )
-from holdfast.protocol.advice import advise_on_unreachable_learner
+from holdfast.protocol.cluster.advice import advise_on_unreachable_learner
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import ClusterView
 from holdfast_coordinator.cli.catch_up import CatchUpProgress

@@ -28,7 +28,7 @@ from holdfast.cli.cluster.admin_api import (
 )
 from holdfast.cli.connection import REQUEST_TIMEOUT_SECONDS
 from holdfast.health import denials
-from holdfast.protocol.advice import LOST_QUORUM_ADVICE
+from holdfast.protocol.cluster.advice import LOST_QUORUM_ADVICE
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import ClusterView
 from holdfast_coordinator.cli.catch_up import CatchUpProgress, parse_why_not_ready

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any, cast
 
-from holdfast.protocol.advice import LOST_QUORUM_ADVICE
+from holdfast.protocol.cluster.advice import LOST_QUORUM_ADVICE
 from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure

@@ -6,7 +6,7 @@ import sys
 import traceback
 from typing import Final, NamedTuple
 
-from holdfast.protocol.stalls import StallCause
+from holdfast.protocol.cluster.stalls import StallCause
 
 _OWN_PACKAGE: Final = "holdfast_coordinator."
 _DISK_MODULES: Final = tuple(

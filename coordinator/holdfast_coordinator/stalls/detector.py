@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from holdfast.protocol.stalls import StallCause
+from holdfast.protocol.cluster.stalls import StallCause
 
 if TYPE_CHECKING:
     from holdfast_coordinator.stalls.calls import BlockingCall

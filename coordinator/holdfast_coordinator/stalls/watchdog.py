@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from holdfast.protocol.stalls import Stall, StallCause, format_stall
+from holdfast.protocol.cluster.stalls import Stall, StallCause, format_stall
 from holdfast_coordinator.stalls.calls import BlockingCall, find_blocking_call
 from holdfast_coordinator.stalls.detector import SAMPLE_SECONDS, StallDetector
 from holdfast_coordinator.stalls.responder import (

@@ -13,7 +13,7 @@ import pytest
 
 from holdfast import wire
 from holdfast.protocol import stream_wire
-from holdfast.protocol.stalls import Stall, StallCause, format_stall
+from holdfast.protocol.cluster.stalls import Stall, StallCause, format_stall
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.node.types import Unknown
 from holdfast_coordinator.stalls.responder import encode_http_refusal

@@ -14,7 +14,7 @@ from holdfast.health.cluster_poll import (
     find_members,
 )
 from holdfast.health.stalled_nodes import find_stalls
-from holdfast.protocol.stalls import parse_stall
+from holdfast.protocol.cluster.stalls import parse_stall
 
 if TYPE_CHECKING:
     import ssl

@@ -23,6 +23,7 @@ from holdfast.health import denials
 from holdfast.health.cluster_poll import collect_reports, has_quorum
 from holdfast.health.doubts import count_reported_doubts, format_counts
 from holdfast.protocol.cluster.node_report import LockCountsView
+from holdfast.results.reports import view_of
 
 ReportsByUrl = dict[str, "holdfast.NodeReport | holdfast.HoldfastError"]
 
@@ -68,7 +69,7 @@ async def watch_status(endpoints: str, *, seconds: float, rounds: int | None, as
 def find_report_with_leader(responses: ReportsByUrl) -> holdfast.NodeReport | None:
     """Return the node report with the highest term among those that name a leader."""
     known = [each for each in collect_reports(responses).reports if each.leader is not None]
-    return max(known, key=lambda report: report.view.term, default=None)
+    return max(known, key=lambda report: view_of(report).term, default=None)
 
 
 def counter_rate(
@@ -79,7 +80,7 @@ def counter_rate(
         earlier = before.get(url)
         if isinstance(report, holdfast.NodeReport) and isinstance(earlier, holdfast.NodeReport):
             seconds = report.clock - earlier.clock
-            more = read(report.view.locks) - read(earlier.view.locks)
+            more = read(view_of(report).locks) - read(view_of(earlier).locks)
             if seconds > 0 and more >= 0:  # otherwise the node restarted and has not caught up
                 return float(more / seconds)
     return None
@@ -94,10 +95,10 @@ def format_summary(before: ReportsByUrl, now: ReportsByUrl) -> str:
         return "no majority of the nodes is up: locks cannot be granted"
     if informed is None:
         return "no leader: locks cannot be granted"
-    freshest = max(collect_reports(now).reports, key=lambda report: report.view.applied_index)
-    locks = freshest.view.locks
+    freshest = max(collect_reports(now).reports, key=lambda report: view_of(report).applied_index)
+    locks = view_of(freshest).locks
     parts = [
-        f"leader {informed.leader}, term {informed.view.term}",
+        f"leader {informed.leader}, term {view_of(informed).term}",
         f"{locks.sessions} sessions, {locks.holds} holds, {locks.waiters} waiters",
     ]
     doubts = count_reported_doubts(collect_reports(now))
@@ -132,7 +133,7 @@ def build_status_table(before: ReportsByUrl, now: ReportsByUrl) -> Table:
     table.title = format_summary(before, now)
     for url, response in now.items():
         if isinstance(response, holdfast.NodeReport):
-            view = response.view
+            view = view_of(response)
             table.add_row(
                 Text(response.node),
                 _format_node_role(response),
@@ -162,7 +163,7 @@ def status_to_json(before: ReportsByUrl, now: ReportsByUrl) -> dict[str, Any]:
     }
     return {
         "leader": None if informed is None else informed.leader,
-        "term": None if informed is None else informed.view.term,
+        "term": None if informed is None else view_of(informed).term,
         **{
             f"{what}_per_second": counter_rate(before, now, read)
             for what, read in _COUNTERS.items()
@@ -186,5 +187,5 @@ def _format_node_role(report: holdfast.NodeReport) -> str:
 
 
 def _format_lag(report: holdfast.NodeReport) -> str:
-    lag_ms = report.view.lag_ms
+    lag_ms = view_of(report).lag_ms
     return "unknown" if lag_ms is None else f"{lag_ms} ms"

@@ -39,10 +39,11 @@ from holdfast.health.cluster_poll import (
 )
 from holdfast.health.finding import Finding, Severity
 from holdfast.health.stalled_nodes import explain_stalls
-from holdfast.protocol.advice import advise_on_wrong_http_address
+from holdfast.protocol.cluster.advice import advise_on_wrong_http_address
 from holdfast.protocol.cluster.node_report import ReconcilerSummary
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import ClusterView
+from holdfast.results.reports import view_of
 from holdfast.runtime.clock import BootClock
 
 POLL_INTERVAL_SECONDS_DEFAULT: Final = 3.0
@@ -172,7 +173,7 @@ async def _poll_and_diagnose(endpoints: str, seconds: float) -> _Diagnosis:
 async def _poll(client: holdfast.AsyncClient) -> ClusterPoll:
     """Poll every node, and add the member list to the reports of versions that leave it out."""
     poll = await poll_all_members(client, load_credentials().tls)
-    if all(report.view.members for report in poll.reports):
+    if all(view_of(report).members for report in poll.reports):
         return poll
     statuses = [
         each
@@ -206,7 +207,7 @@ async def _check_http_addresses(poll: ClusterPoll) -> list[Finding]:
             f"the node is running, but its HTTP address {urls[node]} {fault}",
             advise_on_wrong_http_address(node),
         )
-        for node, fault in (await find_http_faults(best.view.cluster, urls)).items()
+        for node, fault in (await find_http_faults(view_of(best).cluster, urls)).items()
     ]
 
 

@@ -1,1 +1,1 @@
-"""The messages below `/v1/cluster`, which nodes build and the commands of an operator decode."""
+"""The messages and advice about the state of a cluster, which nodes build and the commands of an operator read."""

@@ -26,7 +26,7 @@ from holdfast.cli.errors import exit_on_exception
 from holdfast.cli.options import json_option
 from holdfast.cli.output import fail, print_notice, print_verified
 from holdfast.connection.transport import NotSent
-from holdfast.protocol.advice import LOST_QUORUM_ADVICE
+from holdfast.protocol.cluster.advice import LOST_QUORUM_ADVICE
 from holdfast.wire import Code
 from holdfast_coordinator.cli.backup_folder import lock_backup_folder
 from holdfast_coordinator.cli.backup_pipe import DeliveryError, deliver_backup

@@ -26,7 +26,7 @@ from holdfast.cli.output import (
     print_line,
     print_notice,
 )
-from holdfast.protocol.advice import advise_on_wrong_http_address
+from holdfast.protocol.cluster.advice import advise_on_wrong_http_address
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import ClusterView
 from holdfast_coordinator.cli import catch_up, joining, membership

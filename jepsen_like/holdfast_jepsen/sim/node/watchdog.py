@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, cast
 
-from holdfast.protocol.stalls import Stall, StallCause, format_stall
+from holdfast.protocol.cluster.stalls import Stall, StallCause, format_stall
 from holdfast_coordinator.stalls.calls import BlockingCall
 from holdfast_coordinator.stalls.detector import SAMPLE_SECONDS, StallDetector
 from holdfast_coordinator.stalls.responder import encode_http_refusal

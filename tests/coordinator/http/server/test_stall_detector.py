@@ -6,7 +6,7 @@ import importlib.util
 
 import pytest
 
-from holdfast.protocol.stalls import StallCause
+from holdfast.protocol.cluster.stalls import StallCause
 from holdfast_coordinator.stalls.calls import _DISK_MODULES, BlockingCall
 from holdfast_coordinator.stalls.detector import (
     SAMPLE_SECONDS,

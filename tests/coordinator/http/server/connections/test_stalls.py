@@ -21,7 +21,7 @@ from unittest.mock import Mock
 import pytest
 import trustme
 
-from holdfast.protocol.stalls import StallCause, parse_stall
+from holdfast.protocol.cluster.stalls import StallCause, parse_stall
 from holdfast_coordinator.process.server_certificates import (
     HttpsCertificateFiles,
     ReloadingServerTlsContext,
