@@ -30,9 +30,6 @@ READERS = [
 RESPONSE_NAMES = {"body", "raw", "response", "report", "view", "problem"}
 """The names by which a response is recognized in all other modules."""
 ALLOWED = {
-    "results/granted.py": ("body", "a grant, whose fields have several shapes"),
-    "results/closed.py": ("raw", "the checkpoints of a grant"),
-    "results/locks.py": ("raw", "the previous holds of a grant"),
     "stores/redis/store.py": ("problem", "the result of a Lua script"),
     "cli/arguments.py": ("_UNIT_SECONDS", "a constant"),
     "cli/closed_keys/closed_writers.py": ("cells", "the columns of a spreadsheet"),

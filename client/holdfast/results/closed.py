@@ -144,33 +144,3 @@ class Blocked:
     owner: str | None
     key: str
     token: int | None
-
-
-def parse_checkpoint(raw: object) -> Checkpoint | None:
-    """Parse a checkpoint from a response, returning None if there is none."""
-    if raw is None or not isinstance(raw, Mapping) or "value" not in raw:
-        return None
-    return Checkpoint(token=int(raw["token"]), value=str(raw["value"]))
-
-
-def parse_checkpoints_by_key(keys: tuple[str, ...], raw: object) -> dict[str, Checkpoint | None]:
-    """Parse the `checkpoint` field of an acquire response into a mapping by key."""
-    if len(keys) == 1:
-        return {keys[0]: parse_checkpoint(raw)}
-    found = raw if isinstance(raw, Mapping) else {}
-    return {key: parse_checkpoint(found.get(key)) for key in keys}
-
-
-def parse_fences(keys: tuple[str, ...], raw: object) -> dict[str, int]:
-    """Parse the `fence` field of an acquire response into a mapping by key, which is empty for a semaphore."""
-    if type(raw) is int:
-        return dict.fromkeys(keys, raw)
-    if isinstance(raw, Mapping):
-        return {key: int(raw[key]) for key in keys}
-    return {} if raw is None else dict.fromkeys(keys, _require_integer_fence(raw))
-
-
-def _require_integer_fence(raw: object) -> int:
-    if isinstance(raw, bool) or not isinstance(raw, int):
-        raise TypeError(f"the fencing token in the response must be an integer, not {raw!r}")
-    return raw

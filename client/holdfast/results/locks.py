@@ -177,25 +177,3 @@ class ClusterInfo:
     applied_index: int
     cluster_time: float
     raw: Mapping[str, Any] = field(repr=False, compare=False)
-
-
-def parse_previous_hold(raw: object) -> Previous | None:
-    """Parse the record of a previous hold, returning None if there is none."""
-    if not isinstance(raw, dict):
-        return None
-    return Previous(
-        int(raw["token"]),
-        str(raw["ended"]),
-        raw.get("floor"),
-        bool(raw.get("resolved", False)),
-        bool(raw.get("failed", False)),
-    )
-
-
-def parse_previous_by_key(keys: tuple[str, ...], raw: object) -> dict[str, Previous | None]:
-    """Parse the `previous` field of an acquire response (one record, a list or a mapping) into a mapping by key."""
-    if isinstance(raw, list):
-        return {key: parse_previous_hold(each) for key, each in zip(keys, raw, strict=False)}
-    if isinstance(raw, dict) and not isinstance(raw.get("token"), int):
-        return {key: parse_previous_hold(raw.get(key)) for key in keys}
-    return {key: parse_previous_hold(raw) for key in keys}
