@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from holdfast import errors
 from holdfast.connection import retry
 from holdfast.connection.failures import unreachable_error
-from holdfast.connection.requester import ATTEMPT_SECONDS
+from holdfast.connection.requester import TRY_SECONDS
 from holdfast.connection.retry import FailureKind
 from holdfast.connection.transport import EventTransport, NoResponse, NotSent
 from holdfast.results.records import Record, Restarted
@@ -70,22 +70,22 @@ class EventSource:
         self._policy = retry.RetryPolicy()
 
     def record_failure(self, error: NotSent | NoResponse) -> errors.Unreachable:
-        """Record a failed attempt and return the error to raise if no retry follows."""
+        """Record a failed try and return the error to raise if no retry follows."""
         if isinstance(error, NoResponse):
             self._lasting_failures = 0
             return errors.Unreachable(str(error))
         self._lasting_failures = self._lasting_failures + 1 if error.is_lasting else 0
         return unreachable_error(error)
 
-    async def back_off(self, failure: FailureKind, attempts: int, give_up_at: float) -> bool:
-        """Back off before the next attempt; return False if it is time to give up."""
+    async def back_off(self, failure: FailureKind, tries: int, give_up_at: float) -> bool:
+        """Back off before the next try; return False if it is time to give up."""
         if self._lasting_failures >= len(self.endpoints) and not self.has_responded:
             return False
         now = self.clock.now()
         delay = retry.next_retry_delay(
             self._policy,
             failure=failure,
-            attempts=attempts,
+            tries=tries,
             endpoints=len(self.endpoints),
             now=now,
             give_up_at=give_up_at,
@@ -116,7 +116,7 @@ class Watch:
         self._ready: deque[Event] = deque()
         self._feed: EventFeed | None = None
         self._has_begun = self._is_closed = self._is_restarting = False
-        self._failures = 0  # consecutive failed feeds and connection attempts
+        self._failures = 0  # consecutive failed feeds and connection tries
         self._forks = forks.count_forks()
 
     @property
@@ -216,7 +216,7 @@ class Watch:
         """Open a feed at one endpoint; return an error that allows failover, and raise one that does not."""
         try:
             feed = await self._source.transport.open_feed(
-                endpoint, self._prefix, self._received, seconds=ATTEMPT_SECONDS
+                endpoint, self._prefix, self._received, seconds=TRY_SECONDS
             )
         except (NotSent, NoResponse) as failed:
             return self._source.record_failure(failed)

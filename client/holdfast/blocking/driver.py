@@ -24,7 +24,7 @@ from holdfast.connection.stream.stream_frames import (
     mark_entry,
     release_entry,
 )
-from holdfast.connection.transport import UnansweredAttempt
+from holdfast.connection.transport import UnansweredTry
 from holdfast.errors import ClientClosed
 from holdfast.locking.acquiring import BlockingAcquire, check_replacements
 from holdfast.options import DEFAULTS
@@ -35,7 +35,7 @@ from holdfast.sessions.hold import ClientHold
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
-    from holdfast.connection.requester import FirstAttempt
+    from holdfast.connection.requester import FirstTry
     from holdfast.connection.stream.stream_frames import Entry
     from holdfast.connection.transport import DirectExchange
     from holdfast.locking.core import ClientCore
@@ -125,7 +125,7 @@ class BlockingDriver:
         user: object,
         now: float,
     ) -> BlockingAcquire | None:
-        """Make the first attempt on the thread's stream. Return None if it was granted, or else what the event loop continues."""
+        """Make the first try on the thread's stream. Return None if it was granted, or else what the event loop continues."""
         context = self._acquirer.check_request(keys, options, hold.holder)
         if not session.begin_request(hold):
             hold.refuse()
@@ -133,7 +133,7 @@ class BlockingDriver:
             return BlockingAcquire(now, context)
         wait = 0.0 if options is DEFAULTS else options.wait_seconds
         entry = session.build_acquire_entry(hold.request_id, keys, wait, context, options)
-        first: GrantResponse | FirstAttempt | None = None
+        first: GrantResponse | FirstTry | None = None
         if entry is not None and (sent := self._exchange(entry, now)) is not None:
             first = _decode_acquire(sent, keys, session.id)
         if isinstance(first, GrantResponse):
@@ -257,7 +257,7 @@ class BlockingDriver:
 
 
 _Sent = tuple["Entry | None", float, str]
-"""An attempt on a direct stream: its response if there was one, its send time, and its endpoint."""
+"""A try on a direct stream: its response if there was one, its send time, and its endpoint."""
 
 
 def _is_direct(options: LockOptions) -> bool:
@@ -271,19 +271,17 @@ def _undo_acquire(hold: ClientHold) -> None:
     hold.session.clean_up(hold)
 
 
-def _decode(sent: _Sent | None) -> FirstAttempt | None:
+def _decode(sent: _Sent | None) -> FirstTry | None:
     if sent is None:
         return None
     response, sent_at, endpoint = sent
     if response is None:
-        return UnansweredAttempt(endpoint, sent_at)
+        return UnansweredTry(endpoint, sent_at)
     return decode_outcome(response, None, sent_at, endpoint)
 
 
-def _decode_acquire(
-    sent: _Sent, keys: tuple[str, ...], session: str
-) -> GrantResponse | FirstAttempt:
+def _decode_acquire(sent: _Sent, keys: tuple[str, ...], session: str) -> GrantResponse | FirstTry:
     response, sent_at, endpoint = sent
     if response is None:
-        return UnansweredAttempt(endpoint, sent_at)
+        return UnansweredTry(endpoint, sent_at)
     return decode_acquire_outcome(response, keys, session, sent_at, endpoint)

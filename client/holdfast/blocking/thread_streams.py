@@ -36,7 +36,7 @@ IDLE_SECONDS_MAX: Final = 20.0
 STREAMS_MAX: Final = 32
 """The maximum number of streams of one client. Further threads share the event loop's connection."""
 RETRY_SECONDS_MIN: Final = 0.25
-"""How long no stream is opened after an attempt has failed. It doubles with each further failure."""
+"""How long no stream is opened after a try has failed. It doubles with each further failure."""
 RETRY_SECONDS_MAX: Final = 30.0
 
 HAS_ATOMIC_CALLS: Final = not sysconfig.get_config_var("Py_GIL_DISABLED")
@@ -44,7 +44,7 @@ HAS_ATOMIC_CALLS: Final = not sysconfig.get_config_var("Py_GIL_DISABLED")
 
 
 def can_call_directly() -> bool:
-    """Return whether the calling threads of this process may make their own first attempts."""
+    """Return whether the calling threads of this process may make their own first tries."""
     return HAS_ATOMIC_CALLS and not is_patched_by_gevent()
 
 

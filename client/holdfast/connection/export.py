@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast.connection.requester import ATTEMPT_SECONDS
+from holdfast.connection.requester import TRY_SECONDS
 from holdfast.connection.retry import FailureKind
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import HoldfastError, Refused, Unreachable
@@ -37,11 +37,11 @@ async def download_event_log(source: EventSource, after: int) -> AsyncIterator[b
 
 async def _open_with_failover(source: EventSource, after: int) -> ByteStream:
     give_up_at = source.clock.now() + source.request_timeout
-    attempts = 0
+    tries = 0
     while True:
         endpoint = source.endpoints.current
         try:
-            return await source.transport.open_export(endpoint, after, seconds=ATTEMPT_SECONDS)
+            return await source.transport.open_export(endpoint, after, seconds=TRY_SECONDS)
         except (NotSent, NoResponse) as error:
             failure: HoldfastError = source.record_failure(error)
         except Refused as error:
@@ -49,6 +49,6 @@ async def _open_with_failover(source: EventSource, after: int) -> ByteStream:
                 raise
             failure = error
         source.endpoints.fail_over_from(endpoint)
-        attempts += 1
-        if not await source.back_off(FailureKind.UNKNOWN, attempts, give_up_at):
+        tries += 1
+        if not await source.back_off(FailureKind.UNKNOWN, tries, give_up_at):
             raise failure

@@ -1,4 +1,4 @@
-"""Classification of the outcome of one attempt, and the error that a request raises when no retry is left."""
+"""Classification of the outcome of one try, and the error that a request raises when no retry is left."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 from holdfast import wire
 from holdfast.connection.error_responses import http_status_of_error
 from holdfast.connection.retry import FailureKind
-from holdfast.connection.transport import FailedAttempt, NoResponse, NotSent, Response
+from holdfast.connection.transport import FailedTry, NoResponse, NotSent, Response
 from holdfast.errors import UnknownOutcome, Unreachable
 from holdfast.protocol.decoding import decode_problem
 
@@ -17,7 +17,7 @@ BUSY_CODES: Final = frozenset({wire.Code.NO_LEADER, wire.Code.OVERLOADED})
 
 @dataclass(frozen=True, slots=True)
 class RetryableFailure:
-    """An attempt without a definite response."""
+    """A try without a definite response."""
 
     endpoint: str
     failure: FailureKind
@@ -33,7 +33,7 @@ class RetryableFailure:
 class RetryState:
     """The state of one request across its retries."""
 
-    attempts: int = 0
+    tries: int = 0
     hedges: int = 0
     may_have_acted: bool = False
     last_error: str = "nothing was tried"
@@ -42,12 +42,12 @@ class RetryState:
     lasting_failures: int = 0
     """The number of consecutive failures that an immediate retry would not fix."""
     unsent: NotSent | None = None
-    """The connection error of the last attempt, if it had one."""
+    """The connection error of the last try, if it had one."""
     others: int = 0
     """The number of other endpoints that were unreachable too."""
 
     def record_failure(self, failed: RetryableFailure) -> None:
-        """Record the failure of the latest attempt."""
+        """Record the failure of the latest try."""
         self.last_error = failed.message
         if failed.failure is FailureKind.REFUSED or (failed.unsent and not self.cause):
             self.cause = failed.message
@@ -68,10 +68,10 @@ class RetryState:
         return Unreachable(f"no node accepted the request before the timeout ({message})")
 
 
-def classify_outcome(outcome: Response | FailedAttempt) -> Response | RetryableFailure:
+def classify_outcome(outcome: Response | FailedTry) -> Response | RetryableFailure:
     """Return the response if it is definite, or else the failure to retry."""
     endpoint = outcome.endpoint
-    if isinstance(outcome, FailedAttempt):
+    if isinstance(outcome, FailedTry):
         error = outcome.error
         if isinstance(error, NoResponse):
             return RetryableFailure(endpoint, FailureKind.UNKNOWN, str(error))

@@ -1,6 +1,6 @@
-"""Waiting for the open attempts of a request until it is time to hedge, and leaving the node that stayed silent.
+"""Waiting for the open tries of a request until it is time to hedge, and leaving the node that stayed silent.
 
-`hedging.py` has the policy. A request that is to be hedged returns None here, and the requester sends its next attempt.
+`hedging.py` has the policy. A request that is to be hedged returns None here, and the requester sends its next try.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from holdfast.connection.hedging import (
     HedgePolicy,
 )
 from holdfast.connection.liveness import LivenessMonitor
-from holdfast.connection.retry import LAST_ATTEMPT_SECONDS_MIN
+from holdfast.connection.retry import LAST_TRY_SECONDS_MIN
 from holdfast.connection.stream.stream_frames import is_session_request
 from holdfast.protocol.requests import RenewBody
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from holdfast.connection.endpoints import Endpoints
     from holdfast.connection.failures import RetryableFailure
-    from holdfast.connection.open_attempts import OpenAttempts
+    from holdfast.connection.open_tries import OpenTries
     from holdfast.connection.transport import HedgingTransport, Response
     from holdfast.protocol.requests import Request
     from holdfast.runtime.clock import Clock
@@ -49,60 +49,60 @@ class Hedger:
 
     async def wait_for_response(
         self,
-        attempts: OpenAttempts,
+        tries: OpenTries,
         request: Request,
         delay_max: float,
         give_up_at: float,
         *interrupts: asyncio.Future[str],
     ) -> Response | RetryableFailure | None:
-        """Return the outcome of the open attempts, or None when the request is to be hedged or is interrupted."""
+        """Return the outcome of the open tries, or None when the request is to be hedged or is interrupted."""
         # A listing or a search of the history may take long on a healthy node.
-        delay = self._delay(attempts) if is_session_request(request) else HEDGE_DELAY_SECONDS_MAX
-        due_at = attempts.sent_at + min(delay, delay_max)
-        while (outcome := await attempts.wait(due_at, *interrupts)) is None:
+        delay = self._delay(tries) if is_session_request(request) else HEDGE_DELAY_SECONDS_MAX
+        due_at = tries.sent_at + min(delay, delay_max)
+        while (outcome := await tries.wait(due_at, *interrupts)) is None:
             now = self._clock.now()
             if any(each.done() for each in interrupts):
                 break
-            if now + LAST_ATTEMPT_SECONDS_MIN >= give_up_at:
-                due_at = math.inf  # the attempts time out by themselves
-            elif self.try_hedge(attempts, attempts.sent_at):
+            if now + LAST_TRY_SECONDS_MIN >= give_up_at:
+                due_at = math.inf  # the tries time out by themselves
+            elif self.try_hedge(tries, tries.sent_at):
                 break
             else:
                 due_at = now + RECHECK_SECONDS
         return outcome
 
     async def wait_in_queue(
-        self, attempts: OpenAttempts, resend_seconds: float, ended: asyncio.Future[str]
+        self, tries: OpenTries, resend_seconds: float, ended: asyncio.Future[str]
     ) -> Response | RetryableFailure | None:
         """Return the outcome of a waiting acquire, or None when it is to be hedged or resent, or its session has `ended`."""
-        transport, number = self._get_transport(), attempts.state.attempts
-        has_stream = attempts.endpoint in (getattr(transport, "connections", None) or ())
+        transport, number = self._get_transport(), tries.state.tries
+        has_stream = tries.endpoint in (getattr(transport, "connections", None) or ())
         if not has_stream and len(self._endpoints) < FIRST_ROUND_MIN:
             # A proxy gives the probe to any node, which says nothing about the one that has the acquire.
             delay = self.policy.blind_resend_delay(number, self._clock.now())
             resend_seconds = min(delay, resend_seconds)
-        resend_at = attempts.sent_at + resend_seconds
+        resend_at = tries.sent_at + resend_seconds
         # Most waits are short and need no probe. After a resend it starts at once, because this node may be silent too.
-        probe_at = attempts.sent_at + (0.0 if number > 1 else HEDGE_DELAY_SECONDS)
+        probe_at = tries.sent_at + (0.0 if number > 1 else HEDGE_DELAY_SECONDS)
         while probe_at < resend_at:
-            if (outcome := await attempts.wait(probe_at, ended)) is not None or ended.done():
+            if (outcome := await tries.wait(probe_at, ended)) is not None or ended.done():
                 return outcome
-            with self._liveness.watch(transport, attempts.endpoint) as silence:
-                outcome = await attempts.wait(resend_at, ended, silence)
+            with self._liveness.watch(transport, tries.endpoint) as silence:
+                outcome = await tries.wait(resend_at, ended, silence)
             if outcome is not None or ended.done() or not silence.done():
                 return outcome
             silence.result()
             now = self._clock.now()
-            since = max(attempts.sent_at, now - self.policy.delay(now))
-            if now >= attempts.sent_at + self._delay(attempts) and self.try_hedge(attempts, since):
+            since = max(tries.sent_at, now - self.policy.delay(now))
+            if now >= tries.sent_at + self._delay(tries) and self.try_hedge(tries, since):
                 return None
             probe_at = now + RECHECK_SECONDS
-        return await attempts.wait(resend_at, ended)
+        return await tries.wait(resend_at, ended)
 
-    def try_hedge(self, attempts: OpenAttempts, silent_since: float) -> bool:
-        """Fail over from the silent endpoint of the latest attempt, and return True, if the policy allows a hedge now."""
-        state, endpoint, now = attempts.state, attempts.endpoint, self._clock.now()
-        if not self.policy.try_hedge(state.hedges, attempts.sent_at, now):
+    def try_hedge(self, tries: OpenTries, silent_since: float) -> bool:
+        """Fail over from the silent endpoint of the latest try, and return True, if the policy allows a hedge now."""
+        state, endpoint, now = tries.state, tries.endpoint, self._clock.now()
+        if not self.policy.try_hedge(state.hedges, tries.sent_at, now):
             return False
         state.hedges += 1
         state.last_error = f"{endpoint} did not respond within {now - silent_since:.3g} s"
@@ -125,6 +125,6 @@ class Hedger:
             self._endpoints.fail_over_from(endpoint)
             self.distrust_connection(endpoint, now)
 
-    def _delay(self, attempts: OpenAttempts) -> float:
-        hedges = attempts.state.hedges
+    def _delay(self, tries: OpenTries) -> float:
+        hedges = tries.state.hedges
         return self.policy.delay_after(hedges, len(self._endpoints), self._clock.now())

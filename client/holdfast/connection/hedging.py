@@ -1,4 +1,4 @@
-"""The policy for hedging: when to send an unanswered request to another node while its earlier attempts stay open.
+"""The policy for hedging: when to send an unanswered request to another node while its earlier tries stay open.
 
 A node without power, or without its peers, neither responds nor closes the connection. An overloaded cluster looks the same
 at first, and hedging must not multiply its load. Two rules prevent that:
@@ -31,9 +31,9 @@ LEAVE_INTERVAL_SECONDS: Final = 10.0
 REPEAT_SECONDS: Final = 1.0
 """The shortest delay between hedges after a request has tried every endpoint."""
 FIRST_ROUND_MIN: Final = 3
-"""The attempts that count as trying every endpoint when there are fewer endpoints, because one may be a proxy."""
-HEDGED_ATTEMPT_SECONDS: Final = 6.0
-"""How long an attempt stays open beside its hedges: longer than a node takes to report an unknown outcome."""
+"""The tries that count as trying every endpoint when there are fewer endpoints, because one may be a proxy."""
+HEDGED_TRY_SECONDS: Final = 6.0
+"""How long a try stays open beside its hedges: longer than a node takes to report an unknown outcome."""
 
 
 @dataclass(slots=True)
@@ -90,9 +90,9 @@ class HedgePolicy:
         is_first_round = hedges + 1 < max(endpoints, FIRST_ROUND_MIN)
         return self.delay(now) if is_first_round else max(self.delay(now), REPEAT_SECONDS)
 
-    def blind_resend_delay(self, attempts: int, now: float) -> float:
+    def blind_resend_delay(self, tries: int, now: float) -> float:
         """Return the delay before resending a waiting acquire whose node cannot be probed. It doubles after the second."""
-        return self.delay(now) * 2.0 ** min(max(attempts - 2, 0), 8)
+        return self.delay(now) * 2.0 ** min(max(tries - 2, 0), 8)
 
     def try_hedge(self, hedges: int, sent_at: float, now: float) -> bool:
         """Return whether an overdue request, last sent at `sent_at`, may be hedged now; if so, record the hedge."""

@@ -175,7 +175,7 @@ class HttpTransport:
         await self._check_health(self._session_for_pool(PoolKind.CONTROL), endpoint, seconds)
 
     def distrust_connection(self, endpoint: str, since: float) -> None:
-        """Do nothing: an unanswered attempt occupies its HTTP connection, so the next one uses another."""
+        """Do nothing: an unanswered try occupies its HTTP connection, so the next one uses another."""
 
     async def _check_health(
         self, session: aiohttp.ClientSession, endpoint: str, seconds: float

@@ -2,7 +2,7 @@
 
 A retry or a hedge always repeats the same request, so callers must pass only idempotent ones: reads, and calls with a request
 id, a token or a client-chosen id. `no_leader` and `overloaded` are retried; other refusals are returned. A timeout raises
-`Unreachable` if no attempt can have taken effect, and `UnknownOutcome` otherwise.
+`Unreachable` if no try can have taken effect, and `UnknownOutcome` otherwise.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from holdfast import wire
 from holdfast.connection import retry
 from holdfast.connection.failures import RetryableFailure, RetryState, classify_outcome
 from holdfast.connection.hedger import RECHECK_SECONDS, Hedger
-from holdfast.connection.hedging import HEDGE_DELAY_SECONDS, HEDGED_ATTEMPT_SECONDS
-from holdfast.connection.open_attempts import OpenAttempts
+from holdfast.connection.hedging import HEDGE_DELAY_SECONDS, HEDGED_TRY_SECONDS
+from holdfast.connection.open_tries import OpenTries
 from holdfast.connection.retry import FailureKind
 from holdfast.connection.stream.pending_call import PendingCall
 from holdfast.connection.transport import (
-    FailedAttempt,
+    FailedTry,
     HedgingTransport,
     NoResponse,
     NotSent,
     Response,
     Transport,
-    UnansweredAttempt,
+    UnansweredTry,
 )
 from holdfast.protocol.requests import Request
 from holdfast.results.refusals import CLOSED_CODES, HELD_CODES
@@ -41,16 +41,16 @@ if TYPE_CHECKING:
     from holdfast.connection.stream.stream_frames import Entry
     from holdfast.runtime.clock import Clock
 
-ATTEMPT_SECONDS: Final = 3.0
-"""The longest wait for one attempt before the next, unless it waits for a lock. A healthy node responds in milliseconds."""
+TRY_SECONDS: Final = 3.0
+"""The longest wait for one try before the next, unless it waits for a lock. A healthy node responds in milliseconds."""
 RESEND_INTERVAL_SECONDS: Final = 10.0
 """The interval at which a waiting acquire is resent through the next endpoint.
 
 It bounds how long a node that responds to probes can hide a grant. It also extends the wait at the cluster (at most 30 s a
 call) early enough to keep the place in the queue.
 """
-OPEN_ATTEMPTS_MAX: Final = 8
-"""The maximum number of concurrent attempts of one request."""
+OPEN_TRIES_MAX: Final = 8
+"""The maximum number of concurrent tries of one request."""
 
 SESSION_GONE_CODES: Final = frozenset({wire.Code.SESSION_EXPIRED, wire.Code.NO_SUCH_SESSION})
 NOT_ACQUIRED_CODES: Final = (
@@ -59,15 +59,15 @@ NOT_ACQUIRED_CODES: Final = (
 NODE_LOCAL_CODES: Final = frozenset(
     {wire.Code.LIMIT_REACHED, wire.Code.UNAUTHENTICATED, wire.Code.FORBIDDEN}
 )
-"""The refusals that one node may give to a hedge while another node has accepted the earlier attempt."""
+"""The refusals that one node may give to a hedge while another node has accepted the earlier try."""
 
-FirstAttempt: TypeAlias = Response | FailedAttempt | PendingCall | UnansweredAttempt
-"""An attempt made on a fast path: its outcome, or the call itself if it is still open."""
+FirstTry: TypeAlias = Response | FailedTry | PendingCall | UnansweredTry
+"""A try made on a fast path: its outcome, or the call itself if it is still open."""
 
 
 @hashable_dataclass
 class FinalResponse:
-    """The definite response to a request, and whether an earlier attempt may have taken effect."""
+    """The definite response to a request, and whether an earlier try may have taken effect."""
 
     response: Response
     may_have_acted: bool
@@ -85,7 +85,7 @@ class Requester:
     has_responded: bool = False
     """Whether any node has ever responded, which tells a restarting cluster from a wrong address."""
     is_hedging: bool = False
-    """Whether the transport is a `HedgingTransport`. Otherwise an attempt ends before the next one begins."""
+    """Whether the transport is a `HedgingTransport`. Otherwise a try ends before the next one begins."""
 
     bind_loop: Callable[[], None] = lambda: None
     """A hook that binds the client to the running event loop before a user's request."""
@@ -98,9 +98,9 @@ class Requester:
         )
 
     def send_on_fast_path(self, entry: Entry, seconds: float) -> PendingCall | None:
-        """Send a first attempt on the fast path: directly on an open stream, without a coroutine.
+        """Send a first try on the fast path: directly on an open stream, without a coroutine.
 
-        Returns None if no stream can take it now. In that case, or if the attempt fails or is slow, call `send_and_retry`
+        Returns None if no stream can take it now. In that case, or if the try fails or is slow, call `send_and_retry`
         or `send_waiting_acquire`, and pass the decoded outcome as `first`.
         """
         streams: Mapping[str, StreamConnection] | None = getattr(
@@ -114,63 +114,63 @@ class Requester:
         request: Request,
         *,
         give_up_at: float,
-        attempt_seconds: float = ATTEMPT_SECONDS,
+        try_seconds: float = TRY_SECONDS,
         on_failure: Callable[[str], object] = lambda _: None,
         ended: asyncio.Future[str] | None = None,
-        first: FirstAttempt | None = None,
+        first: FirstTry | None = None,
     ) -> FinalResponse:
         """Retry a request until it has a definite response.
 
         Args:
             request: An idempotent request.
-            give_up_at: The deadline for all attempts.
-            attempt_seconds: The longest wait for one attempt before the next.
-            on_failure: Called with the message of each attempt that failed or was hedged.
+            give_up_at: The deadline for all tries.
+            try_seconds: The longest wait for one try before the next.
+            on_failure: Called with the message of each try that failed or was hedged.
             ended: A future whose completion stops further retries.
-            first: An attempt already made on the fast path.
+            first: A try already made on the fast path.
 
         Raises:
-            Unreachable: No attempt took effect.
-            UnknownOutcome: An attempt may have taken effect.
+            Unreachable: No try took effect.
+            UnknownOutcome: A try may have taken effect.
         """
         state = RetryState()
-        attempts = OpenAttempts(self.clock, state)
-        if isinstance(first, UnansweredAttempt):
-            state.attempts, state.may_have_acted = 1, True
+        tries = OpenTries(self.clock, state)
+        if isinstance(first, UnansweredTry):
+            state.tries, state.may_have_acted = 1, True
             hedge_at = first.sent_at + self.hedger.policy.delay(first.sent_at)
             if self.is_hedging and self.clock.now() >= hedge_at:
-                attempts.endpoint, attempts.sent_at = first.endpoint, first.sent_at
-                self.hedger.try_hedge(attempts, first.sent_at)
+                tries.endpoint, tries.sent_at = first.endpoint, first.sent_at
+                self.hedger.try_hedge(tries, first.sent_at)
             first = None
         try:
             while True:
-                state.attempts += 1
+                state.tries += 1
                 endpoint, left = self.endpoints.current, max(give_up_at - self.clock.now(), 0.0)
                 outcome: Response | RetryableFailure | None
-                if first is not None and isinstance(first, Response | FailedAttempt):
+                if first is not None and isinstance(first, Response | FailedTry):
                     outcome = classify_outcome(first)
                 elif self.is_hedging:
-                    seconds = min(HEDGED_ATTEMPT_SECONDS, left)
-                    self._start_attempt(attempts, first or endpoint, request, seconds)
+                    seconds = min(HEDGED_TRY_SECONDS, left)
+                    self._start_try(tries, first or endpoint, request, seconds)
                     outcome = await self.hedger.wait_for_response(
-                        attempts, request, attempt_seconds, give_up_at
+                        tries, request, try_seconds, give_up_at
                     )
                 else:
-                    seconds = min(attempt_seconds, left)
+                    seconds = min(try_seconds, left)
                     outcome = classify_outcome(await self._send_once(endpoint, request, seconds))
                 first = None
                 if not isinstance(outcome, Response):
                     if ended is not None and ended.done():
                         give_up_at = -math.inf
                     on_failure(state.last_error if outcome is None else outcome.message)
-                    outcome = await self._prepare_retry(attempts, outcome, give_up_at)
+                    outcome = await self._prepare_retry(tries, outcome, give_up_at)
                 if outcome is not None:
-                    final = await self._conclude(attempts, outcome)
+                    final = await self._conclude(tries, outcome)
                     if self.is_hedging:
                         self.hedger.record_response(request, outcome)
                     return final
         finally:
-            attempts.cancel_all()
+            tries.cancel_all()
 
     async def send_waiting_acquire(
         self,
@@ -179,136 +179,134 @@ class Requester:
         wait_until: float,
         request_timeout: float,
         ended: asyncio.Future[str],
-        first: FirstAttempt | None = None,
+        first: FirstTry | None = None,
     ) -> FinalResponse | None:
-        """Send an acquire that waits in the queue, and resend it before each attempt's wait expires or if its node is silent.
+        """Send an acquire that waits in the queue, and resend it before each try's wait expires or if its node is silent.
 
-        `request_for(wait_ms)` builds the request. A resend attaches to the same waiter, and the superseded attempt's error
-        is ignored. The first definite response of any attempt counts. Returns None if the session has `ended`, and gives up
+        `request_for(wait_ms)` builds the request. A resend attaches to the same waiter, and the superseded try's error
+        is ignored. The first definite response of any try counts. Returns None if the session has `ended`, and gives up
         `request_timeout` seconds after `wait_until`.
         """
         give_up_at = wait_until + request_timeout
         state = RetryState()
-        attempts = OpenAttempts(self.clock, state)
+        tries = OpenTries(self.clock, state)
         endpoint = self.endpoints.current
-        if isinstance(first, UnansweredAttempt):
-            state.attempts, state.may_have_acted, first = 1, True, None
+        if isinstance(first, UnansweredTry):
+            state.tries, state.may_have_acted, first = 1, True, None
         try:
             while True:
-                state.attempts += 1
+                state.tries += 1
                 hedges = state.hedges
                 outcome: Response | RetryableFailure | None
-                if first is not None and isinstance(first, Response | FailedAttempt):
+                if first is not None and isinstance(first, Response | FailedTry):
                     outcome = classify_outcome(first)
                 else:
                     now = self.clock.now()
                     left, seconds = max(wait_until - now, 0.0), max(give_up_at - now, 0.0)
                     request = request_for(capped_wait_ms(left))
-                    self._start_attempt(attempts, first or endpoint, request, seconds)
-                    state.last_error = f"{attempts.endpoint} did not respond"
-                    seconds = RESEND_INTERVAL_SECONDS if left else ATTEMPT_SECONDS
+                    self._start_try(tries, first or endpoint, request, seconds)
+                    state.last_error = f"{tries.endpoint} did not respond"
+                    seconds = RESEND_INTERVAL_SECONDS if left else TRY_SECONDS
                     if not self.is_hedging:
-                        outcome = await attempts.wait(attempts.sent_at + seconds, ended)
+                        outcome = await tries.wait(tries.sent_at + seconds, ended)
                     elif left:
-                        outcome = await self.hedger.wait_in_queue(attempts, seconds, ended)
+                        outcome = await self.hedger.wait_in_queue(tries, seconds, ended)
                     else:
                         outcome = await self.hedger.wait_for_response(
-                            attempts, request, seconds, give_up_at, ended
+                            tries, request, seconds, give_up_at, ended
                         )
                 first = None
                 is_resend = outcome is None and hedges == state.hedges
                 if not (isinstance(outcome, Response) or ended.done()):
-                    outcome = await self._prepare_retry(attempts, outcome, give_up_at, wait_until)
+                    outcome = await self._prepare_retry(tries, outcome, give_up_at, wait_until)
                 if ended.done():
                     return None
                 if isinstance(outcome, Response):
-                    return await self._conclude(attempts, outcome)
+                    return await self._conclude(tries, outcome)
                 endpoints = self.endpoints
-                endpoint = (
-                    endpoints.next_after(attempts.endpoint) if is_resend else endpoints.current
-                )
+                endpoint = endpoints.next_after(tries.endpoint) if is_resend else endpoints.current
         finally:
-            attempts.cancel_all()
+            tries.cancel_all()
 
-    # -- attempts
+    # -- tries
 
-    def _start_attempt(
-        self, attempts: OpenAttempts, target: str | PendingCall, request: Request, seconds: float
+    def _start_try(
+        self, tries: OpenTries, target: str | PendingCall, request: Request, seconds: float
     ) -> None:
         """Send the request to an endpoint, or adopt the unanswered call of the fast path."""
-        if len(attempts) >= OPEN_ATTEMPTS_MAX:
-            attempts.cancel_oldest()
+        if len(tries) >= OPEN_TRIES_MAX:
+            tries.cancel_oldest()
         if isinstance(target, str):
-            attempts.add(target, self.clock.now(), self._send_once(target, request, seconds))
+            tries.add(target, self.clock.now(), self._send_once(target, request, seconds))
         else:
-            attempts.add(target.endpoint, target.sent_at, target.wait_for_outcome(request))
+            tries.add(target.endpoint, target.sent_at, target.wait_for_outcome(request))
 
     async def _send_once(
         self, endpoint: str, request: Request, seconds: float
-    ) -> Response | FailedAttempt:
+    ) -> Response | FailedTry:
         try:
             response = await self.transport.send_once(endpoint, request, seconds=seconds)
         except (NotSent, NoResponse) as error:
-            return FailedAttempt(endpoint, error)
+            return FailedTry(endpoint, error)
         self.has_responded = True
         return response
 
-    async def _conclude(self, attempts: OpenAttempts, response: Response) -> FinalResponse:
+    async def _conclude(self, tries: OpenTries, response: Response) -> FinalResponse:
         """Return the final response, and keep using the endpoint that gave it if the request was hedged."""
-        state = attempts.state
-        if response.code in NODE_LOCAL_CODES and attempts:
-            earlier = await attempts.drain(self.clock.now() + ATTEMPT_SECONDS)
+        state = tries.state
+        if response.code in NODE_LOCAL_CODES and tries:
+            earlier = await tries.drain(self.clock.now() + TRY_SECONDS)
             response = earlier or response
         if state.hedges:
             self.endpoints.switch_to(response.endpoint)
         self.endpoints.record_success()
-        return FinalResponse(response, state.may_have_acted or len(attempts) > 0)
+        return FinalResponse(response, state.may_have_acted or len(tries) > 0)
 
     # -- retrying
 
     async def _prepare_retry(
         self,
-        attempts: OpenAttempts,
+        tries: OpenTries,
         failed: RetryableFailure | None,
         give_up_at: float,
         wait_until: float = math.inf,
     ) -> Response | None:
-        """Fail over and back off after a failed attempt, or go on at once after an unanswered one; raise if no retry is left.
+        """Fail over and back off after a failed try, or go on at once after an unanswered one; raise if no retry is left.
 
-        Returns the response of an earlier attempt if one arrives meanwhile. A node's `retry_after` never extends the
+        Returns the response of an earlier try if one arrives meanwhile. A node's `retry_after` never extends the
         caller's own wait, which ends at `wait_until`.
         """
-        state, now = attempts.state, self.clock.now()
+        state, now = tries.state, self.clock.now()
         delay = 0.0 if now < give_up_at else None
         if failed is not None:
             delay = self._fail_over(state, failed, give_up_at)
         if delay is None:
-            # The attempts end at `give_up_at` by themselves, and then say whether they were sent at all.
-            until = min(give_up_at + RECHECK_SECONDS, now + HEDGED_ATTEMPT_SECONDS)
-            if (response := await attempts.drain(until)) is not None:
+            # The tries end at `give_up_at` by themselves, and then say whether they were sent at all.
+            until = min(give_up_at + RECHECK_SECONDS, now + HEDGED_TRY_SECONDS)
+            if (response := await tries.drain(until)) is not None:
                 return response
-            state.may_have_acted |= len(attempts) > 0
+            state.may_have_acted |= len(tries) > 0
             raise state.build_error()
         if delay <= 0.0:
             return None
         retry_at = min(now + delay, max(wait_until, now + self.policy.backoff_first))
-        if not attempts:
+        if not tries:
             await self.clock.sleep_until(retry_at)
             return None
-        outcome = await attempts.wait(retry_at)
+        outcome = await tries.wait(retry_at)
         return outcome if isinstance(outcome, Response) else None
 
     def _fail_over(
         self, state: RetryState, failed: RetryableFailure, give_up_at: float
     ) -> float | None:
-        """Record a failed attempt and leave its endpoint; return the seconds before the retry, or None to give up."""
+        """Record a failed try and leave its endpoint; return the seconds before the retry, or None to give up."""
         now, endpoints = self.clock.now(), self.endpoints
         state.record_failure(failed)
         if failed.is_overloaded:
             endpoints.mark_overloaded(failed.endpoint)
         else:
             endpoints.fail_over_from(failed.endpoint)
-            if self.is_hedging and state.attempts >= len(endpoints):
+            if self.is_hedging and state.tries >= len(endpoints):
                 # The endpoint may be a proxy, which gives a new connection to another node.
                 self.hedger.distrust_connection(failed.endpoint, now - HEDGE_DELAY_SECONDS)
         if give_up_at < math.inf and self._should_fail_fast(state, failed):
@@ -317,7 +315,7 @@ class Requester:
         return retry.next_retry_delay(
             self.policy,
             failure=failed.failure,
-            attempts=state.attempts,
+            tries=state.tries,
             endpoints=len(endpoints),
             now=now,
             give_up_at=give_up_at,

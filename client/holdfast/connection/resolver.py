@@ -15,7 +15,7 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from holdfast.runtime.threads import DNS_EXECUTOR
 
 DNS_TIMEOUT_SECONDS: Final = 1.5
-"""The DNS timeout of one attempt; shorter than the connect timeout, so that the error blames DNS."""
+"""The DNS timeout of one try; shorter than the connect timeout, so that the error blames DNS."""
 
 
 class Resolver(AbstractResolver):

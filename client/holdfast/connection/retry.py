@@ -1,4 +1,4 @@
-"""The retry schedule: exponential backoff with jitter, bounded by a deadline and an attempt count.
+"""The retry schedule: exponential backoff with jitter, bounded by a deadline and a try count.
 
 Jitter keeps clients from all retrying at the end of an election. The caller passes in the time and the random number, and
 decides whether a request is safe to retry.
@@ -10,20 +10,20 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-ATTEMPTS_MAX: Final = 10_000
-"""A safety limit on the attempts of one request. The deadline normally ends a request much earlier."""
+TRIES_MAX: Final = 10_000
+"""A safety limit on the tries of one request. The deadline normally ends a request much earlier."""
 IMMEDIATE_RETRIES_MAX: Final = 4
 """How often a request follows a node's advice to retry at once. A proxy may choose the same node several times."""
 
-LAST_ATTEMPT_SECONDS_MIN: Final = 0.01
-"""The minimum time that must remain to start another attempt.
+LAST_TRY_SECONDS_MIN: Final = 0.01
+"""The minimum time that must remain to start another try.
 
-An attempt without time for a response would only turn `Unreachable` into `UnknownOutcome`.
+A try without time for a response would only turn `Unreachable` into `UnknownOutcome`.
 """
 
 
 class FailureKind(Enum):
-    """The reason why an attempt got no definite response."""
+    """The reason why a try got no definite response."""
 
     NOT_SENT = "not_sent"  # no connection: took no effect
     REFUSED = "refused"  # no_leader, overloaded: took no effect
@@ -32,37 +32,37 @@ class FailureKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
-    """The backoff bounds in seconds, and the attempt limit."""
+    """The backoff bounds in seconds, and the try limit."""
 
     backoff_first: float = 0.05
     backoff_max: float = 1.0
-    attempts_max: int = ATTEMPTS_MAX
+    tries_max: int = TRIES_MAX
 
 
 def next_retry_delay(
     policy: RetryPolicy,
     *,
     failure: FailureKind,
-    attempts: int,
+    tries: int,
     endpoints: int,
     now: float,
     give_up_at: float,
     draw: float,
     retry_after: float | None = None,
 ) -> float | None:
-    """Return the seconds to wait before the next attempt, or None to give up.
+    """Return the seconds to wait before the next try, or None to give up.
 
-    `attempts` counts those already made, `draw` is uniform in [0, 1), and `retry_after` is the delay that the node
+    `tries` counts those already made, `draw` is uniform in [0, 1), and `retry_after` is the delay that the node
     requested, if any. Failing over from a dead endpoint to an untried one needs no backoff. Nor does a delay of zero, with which
     a stalled node asks for another node to be tried.
     """
-    if attempts >= policy.attempts_max or now >= give_up_at:
+    if tries >= policy.tries_max or now >= give_up_at:
         return None
-    if failure is not FailureKind.REFUSED and attempts < endpoints:
+    if failure is not FailureKind.REFUSED and tries < endpoints:
         return 0.0
-    doublings = min(max(attempts - 1, 0), 16)
+    doublings = min(max(tries - 1, 0), 16)
     ceiling = min(policy.backoff_max, policy.backoff_first * 2.0**doublings)
     delay = max(retry_after or 0.0, ceiling * (0.5 + draw / 2))
-    if retry_after == 0.0 and attempts <= IMMEDIATE_RETRIES_MAX:
+    if retry_after == 0.0 and tries <= IMMEDIATE_RETRIES_MAX:
         delay = 0.0
-    return None if now + delay + LAST_ATTEMPT_SECONDS_MIN >= give_up_at else delay
+    return None if now + delay + LAST_TRY_SECONDS_MIN >= give_up_at else delay

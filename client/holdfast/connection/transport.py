@@ -1,6 +1,6 @@
 """The typed interface through which the client reaches a cluster, a store or the test cluster.
 
-A transport never retries. One attempt returns a `Response`, or raises `NotSent` or `NoResponse`; `requester.py` decides
+A transport never retries. One try returns a `Response`, or raises `NotSent` or `NoResponse`; `requester.py` decides
 what happens next. HTTP methods, paths and status codes are not part of this interface.
 """
 
@@ -67,16 +67,16 @@ class NoResponse(Exception):
 
 
 @hashable_dataclass
-class FailedAttempt:
-    """An attempt that got no response: its endpoint and its error."""
+class FailedTry:
+    """A try that got no response: its endpoint and its error."""
 
     endpoint: str
     error: NotSent | NoResponse
 
 
 @hashable_dataclass
-class UnansweredAttempt:
-    """An attempt that was sent on a connection which is closed now, so its response will never arrive."""
+class UnansweredTry:
+    """A try that was sent on a connection which is closed now, so its response will never arrive."""
 
     endpoint: str
     sent_at: float
@@ -93,7 +93,7 @@ class Transport(Protocol):
 
 
 class DirectExchange(Protocol):
-    """The `direct_calls` of a store's transport, through which a calling thread makes a first attempt without the event loop."""
+    """The `direct_calls` of a store's transport, through which a calling thread makes a first try without the event loop."""
 
     def exchange(self, entry: Entry, seconds: float) -> tuple[Entry | None, float] | None:
         """Return the response to a request, or None if it is unknown, with the time of sending. Return None if nothing was done."""
@@ -130,7 +130,7 @@ class LeaderAwareTransport(Protocol):
 
 @runtime_checkable
 class HedgingTransport(Protocol):
-    """A transport to a cluster, whose nodes may fall silent. The attempts of one request may overlap on it."""
+    """A transport to a cluster, whose nodes may fall silent. The tries of one request may overlap on it."""
 
     async def probe(self, endpoint: str, *, seconds: float) -> bool:
         """Return whether the endpoint responds within `seconds` to a request that costs the node no log entry."""

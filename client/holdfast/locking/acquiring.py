@@ -37,7 +37,7 @@ from holdfast.sessions.lease import HoldTimeLimit
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from holdfast.connection.requester import FirstAttempt, Requester
+    from holdfast.connection.requester import FirstTry, Requester
     from holdfast.grant import Grant
     from holdfast.options import LockOptions
     from holdfast.sessions.hold import ClientHold
@@ -53,7 +53,7 @@ REPLACEMENT_PAUSE_SECONDS: Final = 0.1
 OWN_RELEASE_SECONDS: Final = 0.05
 """The pause before a waiting acquire is repeated that has overtaken its caller's own release."""
 STARTUP_RETRY_SECONDS: Final = 0.5
-"""The delay between attempts to reach a cluster that may still be starting."""
+"""The delay between tries to reach a cluster that may still be starting."""
 
 MISSING_VALUE_MESSAGE: Final = (
     "the key %r seems to be built from None or from an object without an id, so workers may lock different keys for the same "
@@ -62,13 +62,13 @@ MISSING_VALUE_MESSAGE: Final = (
 
 
 class BlockingAcquire(NamedTuple):
-    """An acquire of a blocking caller, which takes delivery on its own thread, and the attempt that it has made there."""
+    """An acquire of a blocking caller, which takes delivery on its own thread, and the try that it has made there."""
 
     started_at: float
     context: str | None = None
     session: Session | None = None
     hold: ClientHold | None = None
-    first: GrantResponse | FirstAttempt | None = None
+    first: GrantResponse | FirstTry | None = None
 
 
 class Acquirer:

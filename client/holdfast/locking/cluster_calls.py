@@ -17,7 +17,7 @@ from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.export import download_event_log
 from holdfast.connection.failures import unreachable_error
-from holdfast.connection.requester import ATTEMPT_SECONDS
+from holdfast.connection.requester import TRY_SECONDS
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import (
     BadRequest,
@@ -136,7 +136,7 @@ class ClusterCalls:
         self, request: Request, parse: Callable[[Response], T]
     ) -> dict[str, T | HoldfastError]:
         """Send a request to all endpoints concurrently, without retries or failover."""
-        seconds = min(self._settings.timeout, ATTEMPT_SECONDS)
+        seconds = min(self._settings.timeout, TRY_SECONDS)
         transport = self._requester.transport
 
         async def query(endpoint: str) -> T | HoldfastError:

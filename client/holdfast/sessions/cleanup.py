@@ -19,7 +19,7 @@ from holdfast.protocol import bodies
 from holdfast.sessions.lease_keeper import fail_over_and_back_off
 
 if TYPE_CHECKING:
-    from holdfast.connection.requester import FirstAttempt, Requester
+    from holdfast.connection.requester import FirstTry, Requester
     from holdfast.connection.transport import Response
     from holdfast.protocol.requests import Request
     from holdfast.sessions.hold import ClientHold
@@ -66,7 +66,7 @@ async def send_with_fallback(
     request: Request,
     give_up_at: float,
     ended: asyncio.Future[str] | None = None,
-    first: FirstAttempt | None = None,
+    first: FirstTry | None = None,
 ) -> Response:
     """Send a request; if an older cluster rejects the `error` or the `outcome` of a release, release without it.
 

@@ -19,7 +19,7 @@ from holdfast.sessions.handover import END, Handover
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.connection.requester import FirstAttempt
+    from holdfast.connection.requester import FirstTry
     from holdfast.results.granted import GrantResponse
     from holdfast.runtime.clock import Clock
     from holdfast.sessions.caller_requests import AcquireRecord
@@ -114,7 +114,7 @@ class HoldSession(Protocol):
     def prepare_release(self, hold: ClientHold) -> bool:
         """End a hold without users locally, and return whether `send_release` must follow."""
 
-    async def send_release(self, hold: ClientHold, first: FirstAttempt | None = None) -> bool:
+    async def send_release(self, hold: ClientHold, first: FirstTry | None = None) -> bool:
         """Send the release of a hold that has ended locally."""
 
     async def checkpoint(self, hold: ClientHold, value: str) -> None:
@@ -126,7 +126,7 @@ class HoldSession(Protocol):
         mark: AttemptMark,
         check_after_ms: int | None,
         note: str | None,
-        first: FirstAttempt | None = None,
+        first: FirstTry | None = None,
     ) -> None:
         """Report the progress of an attempt."""
 
@@ -136,7 +136,7 @@ class HoldSession(Protocol):
         result: str,
         retain_ms: int,
         keys: list[str] | None = None,
-        first: FirstAttempt | None = None,
+        first: FirstTry | None = None,
     ) -> None:
         """Store a result and end the hold."""
 

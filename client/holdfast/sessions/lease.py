@@ -50,7 +50,7 @@ class Lease:
     renewed_at: float
     deadline: float
     renewals_failed: int = 0
-    """The number of failed renewal attempts since the last successful one."""
+    """The number of failed renewal tries since the last successful one."""
 
     @classmethod
     def for_new_session(cls, ttl: float, sent_at: float, remaining: float) -> Lease:

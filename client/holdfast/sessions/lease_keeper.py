@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 
 log: logging.Logger = logging.getLogger("holdfast")
 
-RENEW_ATTEMPT_FRACTION: Final = 1 / 6
-"""The longest wait for one renewal attempt as a fraction of the TTL, so that four attempts fit before expiry."""
-RENEW_ATTEMPT_SECONDS_MAX: Final = 5.0
-"""The longest wait for one renewal attempt, however long the TTL is."""
+RENEW_TRY_FRACTION: Final = 1 / 6
+"""The longest wait for one renewal try as a fraction of the TTL, so that four tries fit before expiry."""
+RENEW_TRY_SECONDS_MAX: Final = 5.0
+"""The longest wait for one renewal try, however long the TTL is."""
 RETRY_FRACTION: Final = 1 / 20
 """The backoff after a temporary refusal, as a fraction of the TTL."""
 LONG_TRANSACTION_SECONDS: Final = 30.0
@@ -122,7 +122,7 @@ class LeaseKeeper:
 
     async def _run_renewal_loop(self, *, is_due: bool) -> None:
         lease, clock, session = self.lease, self._clock, self._session
-        seconds = min(lease.ttl * RENEW_ATTEMPT_FRACTION, RENEW_ATTEMPT_SECONDS_MAX)
+        seconds = min(lease.ttl * RENEW_TRY_FRACTION, RENEW_TRY_SECONDS_MAX)
         request = RenewBody(session.id)
         if not is_due:
             await self._sleep_until_renewal()
@@ -135,7 +135,7 @@ class LeaseKeeper:
                 final = await self._requester.send_and_retry(
                     request,
                     give_up_at=math.inf,
-                    attempt_seconds=seconds,
+                    try_seconds=seconds,
                     on_failure=self._record_renewal_failure,
                 )
             except HoldfastError as error:  # not expected: the monitor cancels the retries

@@ -22,7 +22,7 @@ import msgspec
 
 from holdfast import wire
 from holdfast.connection.error_responses import error_from_response
-from holdfast.connection.hedging import HEDGED_ATTEMPT_SECONDS
+from holdfast.connection.hedging import HEDGED_TRY_SECONDS
 from holdfast.connection.requester import (
     NOT_ACQUIRED_CODES,
     SESSION_GONE_CODES,
@@ -53,7 +53,7 @@ from holdfast.sessions.request_ids import RequestIdAllocator
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable
 
-    from holdfast.connection.requester import FirstAttempt, Requester
+    from holdfast.connection.requester import FirstTry, Requester
     from holdfast.connection.stream.pending_call import PendingCall
     from holdfast.connection.stream.stream_frames import Entry
     from holdfast.options import LockOptions
@@ -73,7 +73,7 @@ ENDED_BY_OPERATOR: Final = "ended by an operator"
 FINAL_REFUSAL_CODES: Final = (
     NOT_ACQUIRED_CODES | SESSION_GONE_CODES | {wire.Code.NOT_HELD, wire.Code.CLUSTER_REPLACED}
 )
-"""The error codes with which the lock table itself refuses an acquire; they cover all attempts of the request."""
+"""The error codes with which the lock table itself refuses an acquire; they cover all tries of the request."""
 
 
 class Session:
@@ -109,7 +109,7 @@ class Session:
         self._cleaning: set[ClientHold] = set()
         """The ended holds whose release or cancel is being retried in the background."""
         self._keeper = LeaseKeeper(self, requester, lease, on_renewed)
-        self._attempt_seconds = min(HEDGED_ATTEMPT_SECONDS, request_timeout)
+        self._try_seconds = min(HEDGED_TRY_SECONDS, request_timeout)
         self.is_open: bool = True
         """Whether the session accepts new acquires while its lease lasts."""
         self.is_foreign: bool = False
@@ -174,7 +174,7 @@ class Session:
         context: str | None,
         options: LockOptions,
     ) -> Entry | None:
-        """Build the stream entry for the first attempt of an acquire, or return None if it needs the general path.
+        """Build the stream entry for the first try of an acquire, or return None if it needs the general path.
 
         Safe from any thread.
         """
@@ -192,16 +192,16 @@ class Session:
         wait_until: float,
         context: str | None,
         options: LockOptions,
-        first: GrantResponse | FirstAttempt | None = None,
+        first: GrantResponse | FirstTry | None = None,
     ) -> GrantResponse | Response | None:
         """Send the request of a hold, and return the grant or the refusal, or None if the session ended first.
 
-        `first` is an attempt that the blocking driver made. May raise `Unreachable` or `UnknownOutcome`.
+        `first` is a try that the blocking driver made. May raise `Unreachable` or `UnknownOutcome`.
         """
         if first is None:
             wait = 0.0 if options is DEFAULTS else wait_until - self._now()
             entry = self.build_acquire_entry(hold.request_id, keys, wait, context, options)
-            seconds = wait + self._request_timeout if wait > 0.0 else self._attempt_seconds
+            seconds = wait + self._request_timeout if wait > 0.0 else self._try_seconds
             if entry is not None and (sent := self._requester.send_on_fast_path(entry, seconds)):
                 if wait > 0.0:
                     self._waits.add(sent)
@@ -224,7 +224,7 @@ class Session:
         wait_until: float,
         context: str | None,
         options: LockOptions,
-        first: FirstAttempt | None,
+        first: FirstTry | None,
     ) -> GrantResponse | Response | None:
         """Retry an acquire on the general path until its outcome is known. `first` is the fast path's outcome, if any."""
         request_id = hold.request_id
@@ -258,7 +258,7 @@ class Session:
         wait_until: float,
         context: str | None,
         options: LockOptions,
-        first: FirstAttempt | None,
+        first: FirstTry | None,
     ) -> Coroutine[Any, Any, FinalResponse | None]:
         now = self._now()
         request_for = partial(self._build_acquire, request_id, keys, context, options)
@@ -405,12 +405,12 @@ class Session:
             if (loss := hold.find_exceeded_limit(self._now())) is not None:
                 self.end(loss[1], code=loss[0])
 
-    async def send_release(self, hold: ClientHold, first: FirstAttempt | None = None) -> bool:
-        """Send the release of a hold that has ended locally. `first` is an attempt that the blocking driver made."""
+    async def send_release(self, hold: ClientHold, first: FirstTry | None = None) -> bool:
+        """Send the release of a hold that has ended locally. `first` is a try that the blocking driver made."""
         try:
             if first is None and hold.outcome is None:
                 entry = release_entry(self.id, hold.token)
-                if sent := self._requester.send_on_fast_path(entry, self._attempt_seconds):
+                if sent := self._requester.send_on_fast_path(entry, self._try_seconds):
                     try:
                         result = await sent.future
                     except BaseException:
@@ -465,9 +465,9 @@ class Session:
         mark: wire.AttemptMark,
         check_after_ms: int | None,
         note: str | None,
-        first: FirstAttempt | None = None,
+        first: FirstTry | None = None,
     ) -> None:
-        """Report the progress of an attempt. It is safe to repeat. `first` is an attempt of the blocking driver."""
+        """Report the progress of an attempt. It is safe to repeat. `first` is a try of the blocking driver."""
         hold.require_held()
         self._requester.bind_loop()
         request = bodies.MarkBody(self.id, hold.token, mark, check_after_ms, note)
@@ -479,15 +479,15 @@ class Session:
         result: str,
         retain_ms: int,
         keys: list[str] | None = None,
-        first: FirstAttempt | None = None,
+        first: FirstTry | None = None,
     ) -> None:
-        """Store a result, and end the hold once the cluster has acknowledged it. `first` is an attempt of the blocking driver."""
+        """Store a result, and end the hold once the cluster has acknowledged it. `first` is a try of the blocking driver."""
         hold.require_held()
         self._requester.bind_loop()
         is_stored = False
         if first is None and not keys:
             entry = complete_entry(self.id, hold.token, result, retain_ms)
-            if sent := self._requester.send_on_fast_path(entry, self._attempt_seconds):
+            if sent := self._requester.send_on_fast_path(entry, self._try_seconds):
                 try:
                     reply = await sent.future
                 except BaseException:
@@ -507,7 +507,7 @@ class Session:
         self._finish(hold)
 
     async def _request_for_hold(
-        self, hold: ClientHold, request: Request, first: FirstAttempt | None = None
+        self, hold: ClientHold, request: Request, first: FirstTry | None = None
     ) -> None:
         """Send an idempotent request about a hold, and raise if it is refused."""
         give_up_at = self._now() + self._request_timeout

@@ -265,7 +265,7 @@ class Client:
         """Return the endpoints at which this client has an unanswered blocking acquire request for `key`."""
         return {
             endpoint
-            for endpoint, request in self._recorder.open_attempts.values()
+            for endpoint, request in self._recorder.open_tries.values()
             if isinstance(request, recorder.ACQUIRE) and request.key == key and request.wait_ms
         }
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 from msgspec.structs import asdict
 
 from holdfast.connection.transport import (
-    FailedAttempt,
+    FailedTry,
     HedgingTransport,
     LeaderAwareTransport,
     PushTransport,
@@ -101,7 +101,7 @@ class _RecordedStream:
         if call is None:
             return None
         request = _decode_request(entry)
-        finish = self._recorder.begin_attempt(call.endpoint, request)
+        finish = self._recorder.begin_try(call.endpoint, request)
 
         def record(future: asyncio.Future[Any]) -> None:
             result: Any = None if future.cancelled() else future.result()
@@ -110,7 +110,7 @@ class _RecordedStream:
                 return
             if isinstance(result, Entry):
                 result = call.decode_outcome(result, request)
-            finish(result.error if isinstance(result, FailedAttempt) else result)
+            finish(result.error if isinstance(result, FailedTry) else result)
 
         call.future.add_done_callback(record)
         return call

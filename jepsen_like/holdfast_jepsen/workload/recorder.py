@@ -50,17 +50,17 @@ REDUNDANT_RETRIES_MAX = 5
 HEARTBEAT_SESSION = re.compile("[0-9a-f]{64}")
 """The id of the session that all reconcilers share. They renew it before opening it, so a refusal does not mean that it ended."""
 
-AttemptOutcome: TypeAlias = Response | BaseException | None
+TryOutcome: TypeAlias = Response | BaseException | None
 """The result of one try of a request: its response, its error, or None if the try was abandoned."""
 
 
-class AttemptChecker(Protocol):
+class TryChecker(Protocol):
     """A checker that watches each request of one client process as it is sent, and what the client library then reports."""
 
     def add_library(self, library: AsyncClient) -> None:
         """Start observing an `AsyncClient` that the client process has just created."""
 
-    def begin_attempt(self, endpoint: str, request: Request) -> Callable[[AttemptOutcome], None]:
+    def begin_try(self, endpoint: str, request: Request) -> Callable[[TryOutcome], None]:
         """Observe that a request is being sent to `endpoint`, and return the callback to call with its response or error."""
 
     def end_lock_call(self, context: str, error: BaseException | None) -> None:
@@ -117,9 +117,9 @@ class Recorder:
         """The acquire operations that the library sent for each lock call, keyed by the first word of its `context`."""
         self.observer: Callable[[type, str], None] = lambda call, phase: None
         """Called with the request type and `request` before each try, and with `response` after its response."""
-        self.open_attempts: dict[object, tuple[str, Request]] = {}
+        self.open_tries: dict[object, tuple[str, Request]] = {}
         """The endpoint and the request of each try in flight."""
-        self.checker: AttemptChecker | None = None
+        self.checker: TryChecker | None = None
         self._inner = inner
         self._history = history
         self._process = process
@@ -143,7 +143,7 @@ class Recorder:
         """Send a request through `transport` without retrying, and record it and its outcome."""
         if self.is_dead:
             raise NotSent("the process is gone")
-        finish = self.begin_attempt(endpoint, request)
+        finish = self.begin_try(endpoint, request)
         try:
             answer = await transport.send_once(endpoint, request, seconds=seconds)
         except BaseException as error:
@@ -152,20 +152,20 @@ class Recorder:
         finish(answer)
         return answer
 
-    def begin_attempt(self, endpoint: str, request: Request) -> Callable[[AttemptOutcome], None]:
+    def begin_try(self, endpoint: str, request: Request) -> Callable[[TryOutcome], None]:
         """Record that a request is being sent to `endpoint`, and return the callback that records its response or error."""
         record, sent = self._record_of(request), self._now()
         was_answered = record.operation.returned is not None
         self._before_sending()
         self.observer(type(request), "request")
         record.in_flight += 1
-        check = None if self.checker is None else self.checker.begin_attempt(endpoint, request)
+        check = None if self.checker is None else self.checker.begin_try(endpoint, request)
 
-        def finish(outcome: AttemptOutcome) -> None:
+        def finish(outcome: TryOutcome) -> None:
             if check is not None:
                 check(outcome)
             record.in_flight -= 1
-            del self.open_attempts[finish]
+            del self.open_tries[finish]
             if not isinstance(outcome, Response):
                 record.may_have_applied |= not isinstance(outcome, NotSent)
                 return
@@ -174,7 +174,7 @@ class Recorder:
             self._record_response(record, request, outcome, sent)
             self.observer(type(request), "response")
 
-        self.open_attempts[finish] = endpoint, request
+        self.open_tries[finish] = endpoint, request
         return finish
 
     # Requests.
@@ -193,7 +193,7 @@ class Recorder:
         call, session = type(request), body.get("session")
         name = body.get("request_id", body.get("token"))
         if call is ACQUIRE and name is None:
-            name = object()  # Without a request id, each attempt is a separate operation.
+            name = object()  # Without a request id, each try is a separate operation.
         # Below format level 8, a release that names an error is refused, and then sent without it.
         identity = call, session, name, body.get("error")
         record = self._records.get(identity)

@@ -32,7 +32,7 @@ class Network:
         self.unconnectable = set()
         self.lock_is_free_at = 0.0
         self.sent, self.probed, self.distrusted = [], [], []
-        self.open_attempts = 0
+        self.open_tries = 0
         self.endpoints = Endpoints(tuple(latencies), lambda: 0.0)
         self.requester = Requester(self, self.endpoints, self.clock, lambda: 0.5, is_hedging=True)
 
@@ -43,7 +43,7 @@ class Network:
     async def send_once(self, endpoint, request, *, seconds):
         sent_at = self.clock.now()
         self.sent.append(endpoint)
-        self.open_attempts += 1
+        self.open_tries += 1
         try:
             async with self.clock.timeout(seconds):
                 await self.clock.sleep_until(self.began + self.lock_is_free_at)
@@ -51,7 +51,7 @@ class Network:
         except TimeoutError:
             raise (NotSent if endpoint in self.unconnectable else NoResponse)(endpoint) from None
         finally:
-            self.open_attempts -= 1
+            self.open_tries -= 1
         return Response({}, sent_at, endpoint, self.codes.get(endpoint))
 
     async def probe(self, endpoint, *, seconds):
@@ -105,7 +105,7 @@ async def test_each_unresponsive_node_delays_a_request_by_less_than_400_ms(silen
     assert final.response.endpoint == network.endpoints.current == "abcde"[silent]
     assert final.may_have_acted
     assert network.distrusted == list("abcde"[:silent])
-    assert network.open_attempts == 0
+    assert network.open_tries == 0
 
 
 async def test_request_to_a_silent_sole_endpoint_is_hedged_to_that_same_endpoint():

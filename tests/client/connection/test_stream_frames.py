@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from holdfast.connection.stream import stream_frames
-from holdfast.connection.transport import FailedAttempt, NoResponse
+from holdfast.connection.transport import FailedTry, NoResponse
 from holdfast.protocol import bodies, grants, stream_entries
 from holdfast.protocol.calls import CALLS_BY_TYPE
 from holdfast.results.granted import GrantBody, parse_grant_body
@@ -202,7 +202,7 @@ def test_malformed_response_entry_does_not_affect_other_entries_in_the_frame(ent
     unreadable, released = receive(entry, [5, 6])
     outcome = stream_frames.decode_acquire_outcome(unreadable, ("k",), "s", 1.0, "a")
     assert unreadable.call == 5
-    assert isinstance(outcome, FailedAttempt)
+    assert isinstance(outcome, FailedTry)
     assert isinstance(outcome.error, NoResponse)
     assert stream_frames.is_acknowledgement(released, stream_frames.release_entry("s", 7))
 

@@ -56,9 +56,9 @@ def test_late_response_never_shortens_lease() -> None:
     assert (lease.deadline, lease.renewed_at) == (deadline, 5.0)
 
 
-def ask(failure: FailureKind, attempts: int, **changes: float) -> float | None:
+def ask(failure: FailureKind, tries: int, **changes: float) -> float | None:
     at = {"now": 0.0, "give_up_at": 10.0, "draw": 0.5} | changes
-    return next_retry_delay(RetryPolicy(), failure=failure, attempts=attempts, endpoints=3, **at)
+    return next_retry_delay(RetryPolicy(), failure=failure, tries=tries, endpoints=3, **at)
 
 
 def test_untried_endpoints_are_tried_without_backoff() -> None:
@@ -70,14 +70,14 @@ def test_untried_endpoints_are_tried_without_backoff() -> None:
 
 
 def test_first_retries_after_stalled_node_have_no_backoff() -> None:
-    pauses = [ask(FailureKind.REFUSED, attempts, retry_after=0.0) for attempts in range(1, 7)]
+    pauses = [ask(FailureKind.REFUSED, tries, retry_after=0.0) for tries in range(1, 7)]
     assert pauses[:4] == [0.0] * 4
     assert all(pauses[4:])
 
 
 def test_backoff_grows_to_ceiling_with_jitter() -> None:
     """Exponential, between half and all of the ceiling, never longer than a second on its own."""
-    pauses = [ask(FailureKind.REFUSED, attempts, draw=0.999) for attempts in range(1, 12)]
+    pauses = [ask(FailureKind.REFUSED, tries, draw=0.999) for tries in range(1, 12)]
     assert pauses == sorted(p for p in pauses if p is not None)
     assert pauses[-1] == pytest.approx(1.0, abs=0.01)
     assert ask(FailureKind.REFUSED, 11, draw=0.0) == pytest.approx(0.5)
@@ -88,8 +88,8 @@ def test_retry_after_from_node_lengthens_backoff() -> None:
     assert ask(FailureKind.REFUSED, 1, retry_after=3.0) == 3.0
 
 
-def test_retries_stop_at_deadline_or_attempt_limit() -> None:
-    """No attempt after the budget, none that could only start after it, and never endlessly many."""
+def test_retries_stop_at_deadline_or_try_limit() -> None:
+    """No try after the budget, none that could only start after it, and never endlessly many."""
     assert ask(FailureKind.NOT_SENT, 1, now=10.0) is None
     assert ask(FailureKind.REFUSED, 1, now=9.99) is None
     assert ask(FailureKind.NOT_SENT, 10_000) is None

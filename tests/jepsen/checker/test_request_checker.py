@@ -27,7 +27,7 @@ class Script:
         self.checker = ClientRequestChecker(
             lambda: self.now, lambda _: True, 5.0, self.violations.append
         )
-        finish = self.checker.begin_attempt(N1, OPEN(9_000, "s"))
+        finish = self.checker.begin_try(N1, OPEN(9_000, "s"))
         self.checker.record_admission("n1", OpenSession("s", 9_000))
         finish(Response({"remaining_ms": 9_000}, 0.0, N1))
         self.lease = SimpleNamespace(ttl=9.0, deadline=8.9)
@@ -37,7 +37,7 @@ class Script:
 
     def send(self, at, request, endpoint=N1):
         self.now = at
-        return self.checker.begin_attempt(endpoint, request)
+        return self.checker.begin_try(endpoint, request)
 
     def acquire(self, at, endpoint=N1, number=1, settled=None):
         request = ACQUIRE(key="k", session="s", request_id=number, settled=settled, context="1")
@@ -92,7 +92,7 @@ def test_checker_flags_a_client_that_releases_a_token_before_receiving_its_grant
     script.assert_reports("before its grant came")
 
 
-@pytest.mark.parametrize(("waited", "violation"), [(3.0, ""), (0.4, "attempt still open")])
+@pytest.mark.parametrize(("waited", "violation"), [(3.0, ""), (0.4, "try still open")])
 def test_checker_flags_a_client_that_raises_unknown_outcome_without_awaiting_a_pending_request(
     waited, violation
 ):
@@ -157,7 +157,7 @@ def test_simulation_with_hedged_requests_finds_no_violation_and_is_deterministic
     options = RunOptions(scenario="hedged-locks")
     first, second = (run(0, run_options=options, fault_seconds=1.5) for _ in range(2))
     assert first.verdict == "valid", first.reasons
-    assert first.situations["an earlier attempt responds after its hedge was sent"]
+    assert first.situations["an earlier try responds after its hedge was sent"]
     assert first.trace_hash == second.trace_hash
 
 
@@ -167,7 +167,7 @@ def test_simulation_with_hedged_requests_finds_no_violation_and_is_deterministic
     [
         ("hopeful-renewals", 2, "longer than its acknowledged requests justify"),
         ("unknown-is-refused", 4, "settled while its outcome was unknown"),
-        ("direct-attempt-forgotten", 1, "stranded (repeat it with `python -m"),
+        ("direct-try-forgotten", 1, "stranded (repeat it with `python -m"),
         ("direct-lease-from-receipt", 1, "is trusted for"),
     ],
 )

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 SWITCH_INTERVAL_SECONDS: Final = 10.0
-"""The minimum time between attempts to switch to the leader, also after leaving an overloaded one."""
+"""The minimum time between tries to switch to the leader, also after leaving an overloaded one."""
 EARLY_SWITCH_INTERVAL_SECONDS: Final = 60.0
 """How often a switch may come sooner because the leader has changed again. The former one may have a slow disk."""
 SWITCH_JITTER_SECONDS: Final = 0.5

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias
 import msgspec
 
 from holdfast.connection.stream.stream_frames import Entry, decode_acquire_outcome, decode_outcome
-from holdfast.connection.transport import FailedAttempt, NoResponse, Response
+from holdfast.connection.transport import FailedTry, NoResponse, Response
 from holdfast.protocol.requests import Request
 from holdfast.protocol.stream_entries import GrantEntry
 from holdfast.results.granted import GrantResponse
@@ -57,7 +57,7 @@ class PendingCall(msgspec.Struct, eq=False):
         """The address of the node that handles this call."""
         return self.connection.endpoint
 
-    async def wait_for_outcome(self, request: Request) -> Response | FailedAttempt:
+    async def wait_for_outcome(self, request: Request) -> Response | FailedTry:
         """Wait until the call has a response or has failed."""
         try:
             while (result := await self.future) is None:
@@ -69,21 +69,21 @@ class PendingCall(msgspec.Struct, eq=False):
 
     def decode_outcome(
         self, result: CallResult, request: Request | None = None
-    ) -> Response | FailedAttempt | PendingCall:
+    ) -> Response | FailedTry | PendingCall:
         """Decode the future's result, or return this call if it is slow and still open. A grant needs `request`."""
         return self if result is None else self._decode_final_result(result, request)
 
     def _decode_final_result(
         self, result: Entry | NotSent | NoResponse, request: Request | None
-    ) -> Response | FailedAttempt:
+    ) -> Response | FailedTry:
         if isinstance(result, Entry):
             return decode_outcome(result, request, self.sent_at, self.endpoint)
         self.abandon()
-        return FailedAttempt(self.endpoint, result)
+        return FailedTry(self.endpoint, result)
 
     def decode_grant(
         self, result: CallResult, keys: tuple[str, ...], session: str
-    ) -> GrantResponse | Response | FailedAttempt | PendingCall:
+    ) -> GrantResponse | Response | FailedTry | PendingCall:
         """Decode the result of an exclusive acquire on the fast path."""
         if type(result) is not GrantEntry:
             return self.decode_outcome(result)

@@ -25,7 +25,7 @@ from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.stream.outbox import Outbox, pack_array
 from holdfast.connection.stream.pending_call import PendingCall
 from holdfast.connection.stream.stream_frames import UnreadableEntry, decode_frame
-from holdfast.connection.transport import FailedAttempt, NoResponse, NotSent, Response
+from holdfast.connection.transport import FailedTry, NoResponse, NotSent, Response
 from holdfast.protocol import stream_entries, stream_wire
 from holdfast.protocol.requests import Request
 from holdfast.protocol.stream_entries import (
@@ -152,7 +152,7 @@ class StreamConnection:
         if sent is None:
             raise NotSent(f"the stream to {self.endpoint} was closed")
         outcome = await sent.wait_for_outcome(request)
-        if isinstance(outcome, FailedAttempt):
+        if isinstance(outcome, FailedTry):
             raise outcome.error
         return outcome
 
@@ -432,7 +432,7 @@ class StreamConnection:
         if self._timer is not None:
             self._timer.cancel()
         self._timer_at = instant
-        # The loop's own clock bounds one attempt well enough, as in `BootClock.timeout`.
+        # The loop's own clock bounds one try well enough, as in `BootClock.timeout`.
         self._timer = self.loop.call_later(
             max(0.0, instant - self._clock.now()), self._expire_overdue_calls
         )

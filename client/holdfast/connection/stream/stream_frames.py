@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, get_args
 import msgspec
 
 from holdfast.connection.http import response_from_http
-from holdfast.connection.transport import FailedAttempt, NoResponse, Response
+from holdfast.connection.transport import FailedTry, NoResponse, Response
 from holdfast.protocol import stream_entries as entries
 from holdfast.protocol.bodies import AcquireBody, MarkBody
 from holdfast.protocol.requests import Request, request_fields
@@ -199,7 +199,7 @@ _BODY_BUILDERS: Final[dict[type[Entry], Callable[[Any, Any], Any]]] = {
 
 def decode_outcome(
     entry: Entry, request: Request | None, sent_at: float, endpoint: str
-) -> Response | FailedAttempt:
+) -> Response | FailedTry:
     """Convert an entry to the response that the same request would get over HTTP, or to a failure if it is malformed."""
     if type(entry) is entries.ProblemEntry:
         return response_from_http(entry.status, entry.problem, sent_at, endpoint)
@@ -213,7 +213,7 @@ def decode_outcome(
 
 def decode_acquire_outcome(
     entry: Entry, keys: tuple[str, ...], session: str, sent_at: float, endpoint: str
-) -> GrantResponse | Response | FailedAttempt:
+) -> GrantResponse | Response | FailedTry:
     """Convert the response to an exclusive acquire on the fast path."""
     if type(entry) is not GrantEntry:
         return decode_outcome(entry, None, sent_at, endpoint)
@@ -223,7 +223,7 @@ def decode_acquire_outcome(
         return _unreadable_response_failure(endpoint, error)
 
 
-def _unreadable_response_failure(endpoint: str, error: Exception) -> FailedAttempt:
+def _unreadable_response_failure(endpoint: str, error: Exception) -> FailedTry:
     unreadable = NoResponse(f"{endpoint} sent a response that cannot be read")
     unreadable.__cause__ = error
-    return FailedAttempt(endpoint, unreadable)
+    return FailedTry(endpoint, unreadable)

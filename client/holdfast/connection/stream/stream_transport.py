@@ -75,10 +75,10 @@ class StreamTransport:
             return self._plain.send_once(endpoint, request, seconds=seconds)
         connection = self.connections.get(endpoint)
         if connection is None:
-            return self._connect_and_attempt(endpoint, request, entry, seconds)
+            return self._connect_and_send(endpoint, request, entry, seconds)
         return connection.request(entry, request, seconds)
 
-    async def _connect_and_attempt(
+    async def _connect_and_send(
         self, endpoint: str, request: Request, entry: Entry, seconds: float
     ) -> Response:
         """Open a stream to the endpoint and send one request, falling back to HTTP."""

@@ -15,7 +15,7 @@ from holdfast.sessions.request_ids import RequestIdAllocator
 from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
 
 if TYPE_CHECKING:
-    from holdfast.connection.open_attempts import OpenAttempts
+    from holdfast.connection.open_tries import OpenTries
     from holdfast.connection.stream.stream_frames import Entry
     from holdfast.connection.transport import Response
 
@@ -24,11 +24,11 @@ _send = SessionPool._send
 _exchange = driver.BlockingDriver._exchange
 
 
-async def _conclude_without_open_attempts(
-    _: Requester, attempts: OpenAttempts, response: Response
+async def _conclude_without_open_tries(
+    _: Requester, tries: OpenTries, response: Response
 ) -> FinalResponse:
-    attempts.cancel_all()
-    return FinalResponse(response, attempts.state.may_have_acted)
+    tries.cancel_all()
+    return FinalResponse(response, tries.state.may_have_acted)
 
 
 def _forget_unanswered_acquire(sent: Any, keys: tuple[str, ...], session: str) -> object:
@@ -40,21 +40,21 @@ def _exchange_and_restart_lease(self: driver.BlockingDriver, entry: Entry, now: 
     return sent and (sent[0], self._now(), sent[2])
 
 
-async def _send_and_forget_other_attempts(pool: SessionPool, request: Any) -> FinalResponse:
+async def _send_and_forget_other_tries(pool: SessionPool, request: Any) -> FinalResponse:
     return FinalResponse((await _send(pool, request)).response, may_have_acted=False)
 
 
 CLIENT_MUTANTS: Final = (
-    AttributeMutant("hedge-refusal-is-final", "a refused hedge counts as definite while the first attempt is open",
-           Requester, "_conclude", _conclude_without_open_attempts, "hedged-locks"),
+    AttributeMutant("hedge-refusal-is-final", "a refused hedge counts as definite while the first try is open",
+           Requester, "_conclude", _conclude_without_open_tries, "hedged-locks"),
     AttributeMutant("settles-open-requests", "a client settles request ids whose outcome it does not know",
            RequestIdAllocator, "settled_before", lambda _, request_id: request_id - 1, "hedged-locks"),
-    AttributeMutant("direct-attempt-forgotten", "the event loop forgets the unanswered attempt of a direct stream",
+    AttributeMutant("direct-try-forgotten", "the event loop forgets the unanswered try of a direct stream",
            driver, "_decode_acquire", _forget_unanswered_acquire, "blocking-threads"),
     AttributeMutant("direct-lease-from-receipt", "a lease counts from the response on a direct stream",
            driver.BlockingDriver, "_exchange", _exchange_and_restart_lease, "blocking-threads"),
     AttributeMutant("cluster-forgotten", "a client does not remember its cluster",
            KnownCluster, "learn", lambda *_: None, "hedged-payments"),
     AttributeMutant("session-at-two-clusters", "a client keeps a first session that another cluster may have opened too",
-           SessionPool, "_send", _send_and_forget_other_attempts, "hedged-payments"),
+           SessionPool, "_send", _send_and_forget_other_tries, "hedged-payments"),
 )  # fmt: skip

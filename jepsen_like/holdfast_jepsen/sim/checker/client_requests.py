@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from holdfast.client import AsyncClient
     from holdfast.protocol.requests import Request
     from holdfast.sessions.lease import Lease
-    from holdfast_jepsen.workload.recorder import AttemptOutcome
+    from holdfast_jepsen.workload.recorder import TryOutcome
 
 HEDGE_DELAY: Final = 0.35
 SLOW_RESPONSE: Final = 0.17
@@ -61,7 +61,7 @@ LEASE_REQUESTS: Final[dict[type, type]] = {
 
 
 @dataclass(slots=True)
-class _Attempt:
+class _Try:
     endpoint: str
     sent_at: float
     is_open: bool = True
@@ -74,7 +74,7 @@ class _Call:
     """One request to acquire a lock or to mark its key as done, with every transmission of that request."""
 
     request: Any
-    attempts: list[_Attempt] = field(default_factory=list)
+    tries: list[_Try] = field(default_factory=list)
     is_decided: bool = False
     """Whether the lock table has responded to this request or to its cancellation."""
     has_succeeded: bool = False
@@ -84,7 +84,7 @@ class _Call:
 
     @property
     def is_in_doubt(self) -> bool:
-        return not self.is_decided and any(each.may_have_applied for each in self.attempts)
+        return not self.is_decided and any(each.may_have_applied for each in self.tries)
 
     def __str__(self) -> str:
         if type(self.request) is ACQUIRE:
@@ -142,12 +142,12 @@ class ClientRequestChecker:
             call.arrivals[node] += 1
             self._check_arrivals(call, node)
 
-    def begin_attempt(self, endpoint: str, request: Request) -> Callable[[AttemptOutcome], None]:
+    def begin_try(self, endpoint: str, request: Request) -> Callable[[TryOutcome], None]:
         """Check a request that the client is about to send to `endpoint`, and the deadlines of the client's leases.
 
         Return a callback that must be called with the response or the transport error.
         """
-        attempt = _Attempt(endpoint, self._now())
+        sent = _Try(endpoint, self._now())
         leases = {
             session.id: session.lease
             for library in self._libraries
@@ -161,10 +161,10 @@ class ClientRequestChecker:
         if type(request) is RENEW and request.session in leases:
             self._check_renewal(request.session, leases[request.session].ttl)
         if (call := self._find_call(request)) is not None:
-            if type(request) is ACQUIRE and call.attempts and call.attempts[-1].is_open:
-                self._check_hedge(call, attempt)
-            call.attempts.append(attempt)
-        return lambda outcome: self._finish_attempt(request, call, attempt, outcome)
+            if type(request) is ACQUIRE and call.tries and call.tries[-1].is_open:
+                self._check_hedge(call, sent)
+            call.tries.append(sent)
+        return lambda outcome: self._finish_try(request, call, sent, outcome)
 
     def end_lock_call(self, context: str, error: BaseException | None) -> None:
         """Check that the result of a lock call (`error`, or None for success) agrees with the responses to its requests."""
@@ -175,10 +175,10 @@ class ClientRequestChecker:
             return
         if isinstance(error, Unreachable | LimitReached):
             self._report(f"{call} may have taken effect, but raised {type(error).__name__}")
-        waited = self._now() - call.attempts[0].sent_at
+        waited = self._now() - call.tries[0].sent_at
         is_early = waited < min(self._timeout, PATIENCE) - TOLERANCE and call.limit_refusals <= 1
-        if isinstance(error, UnknownOutcome) and is_early and any(a.is_open for a in call.attempts):
-            self._report(f"{call} was given up after {waited:.2f} s, with an attempt still open")
+        if isinstance(error, UnknownOutcome) and is_early and any(a.is_open for a in call.tries):
+            self._report(f"{call} was given up after {waited:.2f} s, with a try still open")
         is_abandoned = isinstance(error, UnknownOutcome | asyncio.CancelledError)
         if is_abandoned and type(call.request) is ACQUIRE:
             self._abandoned_at[call.request.session, call.request.request_id] = self._now()
@@ -200,18 +200,18 @@ class ClientRequestChecker:
             return call
         return None
 
-    def _finish_attempt(
-        self, request: Any, call: _Call | None, attempt: _Attempt, outcome: AttemptOutcome
+    def _finish_try(
+        self, request: Any, call: _Call | None, sent: _Try, outcome: TryOutcome
     ) -> None:
-        attempt.is_open = False
+        sent.is_open = False
         if not isinstance(outcome, Response):
-            attempt.may_have_applied = attempt.may_have_arrived = not isinstance(outcome, NotSent)
+            sent.may_have_applied = sent.may_have_arrived = not isinstance(outcome, NotSent)
             if call is not None:
-                self._check_arrivals(call, host_of(attempt.endpoint))
+                self._check_arrivals(call, host_of(sent.endpoint))
             return
-        if self._now() - attempt.sent_at > SLOW_RESPONSE and not getattr(request, "wait_ms", 0):
+        if self._now() - sent.sent_at > SLOW_RESPONSE and not getattr(request, "wait_ms", 0):
             self._slow_response_at = self._now()
-        attempt.may_have_applied = outcome.code not in NO_EFFECT_CODES
+        sent.may_have_applied = outcome.code not in NO_EFFECT_CODES
         if call is not None:
             call.limit_refusals += outcome.code == Code.LIMIT_REACHED
             call.has_succeeded |= outcome.code is None
@@ -219,7 +219,7 @@ class ClientRequestChecker:
                 self._report(f"the forced release of {call} was acknowledged before its grant came")
         if type(request) is CANCEL:
             call = self._acquires.get(request.session, {}).get(request.request_id)
-        if call is not None and attempt.may_have_applied and outcome.code != Code.UNKNOWN_OUTCOME:
+        if call is not None and sent.may_have_applied and outcome.code != Code.UNKNOWN_OUTCOME:
             call.is_decided = True
         grants_lease = outcome.code is None and type(request) in LEASE_REQUESTS.values()
         if grants_lease and not HEARTBEAT_SESSION.fullmatch(request.session):
@@ -238,9 +238,9 @@ class ClientRequestChecker:
             self._renewals[session] = latest, self._now()
 
     def _check_arrivals(self, call: _Call, node: str) -> None:
-        sent = sum(a.may_have_arrived and host_of(a.endpoint) == node for a in call.attempts)
+        sent = sum(a.may_have_arrived and host_of(a.endpoint) == node for a in call.tries)
         if call.arrivals[node] > sent:
-            self._report(f"an attempt of {call} has reached {node}, but was reported as not sent")
+            self._report(f"a try of {call} has reached {node}, but was reported as not sent")
 
     def _check_deadlines(self, leases: dict[str, Lease]) -> None:
         for session, lease in leases.items():
@@ -266,14 +266,14 @@ class ClientRequestChecker:
                 if call and call.is_in_doubt and session in leases and self._ran_since(since):
                     self._report(f"{call} was abandoned with an unknown outcome, and not cancelled")
 
-    def _check_hedge(self, call: _Call, hedge: _Attempt) -> None:
-        previous = call.attempts[-1]
+    def _check_hedge(self, call: _Call, hedge: _Try) -> None:
+        previous = call.tries[-1]
         delay = hedge.sent_at - previous.sent_at
         if hedge.endpoint == previous.endpoint:
             self._report(f"{call} was hedged to the silent node {hedge.endpoint}")
         if delay < HEDGE_DELAY - TOLERANCE:
             self._report(f"{call} was hedged after only {delay:.3f} s")
         is_fast = self._slow_response_at < previous.sent_at - SLOW_RESPONSE_MEMORY
-        is_due = len(call.attempts) == 1 and not call.request.wait_ms and is_fast
+        is_due = len(call.tries) == 1 and not call.request.wait_ms and is_fast
         if is_due and delay > HEDGE_DELAY + TOLERANCE and self._ran_since(previous.sent_at):
             self._report(f"{call} was not hedged for {delay:.2f} s")

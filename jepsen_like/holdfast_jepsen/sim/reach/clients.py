@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.blocking import driver
 from holdfast.connection.failures import RetryState
 from holdfast.connection.hedger import Hedger
-from holdfast.connection.open_attempts import OpenAttempts
+from holdfast.connection.open_tries import OpenTries
 from holdfast.connection.requester import Requester
 from holdfast.connection.stream.stream_transport import StreamTransport
-from holdfast.connection.transport import UnansweredAttempt
+from holdfast.connection.transport import UnansweredTry
 from holdfast.once import OnceFunction, commits
 from holdfast.once.flow import OnceCall
 from holdfast.once.reconcile import KeyLookup
@@ -147,20 +147,20 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("a cluster refuses an attempt because it has replaced another", succession, "is_refusing_attempts",
           after=lambda is_refusing, *_: is_refusing),
     Probe("a request is hedged a second time", Hedger, "try_hedge",
-          after=lambda is_hedged, _, attempts, since: is_hedged and attempts.state.hedges == 2),
-    Probe("an earlier attempt responds after its hedge was sent", Requester, "_conclude",
-          before=lambda _, attempts, response: attempts.state.hedges and response.endpoint != attempts.endpoint),
-    Probe("a node refuses a hedge while an earlier attempt is open", Requester, "_conclude",
-          before=lambda _, attempts, response: response.code == Code.LIMIT_REACHED and len(attempts)),
-    Probe("a node refuses a retry after an attempt with an unknown outcome", Requester, "_conclude",
-          before=lambda _, attempts, response: response.code == Code.LIMIT_REACHED and attempts.state.may_have_acted),
-    Probe("a superseded attempt fails with an unknown outcome", OpenAttempts, "_take_outcome",
-          before=lambda attempts: not attempts.state.may_have_acted,
-          after=lambda outcome, attempts: outcome is None and attempts.state.may_have_acted),
+          after=lambda is_hedged, _, tries, since: is_hedged and tries.state.hedges == 2),
+    Probe("an earlier try responds after its hedge was sent", Requester, "_conclude",
+          before=lambda _, tries, response: tries.state.hedges and response.endpoint != tries.endpoint),
+    Probe("a node refuses a hedge while an earlier try is open", Requester, "_conclude",
+          before=lambda _, tries, response: response.code == Code.LIMIT_REACHED and len(tries)),
+    Probe("a node refuses a retry after a try with an unknown outcome", Requester, "_conclude",
+          before=lambda _, tries, response: response.code == Code.LIMIT_REACHED and tries.state.may_have_acted),
+    Probe("a superseded try fails with an unknown outcome", OpenTries, "_take_outcome",
+          before=lambda tries: not tries.state.may_have_acted,
+          after=lambda outcome, tries: outcome is None and tries.state.may_have_acted),
     Probe("a request times out with an unknown outcome", RetryState, "build_error",
           before=lambda state: state.may_have_acted),
     Probe("a distrusted stream responds again", StreamTransport, "_reinstate"),
-    Probe("a renewal attempt fails", LeaseKeeper, "_record_renewal_failure"),
+    Probe("a renewal try fails", LeaseKeeper, "_record_renewal_failure"),
     Probe("a lease runs out at the client", Session, "expire_locally"),
     Probe("an acquire in doubt is cancelled", cleanup, "build_cleanup_request",
           after=lambda request, hold: type(request) is bodies.CancelBody),
@@ -195,7 +195,7 @@ PROBES: Final[tuple[Probe, ...]] = (
     Probe("reconcile reopens a key or runs its body again", KeyLookup, "_report",
           before=lambda _, outcome, detail="": outcome == "reopened" or (outcome == "settled" and detail)),
     Probe("the event loop continues an acquire of a direct stream", driver, "_decode_acquire",
-          after=lambda first, *_: isinstance(first, UnansweredAttempt)),
+          after=lambda first, *_: isinstance(first, UnansweredTry)),
     Probe("the event loop continues a release or completion of a direct stream", driver, "_decode",
           before=lambda sent: sent is not None),
 )

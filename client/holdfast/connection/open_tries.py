@@ -1,4 +1,4 @@
-"""The concurrent attempts of one request. The first definite response of any of them counts."""
+"""The concurrent tries of one request. The first definite response of any of them counts."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from holdfast.connection.failures import RetryableFailure, RetryState, classify_outcome
 from holdfast.connection.retry import FailureKind
-from holdfast.connection.transport import FailedAttempt, Response
+from holdfast.connection.transport import FailedTry, Response
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine
@@ -16,44 +16,44 @@ if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
 
 
-class OpenAttempts:
-    """The unanswered attempts of one request, each in a task. Call `cancel_all` when the request ends."""
+class OpenTries:
+    """The unanswered tries of one request, each in a task. Call `cancel_all` when the request ends."""
 
     def __init__(self, clock: Clock, state: RetryState) -> None:
         self._clock = clock
         self.state: RetryState = state
-        self._tasks: list[asyncio.Task[Response | FailedAttempt]] = []
-        self._latest: asyncio.Task[Response | FailedAttempt] | None = None
+        self._tasks: list[asyncio.Task[Response | FailedTry]] = []
+        self._latest: asyncio.Task[Response | FailedTry] | None = None
         self._wakeup: asyncio.Future[None] | None = None
         self.endpoint: str = ""
-        """The endpoint of the latest attempt."""
+        """The endpoint of the latest try."""
         self.sent_at: float = -math.inf
-        """The time at which the latest attempt began."""
+        """The time at which the latest try began."""
 
     def __len__(self) -> int:
         return len(self._tasks)
 
     def add(
-        self, endpoint: str, sent_at: float, work: Coroutine[Any, Any, Response | FailedAttempt]
+        self, endpoint: str, sent_at: float, work: Coroutine[Any, Any, Response | FailedTry]
     ) -> None:
-        """Start a task for an attempt, which becomes the latest."""
+        """Start a task for a try, which becomes the latest."""
         self.endpoint, self.sent_at = endpoint, sent_at
-        self._latest = asyncio.create_task(work, name="holdfast: attempt")
+        self._latest = asyncio.create_task(work, name="holdfast: try")
         self._latest.add_done_callback(self._wake)
         self._tasks.append(self._latest)
 
     def cancel_oldest(self) -> None:
-        """Abandon the oldest attempt, whose outcome stays unknown."""
+        """Abandon the oldest try, whose outcome stays unknown."""
         self.state.may_have_acted = True
         _discard(self._tasks.pop(0))
 
     def cancel_all(self) -> None:
-        """Abandon all attempts."""
+        """Abandon all tries."""
         for task in self._tasks:
             _discard(task)
 
     async def drain(self, until: float) -> Response | None:
-        """Wait until no attempt is left, at most to `until`, and return the first definite response."""
+        """Wait until no try is left, at most to `until`, and return the first definite response."""
         while self._tasks:
             self._latest = self._tasks[-1]
             outcome = await self.wait(until)
@@ -64,7 +64,7 @@ class OpenAttempts:
     async def wait(
         self, until: float, *interrupts: asyncio.Future[Any]
     ) -> Response | RetryableFailure | None:
-        """Return the first definite response of any attempt, or the failure of the latest attempt.
+        """Return the first definite response of any try, or the failure of the latest try.
 
         Returns None at `until`, or when one of `interrupts` is done.
         """
@@ -109,6 +109,6 @@ class OpenAttempts:
 
 
 def _discard(task: asyncio.Task[Any]) -> None:
-    """Cancel an attempt, or retrieve the error of one that has ended, which the request no longer needs."""
+    """Cancel a try, or retrieve the error of one that has ended, which the request no longer needs."""
     if not task.cancel() and not task.cancelled():
         task.exception()
