@@ -1,6 +1,6 @@
 """The form in which the record of a key moves between stores: in an export, in a request, and in the log.
 
-It has no token and no point in time, because those belong to one store.
+A portable record has no token and no point in time, because both belong to one store.
 """
 
 from __future__ import annotations
@@ -10,9 +10,11 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from holdfast import wire
+from holdfast.wire import document
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=wire.INTEGER_MAX)]
 
+RECORDS_PER_PAGE_MAX: Final = 5_000
 RECORDS_PER_IMPORT_MAX: Final = 500
 """The most records in one import request. The request must also fit `wire.BODY_BYTES_MAX`."""
 
@@ -35,25 +37,24 @@ IMPORT_CONFLICTS: Final[dict[ImportOutcome, str]] = {
 class PortableDoubt(
     msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """What is known of a key that is in doubt or pending. The fields are those of `Closure` and `Doubt`, in milliseconds.
-
-    `first_age_ms` is the time since a payment's first attempt began.
-    """
+    """A key that is in doubt or pending. Each field means the same as in `Closure` or `Doubt`."""
 
     ended: Literal["released", "expired", "forced"]
     age_ms: Count = 0
-    owner: str | None = None
-    context: str | None = None
+    owner: wire.Owner | None = None
+    context: wire.Context | None = None
     ended_wall_ms: Count | None = None
-    error: str | None = None
-    arguments: str | None = None
-    check_after_ms: Count | None = None
+    error: wire.ErrorClass = None
+    arguments: Annotated[str, document(maxLength=wire.ARGUMENTS_BYTES_MAX)] | None = None
+    check_after_ms: Annotated[Count, document(maximum=wire.CHECK_AFTER_MS_MAX)] | None = None
     later_attempts: Count = 0
     later_age_ms: Count | None = None
     later_wall_ms: Count | None = None
-    later_error: str | None = None
+    later_error: wire.ErrorClass = None
     first_age_ms: Count | None = None
-    note: str | None = None
+    """The time since a payment's first attempt began."""
+    note: Annotated[str, document(maxLength=wire.NOTE_BYTES_MAX)] | None = None
+    """The `doubt_note` of a grant. A note that is not empty needs `check_after_ms`."""
 
     @property
     def is_of_payment(self) -> bool:
@@ -64,20 +65,15 @@ class PortableDoubt(
 class PortableRecord(
     msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """All that a store knows of the work of one key. It has a result or a doubt, or else only a generation.
+    """What a store knows of the work of one key: `result` and `retain_ms`, or `doubt`, or only `generation`."""
 
-    Attributes:
-        key: The key.
-        digest: The digest of the arguments, if `once` has used the key.
-        result: The result, if the key is done.
-        retain_ms: How long that result is still kept.
-        doubt: The doubt, if the key is in doubt or pending, or if an attempt was running.
-        generation: The number from which a new provider idempotency key derives, if an operator has asked for one.
-    """
-
-    key: str
-    digest: str | None = None
-    result: str | None = None
-    retain_ms: Count | None = None
+    key: wire.Key
+    digest: Annotated[str, document(minLength=1, maxLength=wire.DIGEST_BYTES_MAX)] | None = None
+    """The digest of the arguments, if `once` has used the key."""
+    result: Annotated[str, document(maxLength=wire.RESULT_BYTES_MAX)] | None = None
+    retain_ms: Annotated[Count, document(minimum=1, maximum=wire.RETAIN_MS_MAX)] | None = None
+    """The remaining retention time."""
     doubt: PortableDoubt | None = None
-    generation: Count | None = None
+    """Present if the key is in doubt or pending, or if an attempt was running."""
+    generation: Annotated[Count, document(minimum=1, maximum=wire.IMPORTED_FLOOR_MAX)] | None = None
+    """The number from which a new idempotency key derives, as in a grant."""

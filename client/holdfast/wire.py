@@ -1,6 +1,6 @@
-"""Constants shared by client and server: paths, media types, error codes and request limits.
+"""Constants and types shared by client and server: paths, media types, error codes and request limits.
 
-This module imports only the standard library, so every package may depend on it.
+This module imports only the standard library and msgspec, so every package may depend on it.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 from enum import StrEnum
-from typing import Final, Literal
+from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -36,7 +36,7 @@ ARGUMENTS_BYTES_MAX: Final = 4_096
 NOTE_BYTES_MAX: Final = RESULT_BYTES_MAX
 DIGEST_BYTES_MAX: Final = 128
 ERROR_BYTES_MAX: Final = 200
-"""The size of the name of an error's class."""
+"""The maximum size of the name of an error's class."""
 CHECK_AFTER_MS_MAX: Final = 366 * 24 * 3600 * 1000
 VERIFICATION_MS_MAX: Final = 366 * 24 * 3600 * 1000
 IMPORTED_FLOOR_MAX: Final = 2**52
@@ -72,7 +72,7 @@ REASON_NOT_DONE: Final = "recover found no effect"
 REASON_IMPORTED: Final = "imported"
 """The `reason` of the `resolved` event of a key whose record came from another store."""
 CONTEXT_IMPORTED: Final = "imported"
-"""The `context` of that event if the record has no result."""
+"""The `context` of the `resolved` event of an imported record that has no result."""
 CONTEXT_NEW_IDEMPOTENCY_KEY: Final = "new_idempotency_key"
 """The `context` of the `resolved` event that reopens a key under a new provider idempotency key."""
 CONTEXT_DONE: Final = "done"
@@ -82,7 +82,7 @@ ReleaseOutcome = Literal["failed", "unclean", "no_effect", "unused"]
 """How a hold ended, if its release does not mean that the work was finished."""
 
 AttemptMark = Literal["lookup", "body", "pending", "not_done"]
-"""What the holder of an attempt reports about it while it runs."""
+"""What the holder of an attempt reports about the progress of the work."""
 
 FOUNDER: Final = "holdfast found"
 """The operator name that `holdfast found` records for a new cluster's first verification period.
@@ -211,95 +211,184 @@ REDIS_SESSION_PREFIX: Final = "redis:"
 """The prefix of the session id that a key of the Redis port shows as its holder."""
 
 
+# -- the types of fields; `tools/wire_types.py` publishes their bounds and docstrings in openapi.yaml
+
+
+def document(name: str | None = None, **keywords: Any) -> msgspec.Meta:
+    """Return an annotation with JSON Schema keywords. Decoding ignores the keywords, and the validators enforce the bounds.
+
+    A type with a `name` is published as a schema of its own. A value of the form `module:NAME` stands for a constant in a module
+    that clients must not load.
+    """
+    return msgspec.Meta(title=name, extra_json_schema=keywords)
+
+
+_T = TypeVar("_T")
+SetByNodes = Annotated[_T, msgspec.Meta(extra={"set_by_nodes": True})]
+"""A response field that a current node never leaves None or unset, although an older node or another store may."""
+AddedLater = Annotated[_T, msgspec.Meta(extra={"added_later": True})]
+"""A response field that the schema does not require, because older nodes omit the field."""
+
+_CONTROL: Final = r"\u0000-\u001f\u007f-\u009f"
+_PRINTABLE: Final = document(minLength=1, pattern=f"^[^{_CONTROL}]+$")
+_NOT_BLANK: Final = rf"^[^{_CONTROL}]*[^\s{_CONTROL}][^{_CONTROL}]*$"
+_UNSIGNED: Final = document(minimum=0, maximum=INTEGER_MAX)
+_SESSION_ID_LENGTH: Final = document(minLength=SESSION_ID_CHARS_MIN, maxLength=SESSION_ID_CHARS_MAX)
+
+Label = Annotated[str, document(pattern=f"^[^{_CONTROL}]*$")]
+Printable = Annotated[str, _PRINTABLE]
+NotBlank = Annotated[str, document(minLength=1, pattern=_NOT_BLANK)]
+Positive = Annotated[int, document(minimum=1, maximum=INTEGER_MAX)]
+OnlyTrue = Annotated[bool, document(const=True)]
+Token = Annotated[Positive, document("Token")]
+Count = Annotated[int, _UNSIGNED, document("Count")]
+Milliseconds = Annotated[int, _UNSIGNED, document("Milliseconds")]
+Mode = Annotated[str, document("Mode", enum="holdfast.table.operations:Mode")]
+HistoryGaps = Annotated[_T, document("HistoryGaps")]
+"""The events, of any key, that the responding node has lost to damage."""
+Prefix = Annotated[Label, document("Prefix", maxLength=KEY_BYTES_MAX)]
+Key = Annotated[Printable, document("Key", maxLength=KEY_BYTES_MAX)]
+"""The name of a lock: at most 512 bytes of UTF-8, compared as bytes, without control characters. `/` separates its levels."""
+SessionId = Annotated[str, _SESSION_ID_LENGTH, document("SessionId", pattern="^[A-Za-z0-9._~-]+$")]
+"""A secret that identifies a session. Generate it from 128 random bits."""
+SessionRef = Annotated[str, document("SessionRef")]
+"""A keyed hash of a session's id; the same on every node."""
+Ttl = Annotated[int, document("Ttl", minimum=TTL_MS_MIN, maximum=TTL_MS_MAX)]
+"""The length of a session's lease, in milliseconds."""
+Delay = Annotated[int, document("Delay", minimum=1, maximum=DELAY_MS_MAX)]
+"""How long a key stays closed, in milliseconds."""
+RequestId = Annotated[
+    int | str, _UNSIGNED, _PRINTABLE, document("RequestId", maxLength=REQUEST_ID_CHARS_MAX)
+]
+"""The idempotency key of one acquire within its session. Never derive it from the message being processed.
+
+Prefer increasing integers, which `settled` frees. Strings are kept until the session ends and count towards
+`request_ids_per_session_max`.
+"""
+Owner = Annotated[Label, document("Owner", maxLength=OWNER_BYTES_MAX)]
+"""A display name for the holder. At most 256 bytes, without control characters."""
+Context = Annotated[Label, document("Context", maxLength=CONTEXT_BYTES_MAX)]
+"""Identifies a task or thread within the session, for deadlock detection.
+
+An acquire that would complete a cycle of waiting tasks is refused with `deadlock`. Requests without a context are not checked.
+At most 128 bytes, without control characters.
+"""
+Permits = Annotated[int, document("Permits", minimum=1, maximum=LIMIT_MAX)]
+"""The maximum number of concurrent holders."""
+Ended = Annotated[str, document("Ended", enum="holdfast.table.outcomes:Ended")]
+"""How a hold ended. A failed hold is `released`."""
+ClosedBy = Annotated[str, document("ClosedBy", enum="holdfast.table.outcomes:ClosedBy")]
+"""Why a key is closed. `delay`: until `delay_ms` has passed. `in_doubt`: until it is resolved or recovered.
+
+`pending`: the provider will decide later; once overdue, the key is `in_doubt` in reads, and still `pending` in refusals.
+`done`: until the stored result expires. `declined`: the same, and the result is a final error.
+"""
+ErrorClass = Annotated[str | None, document("ErrorClass", maxLength=ERROR_BYTES_MAX)]
+"""The name of an error's class."""
+Value = Annotated[str, document("Value", maxLength=RESULT_BYTES_MAX)]
+"""Application data, at most 4096 bytes of UTF-8."""
+Reason = Annotated[NotBlank, document("Reason", maxLength=REASON_BYTES_MAX)]
+"""The reason for the intervention, recorded in the history. Not blank."""
+Operator = Annotated[NotBlank, document("Operator", maxLength=OPERATOR_BYTES_MAX)]
+"""The operator's name, recorded in the history. Not blank."""
+NodeName = Annotated[str, document("NodeName", pattern="^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$")]
+"""The unique name of a node."""
+ClusterId = Annotated[str, document("ClusterId", pattern="^[0-9a-f]{32}$")]
+"""The id that distinguishes a cluster from another cluster at the same address, from format level 9 on.
+
+Send the last id that you received whenever you open a session. Another cluster then refuses every client's attempts on the
+keys that you may acquire, with `cluster_replaced`, and omits its own id, until an operator starts or ends a verification
+period. A restored cluster only verifies.
+"""
+Local = Annotated[str | UnsetType, document("Local", const="local")]
+"""The mark of a response that may be stale. Present only with `consistency=local`."""
+Age = Annotated[Milliseconds | UnsetType | None, document("Age")]
+"""Only with `consistency=local`: the time since the node last knew that it had applied all commits; null if it never has."""
+
+
 # -- values that the lock table builds and responses contain; a client decodes them without loading the table
 
 
 class EventGap(msgspec.Struct, frozen=True):
-    """A range of revisions whose events an archive has lost to damage, between the wall times of the events around it.
+    """A range of lost events. The two times come from the events before and after the range."""
 
-    `from_wall_ms` is None if it is unknown how far back the lost events went.
-    """
-
-    first_revision: int
-    last_revision: int
-    from_wall_ms: int | None
-    to_wall_ms: int
+    first_revision: Count
+    last_revision: Count
+    from_wall_ms: Count | None
+    """Null if it is unknown how far back the lost events went."""
+    to_wall_ms: Count
 
 
 class DoubtView(msgspec.Struct, frozen=True, gc=False):
-    """The details of a key that is delayed, in doubt or pending.
+    """The details of a key that is delayed, in doubt or pending. Absent in refusals, and below format level 8."""
 
-    Attributes:
-        age_ms: The time since the end of the last hold that may have had an effect.
-        error: The class of the error that ended the first attempt, if its holder reported one.
-        arguments: The kept arguments.
-        check_after_ms: The time until a pending key is due for a lookup: 0 if it is overdue, and None if it is not pending.
-        later_attempts: The number of attempts that have ended since the first.
-        later_age_ms: The time since the last of them ended.
-        later_wall_ms: The wall time at which it ended.
-        later_error: The class of its error, or `expired` or `forced`.
-        recovering: Whether an attempt holds the key now.
-        note: What a payment has recorded. It is absent if the key has no note.
-    """
-
-    age_ms: int
-    error: str | None = None
-    arguments: str | None = None
-    check_after_ms: int | None = None
-    later_attempts: int = 0
-    later_age_ms: int | None = None
-    later_wall_ms: int | None = None
-    later_error: str | None = None
+    age_ms: Milliseconds
+    """The time since the end of the last hold that may have had an effect."""
+    error: ErrorClass = None
+    """The `error` of the first attempt's release."""
+    arguments: Value | None = None
+    """The kept arguments."""
+    check_after_ms: Count | None = None
+    """The time until a pending key is due; 0 if it is overdue, null if it is not pending."""
+    later_attempts: Count = 0
+    """The attempts and lookups that have ended since the first."""
+    later_age_ms: Count | None = None
+    """The time since the last of the later attempts ended."""
+    later_wall_ms: Count | None = None
+    """When the last of the later attempts ended, in Unix milliseconds."""
+    later_error: ErrorClass = None
+    """The `error` of the last of the later attempts, or `expired` or `forced`."""
     recovering: bool = False
-    note: str | UnsetType = UNSET
+    """Whether an attempt holds the key now."""
+    note: Value | UnsetType = UNSET
+    """What a payment has recorded. Absent if the key has no note."""
 
 
 class DoubtSummary(msgspec.Struct, frozen=True):
-    """The keys that wait for an outcome, counted as a listing classifies them.
+    """The counts of keys that wait for an outcome. With more than 5,000 such keys, the figures may be 20 s old."""
 
-    Attributes:
-        in_doubt: The keys in doubt, including overdue ones and those that an attempt is recovering.
-        overdue: The pending keys whose lookup is due.
-        pending: The pending keys that are not yet due.
-        oldest_age_ms: The age of the oldest doubt since its first attempt ended, or since it was due. 0 without a doubt, and None
-            below format level 8.
-    """
-
-    in_doubt: int
-    overdue: int
-    pending: int
-    oldest_age_ms: int | None
+    in_doubt: Count
+    """The keys in doubt, including overdue keys and keys that an attempt is recovering."""
+    overdue: Count
+    """Pending keys whose lookup is due."""
+    pending: Count
+    """Pending keys that are not yet due."""
+    oldest_age_ms: Count | None
+    """The age of the oldest doubt, since its first attempt ended or since it was due. 0 without one; null below format level 8."""
 
 
 class AttemptDetails(msgspec.Struct, frozen=True, gc=False):
     """The fields that only the grant of an attempt has.
 
     The HTTP body and the stream entry of a grant are derived from this class, and have its fields beside their own. The stream
-    identifies a field by its position, so a new field goes last and defaults to None. `describe_inheritance` sets the values.
-
-    Attributes:
-        recovering: The token of the in-doubt attempt that this attempt takes over.
-        generation: The token that an operator resolved when giving the key a new idempotency key.
-        doubt_age_ms: The `age_ms` of the inherited doubt (see `DoubtView`). Below format level 8, no `doubt_` field is set.
-        doubt_later_attempts: The `later_attempts` of the inherited doubt.
-        doubt_check_after_ms: The `check_after_ms` of the inherited doubt.
-        verification: The number of the verification period in which the attempt has found its key without a record. The attempt
-            of a payment also gets the number when it inherits a doubt.
-        idempotency_key: The key for the provider, which is set only when a grant is encoded. The Python client derives the key
-            itself, because older nodes do not send it.
-        doubt_first_age_ms: The time since the first attempt of a payment began, if that time is known.
-        doubt_note: What the earlier attempts of a payment have recorded.
+    identifies a field by its position, so a new field goes last and defaults to None. `describe_inheritance` sets the values,
+    except for `idempotency_key`, which is added when a grant is encoded.
     """
 
-    recovering: int | None = None
-    generation: int | None = None
-    doubt_age_ms: int | None = None
-    doubt_later_attempts: int = 0
-    doubt_check_after_ms: int | None = None
-    verification: int | None = None
-    idempotency_key: str | None = None
-    doubt_first_age_ms: int | None = None
-    doubt_note: str | None = None
+    recovering: Token | None = None
+    """The token of the earlier attempt, if the key was in doubt. Find out what that attempt did before doing the work."""
+    generation: Token | None = None
+    """Only for an attempt at a key that was reopened with `new_idempotency_key`. It changes `idempotency_key`."""
+    doubt_age_ms: Milliseconds | None = None
+    """With `recovering`, from format level 8 on: `age_ms` of the `Doubt`."""
+    doubt_later_attempts: Count = 0
+    """With `doubt_age_ms`: `later_attempts` of the `Doubt`."""
+    doubt_check_after_ms: Milliseconds | None = None
+    """Only if the key is pending: the time until the key is due for a lookup, or 0 if it is overdue."""
+    verification: Token | None = None
+    """The current verification period's number, for a payment or an attempt whose key has no record.
+
+    The work may have been done.
+    """
+    idempotency_key: Annotated[str, document(format="uuid")] | None = None
+    """Only for an attempt: the idempotency key to send to the payment provider.
+
+    The value is the same in every attempt at the first key, until `generation` changes. Nodes of release 0.1 omit the field.
+    """
+    doubt_first_age_ms: Milliseconds | None = None
+    """Only for a payment: the time since its first attempt, if known."""
+    doubt_note: Annotated[str, document(maxLength=NOTE_BYTES_MAX)] | None = None
+    """Only for a payment: the note of the key. It is empty if only payments have attempted the key and none has left a note."""
 
 
 NO_ATTEMPT_DETAILS: Final = AttemptDetails()

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from types import NoneType
-from typing import TYPE_CHECKING, Any, Final, TypeVar, Union, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar, Union, get_args
 
 import msgspec
 from msgspec.structs import asdict, fields, replace
 
+from holdfast import wire
 from holdfast.protocol.idempotency import derive_attempt_key
 from holdfast.protocol.views import (
     CheckpointView,
@@ -15,7 +16,7 @@ from holdfast.protocol.views import (
     build_previous_hold_view,
     checkpoint_view,
 )
-from holdfast.wire import NO_ATTEMPT_DETAILS, AttemptDetails
+from holdfast.wire import NO_ATTEMPT_DETAILS, AttemptDetails, document
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -26,18 +27,30 @@ T = TypeVar("T")
 
 
 class LockGrantView(msgspec.Struct, frozen=True):
-    """The fields of every grant in an API response. For several keys, `previous` and `checkpoint` are mappings by key."""
+    """The response to a successful acquire."""
 
-    token: int
-    fence: int | dict[str, int] | None
-    keys: list[str]
-    mode: str
-    session: str
-    remaining_ms: int
+    token: wire.Token
+    fence: wire.Token | dict[str, wire.Token] | None
+    """The number to send with every write to the protected resource. For an exclusive hold it is the token.
+
+    For a shared hold it is the token that opened the key's current shared phase, or a map by key if there are several keys. Null
+    for a semaphore (`limit`).
+    """
+    keys: Annotated[list[wire.Key], document(minItems=1)]
+    mode: wire.Mode
+    session: wire.SessionId
+    remaining_ms: wire.Milliseconds
     previous: PreviousHoldView | dict[str, PreviousHoldView | None] | None
-    previous_horizon: int
+    """How the key's last hold ended, or a map by key if there are several keys.
+
+    Null if the key had no hold with a token above `previous_horizon`.
+    """
+    previous_horizon: wire.Count
+    """Holds with a token up to this one may have been forgotten."""
     checkpoint: CheckpointView | dict[str, CheckpointView | None] | None
-    limit: int | msgspec.UnsetType = msgspec.UNSET
+    """The key's latest checkpoint or null, or a map by key if there are several keys."""
+    limit: wire.Permits | msgspec.UnsetType = msgspec.UNSET
+    """The number of permits, only if the request had a `limit`."""
 
 
 def _replace_none_by_unset(annotation: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The derivation of provider idempotency keys, for nodes and clients. docs/reference/once-protocol.md specifies it.
+"""The derivation of provider idempotency keys, for nodes and clients. docs/reference/once-protocol.md has the rules.
 
 Invariant: the result for an input never changes, because a provider would charge a retry with another key again.
 """

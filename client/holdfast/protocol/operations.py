@@ -296,7 +296,7 @@ def parse_force_release_request(body: bodies.ForceReleaseBody) -> operations.For
 
 
 def parse_resolve_request(body: bodies.ResolveClosedKeyBody) -> operations.Resolve:
-    """Build a validated `Resolve` from a request body, or a `ResolveDone` if it has a result."""
+    """Build a validated `Resolve` from a request body, or a `ResolveDone` if the body has a result."""
     key, token = fields.validate_key("key", body.key), fields.validate_token(body.token)
     reason, operator = _validate_reason_and_operator(body.reason, body.operator)
     if body.result is None:

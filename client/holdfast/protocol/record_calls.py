@@ -1,10 +1,11 @@
-"""Validation and responses of the calls for verification periods, exports and imports. Nodes and stores share them."""
+"""The validation and the responses that nodes and stores share for verification periods, exports and imports."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from holdfast import wire
+from holdfast.portable import RECORDS_PER_PAGE_MAX
 from holdfast.protocol import fields
 from holdfast.protocol.problems import bad_request
 from holdfast.protocol.views import PeriodsView, PeriodView
@@ -14,8 +15,6 @@ from holdfast.table.rules.validation import check_import
 
 if TYPE_CHECKING:
     from holdfast.protocol import bodies
-
-RECORDS_PER_PAGE_MAX: Final = 5_000
 
 
 class RecordsQuery(NamedTuple):

@@ -18,7 +18,7 @@ from holdfast.wire import NO_ATTEMPT_DETAILS, AttemptDetails, AttemptMark, Relea
 
 
 class Entry(Struct, array_like=True, gc=False):
-    """One item of a frame. The client chooses `call` and the response echoes it; it is 0 in an entry that a node pushes."""
+    """One item of a frame. A response repeats the `call` number of its request. In an entry that a node pushes, `call` is 0."""
 
     call: int
 
@@ -148,7 +148,7 @@ class CheckpointEntry(RequestEntry, tag=stream_wire.CHECKPOINT):
 
 
 class MarkEntry(RequestEntry, tag=stream_wire.MARK):
-    """A request to report the progress of an attempt. Nodes that lack format level 9 refuse it."""
+    """A request to report the progress of an attempt. Nodes that lack format level 9 refuse this entry."""
 
     session: str
     token: int
@@ -270,7 +270,7 @@ class ShortGrantEntry(Entry, tag=stream_wire.ACQUIRE):
 
 
 class GrantWithCheckpointsEntry(ShortGrantEntry):
-    """A grant with the checkpoints of its keys, which may be empty if no key has one."""
+    """A grant with the checkpoints of its keys. The list may be empty if no key has a checkpoint."""
 
     checkpoints: tuple[CheckpointItem | None, ...] = ()
 

@@ -6,12 +6,13 @@ so this module must not load the lock table. Unless a type sets `omit_defaults`,
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Annotated, TypeVar, get_args
 
 import msgspec
 
-from holdfast.portable import PortableRecord
-from holdfast.wire import REDIS_SESSION_PREFIX, DoubtView
+from holdfast import wire
+from holdfast.portable import ImportOutcome, PortableRecord
+from holdfast.wire import REDIS_SESSION_PREFIX, DoubtView, document
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -22,183 +23,198 @@ T = TypeVar("T")
 
 
 class HolderView(msgspec.Struct, frozen=True):
-    """The holder of a lock in an API response. `redis` marks a key of the Redis port, whose `session_ref` names no session."""
+    """The holder of a lock."""
 
-    token: int
-    session_ref: str = ""
-    owner: str | None = None
-    context: str | None = None
-    mode: str = "exclusive"
-    limit: int | None = None
-    held_ms: int | msgspec.UnsetType = msgspec.UNSET  # unknown to the SQL and Redis stores
-    remaining_ms: int = 0
-    redis: bool | msgspec.UnsetType = msgspec.UNSET
+    token: wire.Token
+    session_ref: wire.SessionRef = ""
+    owner: wire.Owner | None = None
+    context: wire.Context | None = None
+    mode: wire.Mode = "exclusive"
+    limit: wire.Permits | None = None
+    held_ms: wire.SetByNodes[wire.Milliseconds | msgspec.UnsetType] = msgspec.UNSET
+    remaining_ms: wire.Milliseconds = 0
+    redis: wire.OnlyTrue | msgspec.UnsetType = msgspec.UNSET
+    """Present for a key of the Redis port, whose `session_ref` names no session."""
 
 
 class QueuedView(msgspec.Struct, frozen=True):
     """A waiting acquire request in an API response."""
 
-    session_ref: str = ""
-    owner: str | None = None
-    context: str | None = None
-    keys: list[str] = []
-    mode: str = "exclusive"
-    limit: int | None = None
-    waited_ms: int | msgspec.UnsetType = msgspec.UNSET  # unknown to the SQL and Redis stores
-    remaining_wait_ms: int = 0
+    session_ref: wire.SessionRef = ""
+    owner: wire.Owner | None = None
+    context: wire.Context | None = None
+    keys: Annotated[list[wire.Key], document(minItems=1)] = []
+    mode: wire.Mode = "exclusive"
+    limit: wire.Permits | None = None
+    waited_ms: wire.SetByNodes[wire.Milliseconds | msgspec.UnsetType] = msgspec.UNSET
+    remaining_wait_ms: wire.Milliseconds = 0
 
 
 class PreviousHoldView(msgspec.Struct, omit_defaults=True, frozen=True):
-    """The previous hold of a key in an API response.
+    """How the last hold of the key ended. After `expired`, `forced` or a failure, work may be half done."""
 
-    `floor` is present after a force-release, `resolved` after an operator has checked an unclean end, and `failed` if the
-    holder released with its work unfinished.
-    """
-
-    token: int
-    ended: str
-    floor: int | None = None
-    resolved: bool = False
-    failed: bool = False
+    token: wire.Token
+    ended: wire.Ended
+    floor: wire.Token | None = None
+    """Only after a forced release. The resource should reject lower fences."""
+    resolved: wire.OnlyTrue = False
+    """Only if an operator has resolved the unclean end."""
+    failed: wire.OnlyTrue = False
+    """Only if the hold was released with its work unfinished."""
 
 
 class CheckpointView(msgspec.Struct, frozen=True):
-    """A checkpoint in an API response, with the token that wrote it."""
+    """The progress that a holder has stored."""
 
-    token: int
-    value: str
+    token: wire.Token
+    """The token of the hold that stored the checkpoint."""
+    value: wire.Value
 
 
 class ClosedKeyView(msgspec.Struct, frozen=True):
-    """A delayed, in-doubt or done key in an API response. `remaining_ms` is null if it stays closed until resolved.
+    """A closed key and the hold that closed the key."""
 
-    `owner`, `context` and `ended_wall_ms` describe the first hold that closed the key. For a done key, and one that was closed
-    below format level 8, only listings and explanations look them up in the history. A refusal has neither them nor `doubt`.
-    """
-
-    key: str
-    by: str
-    token: int
-    ended: str
-    remaining_ms: int | None = None
-    result: str | None = None
-    owner: str | msgspec.UnsetType | None = msgspec.UNSET
+    key: wire.Key
+    by: wire.ClosedBy
+    token: wire.Token
+    """The token of the hold. A result that an operator has stored has its own token."""
+    ended: wire.Ended
+    """How the hold ended. `released` means that the hold failed."""
+    remaining_ms: wire.Milliseconds | None = None
+    """How long the key stays closed. Null if the key stays closed until it is resolved."""
+    result: wire.Value | None = None
+    """The stored result with `done` and `declined`, and otherwise null."""
+    owner: wire.Owner | msgspec.UnsetType | None = msgspec.UNSET
+    """The owner of the hold. Present with `ended_wall_ms`."""
     context: str | msgspec.UnsetType | None = msgspec.UNSET
-    ended_wall_ms: int | msgspec.UnsetType = msgspec.UNSET
+    """The task or thread of the hold. Present with `ended_wall_ms`."""
+    ended_wall_ms: wire.Count | msgspec.UnsetType = msgspec.UNSET
+    """When the first hold that closed the key ended, in Unix milliseconds. Absent in refusals.
+
+    For a done key, explanations look it up in the history. For a key that was closed below format level 8, listings do so too, for
+    about a second each.
+    """
     doubt: DoubtView | msgspec.UnsetType = msgspec.UNSET
 
 
 class DeadlockEdgeView(msgspec.Struct, frozen=True):
-    """One edge of a deadlock cycle in an API response.
+    """One step of a deadlock cycle: a task waits for `key`, which the next task holds. The last task waits for the first."""
 
-    This task waits for `key`. The next task holds the key with `token` or, if `token` is null, is queued ahead.
-    """
-
-    session_ref: str
-    context: str | None
-    owner: str | None
-    key: str
-    token: int | None = None
+    session_ref: wire.SessionRef
+    context: wire.Context | None
+    owner: wire.Owner | None
+    key: wire.Key
+    token: wire.Token | None = None
+    """The token of the next task's hold. Null if that task is ahead in the queue of `key` instead of holding the key."""
 
 
 class LockState(msgspec.Struct, frozen=True):
-    """The state of one key in an API response.
+    """The state of one key in an API response."""
 
-    Long lists are truncated. `queue_length` counts all waiters, and `holder_count` is present if holders were omitted.
-    """
-
-    key: str
+    key: wire.Key
     holders: list[HolderView] = []
+    """At most 100 holders, oldest first."""
     waiters: list[QueuedView] = []
-    queue_length: int = 0
+    """The head of the queue, at most 100, in the order in which they will be granted."""
+    queue_length: wire.Count = 0
     closed: ClosedKeyView | None = None
     checkpoint: CheckpointView | None = None
     previous: PreviousHoldView | None = None
-    consistency: str | msgspec.UnsetType = msgspec.UNSET
-    age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
-    holder_count: int | msgspec.UnsetType = msgspec.UNSET
-    generation: int | msgspec.UnsetType = msgspec.UNSET
+    """The last hold that ended; null if none is remembered."""
+    consistency: wire.Local = msgspec.UNSET
+    age_ms: wire.Age = msgspec.UNSET
+    holder_count: wire.Count | msgspec.UnsetType = msgspec.UNSET
+    """The total number of holders, if `holders` is truncated."""
+    generation: wire.Token | msgspec.UnsetType = msgspec.UNSET
+    """The token that was last resolved with `new_idempotency_key`."""
 
 
 class LockPage(msgspec.Struct, frozen=True):
     """One page of a lock listing, with the cursor for the next page."""
 
     locks: list[LockState] = []
-    next: str | None = None
-    consistency: str | msgspec.UnsetType = msgspec.UNSET
-    age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
+    next: wire.Key | None = None
+    """The cursor to pass as `after` for the next page. Null on the last page."""
+    consistency: wire.Local = msgspec.UNSET
+    age_ms: wire.Age = msgspec.UNSET
 
 
 class ClosedPage(msgspec.Struct, frozen=True):
     """One page of a closed-key listing, with the cursor for the next page."""
 
     closed: list[ClosedKeyView] = []
-    next: str | None = None
-    consistency: str | msgspec.UnsetType = msgspec.UNSET
-    age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
+    next: wire.Key | None = None
+    """The cursor to pass as `after` for the next page. Null on the last page."""
+    consistency: wire.Local = msgspec.UNSET
+    age_ms: wire.Age = msgspec.UNSET
 
 
 class TokenCheckView(msgspec.Struct, frozen=True):
     """The response that says whether a token currently holds a key."""
 
     current: bool
-    consistency: str | msgspec.UnsetType = msgspec.UNSET
-    age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
+    consistency: wire.Local = msgspec.UNSET
+    age_ms: wire.Age = msgspec.UNSET
 
 
 class SessionOpenedView(msgspec.Struct, frozen=True, omit_defaults=True):
     """The response to opening a session."""
 
-    session: str
-    ttl_ms: int
-    remaining_ms: int
-    cluster_id: str | None = None
+    session: wire.SessionId
+    ttl_ms: wire.Ttl
+    remaining_ms: wire.Milliseconds
+    cluster_id: wire.ClusterId | None = None
 
 
 class RenewedView(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The response to a lease renewal. `forced` lists force-released tokens until the client releases them."""
+    """The response to a lease renewal."""
 
-    remaining_ms: int
-    forced: list[int]
-    cluster_id: str | None = None
+    remaining_ms: wire.Milliseconds
+    forced: list[wire.Token]
+    """The tokens of this session's holds that an operator has ended; stop their work.
+
+    Each is listed until the client releases it.
+    """
+    cluster_id: wire.ClusterId | None = None
 
 
 class SessionClosedView(msgspec.Struct, frozen=True):
     """The response to closing a session, with the tokens that were released."""
 
-    released: list[int]
+    released: list[wire.Token]
 
 
 class ReleasedView(msgspec.Struct, frozen=True):
     """The response to releasing a lock."""
 
-    released: bool
+    released: wire.OnlyTrue
 
 
 class CompletedView(msgspec.Struct, frozen=True):
-    """The response to completing a hold, with the remaining retention time of its result."""
+    """The response to completing a hold."""
 
-    completed: bool
-    remaining_ms: int
+    completed: wire.OnlyTrue
+    remaining_ms: wire.Milliseconds
+    """The remaining retention time of the result."""
 
 
 class CheckpointWritten(msgspec.Struct, frozen=True):
     """The response to storing a checkpoint."""
 
-    written: bool
+    written: wire.OnlyTrue
 
 
 class MarkedView(msgspec.Struct, frozen=True):
     """The response to marking an attempt."""
 
-    marked: bool
+    marked: wire.OnlyTrue
 
 
 class ForceReleasedView(msgspec.Struct, frozen=True):
     """The response to a force-release: the ended tokens, and a fencing token above all of them."""
 
-    released: list[int]
-    floor: int
+    released: Annotated[list[wire.Token], document(minItems=1)]
+    floor: wire.Token
 
 
 class LateWriteRecordedView(msgspec.Struct, frozen=True):
@@ -216,18 +232,23 @@ class ResolvedView(msgspec.Struct, frozen=True):
 class CancelledView(msgspec.Struct, frozen=True):
     """The response to cancelling an acquire, with the token that was released, if any."""
 
-    released: int | None
+    released: wire.Token | None
 
 
 class MemberView(msgspec.Struct, frozen=True):
-    """One node in a cluster status response. Only a store, which describes itself as one node, has no addresses."""
+    """One node of the cluster."""
 
     name: str
-    http: str | None = None
-    raft: str | None = None
-    state: str = "unknown"
-    match_index: int | None = None
+    http: wire.SetByNodes[str | None] = None
+    raft: wire.SetByNodes[str | None] = None
+    state: Annotated[str, document(enum="holdfast_coordinator.node.types:NodeState")] = "unknown"
+    match_index: wire.Count | None = None
+    """The last log index known to be on that member's disk, or null if unknown."""
     votes: bool = True
+    """False for a learner that is still catching up."""
+
+
+MemberList = Annotated[list[MemberView], document("MemberList")]
 
 
 class ClusterView(msgspec.Struct, frozen=True, kw_only=True):
@@ -235,26 +256,30 @@ class ClusterView(msgspec.Struct, frozen=True, kw_only=True):
 
     cluster: str = ""
     node: str
+    """The name of the responding node."""
     leader: str | None = None
-    term: int = 0
-    nodes: list[MemberView] = []
-    commit_index: int = 0
-    applied_index: int = 0
-    cluster_time_ms: int = 0
-    epoch: int = 0
+    term: wire.Count = 0
+    nodes: MemberList = []
+    commit_index: wire.Count = 0
+    applied_index: wire.Count = 0
+    cluster_time_ms: wire.Milliseconds = 0
+    """The replicated lease clock. It is unrelated to wall time."""
+    epoch: wire.Count = 0
+    """The `epoch` of the cluster.yml whose addresses this node uses."""
     state_hash: str | msgspec.UnsetType = msgspec.UNSET
+    """The hexadecimal hash of the state at `applied_index`. Only if requested."""
 
 
 class LivenessView(msgspec.Struct, frozen=True):
     """The response to a liveness probe."""
 
-    alive: bool
+    alive: wire.OnlyTrue
 
 
 class ReadinessView(msgspec.Struct, frozen=True):
     """The response to a readiness probe."""
 
-    ready: bool
+    ready: wire.OnlyTrue
 
 
 class SteppedDown(msgspec.Struct, frozen=True):
@@ -266,9 +291,11 @@ class SteppedDown(msgspec.Struct, frozen=True):
 class ConfigReloadedView(msgspec.Struct, frozen=True, omit_defaults=True):
     """The response to a configuration reload, which names the settings of the file that are not in force."""
 
-    epoch: int
+    epoch: wire.Count
     needs_restart: tuple[str, ...] = ()
+    """The changed settings that apply only after a restart. Absent if there are none."""
     outdated_limits: tuple[str, ...] = ()
+    """The limits in which the file differs from the replicated ones. Absent if there are none."""
 
 
 class NodeReplaced(msgspec.Struct, frozen=True):
@@ -290,62 +317,86 @@ class MemberRemoved(msgspec.Struct, frozen=True):
 
 
 class RecordPageView(msgspec.Struct, frozen=True):
-    """One page of an export. `floor` is at least the highest token issued so far."""
+    """One page of an export."""
 
     records: list[PortableRecord]
-    next: str | None
-    floor: int
+    next: wire.Key | None
+    """The cursor to pass as `after` for the next page. Null on the last page."""
+    floor: wire.Count
+    """A number that no token issued so far exceeds."""
 
 
 class ImportedView(msgspec.Struct, frozen=True):
-    """The response to an import, with an outcome for each record. Later tokens are above `floor`."""
+    """The response to an import."""
 
-    outcomes: list[str]
-    floor: int
+    outcomes: list[Annotated[str, document(enum=get_args(ImportOutcome))]]
+    """One outcome for each of `records`. `updated`: an earlier import had brought the key's doubt.
+
+    `already_done`: the key has a result, and the record has none. The last five are conflicts, which leave the key as it was; after
+    `held`, repeat the record later.
+    """
+    floor: wire.Token
+    """A number that all later tokens exceed."""
 
 
 class VerificationChangedView(msgspec.Struct, frozen=True):
     """The response to starting or ending a verification period."""
 
-    changed: bool
+    changed: wire.OnlyTrue
 
 
 class PeriodView(msgspec.Struct, frozen=True):
-    """A verification period. With a `remaining_ms` of 0, it exempts its keys from the period of a shorter prefix."""
+    """A verification period."""
 
-    prefix: str
-    number: int
-    age_ms: int
-    remaining_ms: int
-    cause: str
-    reason: str | None
-    operator: str | None
+    prefix: wire.Prefix
+    number: wire.Token
+    """The `verification` of the grants in this period."""
+    age_ms: wire.Milliseconds
+    remaining_ms: wire.Milliseconds
+    """With 0, the keys are exempt from the period of a shorter prefix."""
+    cause: Annotated[str, document(enum=get_args(wire.VerificationCause))]
+    """Why the period began. Only SQL stores report `failover` and `missing_tables`."""
+    reason: wire.Reason | None
+    operator: wire.Operator | None
 
 
 class PeriodsView(msgspec.Struct, frozen=True):
     """The verification periods, sorted by prefix."""
 
     periods: list[PeriodView]
+    consistency: wire.Local = msgspec.UNSET
+    age_ms: wire.Age = msgspec.UNSET
 
 
 class ProblemBody(msgspec.Struct, omit_defaults=True, frozen=True):
-    """The JSON body of an error response. Fields that do not apply are omitted, never null."""
+    """An error response in the format of RFC 9457. Branch on `code`. Fields that do not apply are omitted, never null."""
 
     type: str
     title: str
-    status: int
+    status: Annotated[int, document(minimum=400, maximum=599)]
     detail: str
-    code: str
+    """A message for display; it may change."""
+    code: Annotated[str, document(enum=list(wire.Code))]
     field: str | None = None
+    """The invalid input: `ttl_ms`, `keys[3]`, a query parameter's name, or `body`."""
     limit: str | None = None
-    ended: str | None = None
+    """The name of the limit that is reached."""
+    ended: wire.Ended | None = None
+    """How the hold ended."""
     holders: list[HolderView] | None = None
-    holder_count: int | None = None
-    queue_length: int | None = None
+    """With `held`: the holders, at most 100."""
+    holder_count: wire.Count | None = None
+    """With `held`: the total number of holders, if `holders` is truncated."""
+    queue_length: wire.Count | None = None
+    """With `held`: the number of waiters."""
     closed: ClosedKeyView | None = None
+    """With `closed`, `in_doubt`, `already_done` and `declined`: the closed key."""
     cycle: list[DeadlockEdgeView] | None = None
-    first_revision: int | None = None
-    retry_after_ms: int | None = None
+    """With `deadlock`: the cycle, starting at this request; at most 100 steps."""
+    first_revision: wire.Count | None = None
+    """With `no_longer_kept`: the oldest retained revision."""
+    retry_after_ms: wire.Milliseconds | None = None
+    """The time to wait before a retry. With `no_leader`, `overloaded`, and rate quotas."""
 
 
 class SessionAgesView(msgspec.Struct, frozen=True):

@@ -59,7 +59,7 @@ export class Session {
     const { known, transport, ttlMs } = this;
     const body = () => ({ session: this.id, ttl_ms: ttlMs, owner, cluster_id: this.#namedCluster });
     const named = (this.#namedCluster = known.id);
-    let response = await transport.post<wire.Renewed>("sessions", body);
+    let response = await transport.post<wire.Lease>("sessions", body);
     if (named && ["bad_request", "conflict"].includes(response.problem?.code ?? "")) {
       // The node is too old for the id. A period on all keys shows a restore or an operator's consent.
       const listed = await transport.post<wire.Periods>("verification", () => undefined);
@@ -67,7 +67,7 @@ export class Session {
         (each) => each.prefix === "" && each.operator !== "holdfast found",
       );
       this.#namedCluster = undefined;
-      response = await transport.post<wire.Renewed>("sessions", body);
+      response = await transport.post<wire.Lease>("sessions", body);
       if (isAccepted && response.data && !response.data.cluster_id) known.id = undefined;
       this.#isForeign = response.data?.cluster_id !== known.id;
     }
@@ -207,7 +207,7 @@ export class Session {
       await sleep(Math.max(1, renewAt - now()), undefined, { signal, ref: false });
       if (this.remainingMs() === 0) return;
       const body = () => ({ session: this.id });
-      const { data, problem, sentAt } = await this.transport.post<wire.Renewed>(
+      const { data, problem, sentAt } = await this.transport.post<wire.Lease>(
         "sessions/renew",
         body,
         options,
@@ -219,7 +219,7 @@ export class Session {
     }
   }
 
-  #extendLease(sentAt: number, renewed: wire.Renewed): void {
+  #extendLease(sentAt: number, renewed: wire.Lease): void {
     if (this.remainingMs() === 0) return;
     if (!Number.isFinite(renewed.remaining_ms))
       throw new HoldfastError(

@@ -1,9 +1,10 @@
 // The fields of the HTTP API that this client uses, under their names in openapi.yaml.
 
+// BEGIN GENERATED from the msgspec types by `python tools/wire_types.py`. Do not edit.
 export interface Problem {
-  code: string;
   status: number;
   detail: string;
+  code: string;
   field?: string;
   closed?: ClosedKey;
   retry_after_ms?: number;
@@ -14,7 +15,7 @@ export interface ClosedKey {
   by: string;
   token: number;
   result: string | null;
-  ended_wall_ms?: number | null;
+  ended_wall_ms?: number;
   doubt?: Doubt;
 }
 
@@ -31,40 +32,55 @@ export interface Doubt {
 
 export interface OnceAttempt {
   digest: string;
-  recover?: boolean;
-  arguments?: string;
-  lookup?: boolean;
-  any_digest?: boolean;
-  verify?: boolean;
+  recover?: boolean | null;
+  arguments?: string | null;
+  lookup?: boolean | null;
+  any_digest?: boolean | null;
+  verify?: boolean | null;
 }
 
 export interface Grant {
   token: number;
-  keys: string[];
-  idempotency_key?: string;
+  keys: Array<string>;
   recovering?: number;
+  generation?: number;
   doubt_age_ms?: number;
   doubt_later_attempts?: number;
   doubt_check_after_ms?: number;
   verification?: number;
+  idempotency_key?: string;
+  doubt_first_age_ms?: number;
+  doubt_note?: string;
 }
 
 export interface Renewed {
   remaining_ms: number;
-  forced?: number[];
+  forced: Array<number>;
   cluster_id?: string;
 }
 
 export interface Periods {
-  periods: { prefix: string; operator?: string | null }[];
+  periods: Array<{
+    prefix: string;
+    number: number;
+    age_ms: number;
+    remaining_ms: number;
+    cause: string;
+    reason: string | null;
+    operator: string | null;
+  }>;
 }
 
 export interface ClosedPage {
-  closed: ClosedKey[];
+  closed: Array<ClosedKey>;
   next: string | null;
 }
 
-export type ReleaseOutcome = "failed" | "no_effect" | "unused";
+export type ReleaseOutcome = "failed" | "unclean" | "no_effect" | "unused";
+// END GENERATED
+
+/** The lease in the response to opening or renewing a session. Only a renewal has `forced`. */
+export type Lease = Omit<Renewed, "forced"> & Partial<Renewed>;
 
 export const DAY_MS = 86_400_000;
 export const WAIT_MS_MAX = 30_000;

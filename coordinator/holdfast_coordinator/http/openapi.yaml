@@ -1474,662 +1474,650 @@ components:
         application/msgpack: {schema: {$ref: "#/components/schemas/ReadRequest"}}
 
   schemas:
-    # -- fields
-    Key:
-      description: At most 512 bytes of UTF-8, compared as bytes, without control characters. `/` gives it a hierarchy.
+    # BEGIN GENERATED from the msgspec types by `python tools/wire_types.py`. Do not edit.
+    Age: {oneOf: [{$ref: '#/components/schemas/Milliseconds'}, {type: 'null'}], description: 'Only with `consistency=local`: the time since the node last knew that it had applied all commits; null if it never has.'}
+    ClosedBy:
       type: string
-      minLength: 1
-      maxLength: 512
-      pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]+$"
-    Prefix:
+      enum: [delay, in_doubt, pending, done, declined]
+      description: |-
+        Why a key is closed. `delay`: until `delay_ms` has passed. `in_doubt`: until it is resolved or recovered.
+
+        `pending`: the provider will decide later; once overdue, the key is `in_doubt` in reads, and still `pending` in refusals.
+        `done`: until the stored result expires. `declined`: the same, and the result is a final error.
+    ClusterId:
       type: string
-      maxLength: 512
-      pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"
-    SessionId:
-      description: A secret that identifies a session. Generate it from 128 random bits.
+      pattern: ^[0-9a-f]{32}$
+      description: |-
+        The id that distinguishes a cluster from another cluster at the same address, from format level 9 on.
+
+        Send the last id that you received whenever you open a session. Another cluster then refuses every client's attempts on the
+        keys that you may acquire, with `cluster_replaced`, and omits its own id, until an operator starts or ends a verification
+        period. A restored cluster only verifies.
+    Context:
       type: string
-      minLength: 16
-      maxLength: 64
-      pattern: "^[A-Za-z0-9._~-]+$"
-    SessionRef:
-      description: A keyed hash of a session's id; the same on every node.
-      type: string
-    Token: {type: integer, minimum: 1, maximum: 9007199254740991}
-    Ttl: {type: integer, minimum: 1000, maximum: 86400000, description: Milliseconds.}
+      pattern: ^[^\u0000-\u001f\u007f-\u009f]*$
+      maxLength: 128
+      description: |-
+        Identifies a task or thread within the session, for deadlock detection.
+
+        An acquire that would complete a cycle of waiting tasks is refused with `deadlock`. Requests without a context are not checked.
+        At most 128 bytes, without control characters.
     Count: {type: integer, minimum: 0, maximum: 9007199254740991}
+    Delay: {type: integer, minimum: 1, maximum: 3600000, description: 'How long a key stays closed, in milliseconds.'}
+    Ended: {type: string, enum: [released, completed, expired, forced], description: How a hold ended. A failed hold is `released`.}
+    ErrorClass: {type: [string, 'null'], maxLength: 200, description: The name of an error's class.}
+    HistoryGaps:
+      type: array
+      items:
+        description: A range of lost events. The two times come from the events before and after the range.
+        type: object
+        additionalProperties: false
+        required: [first_revision, last_revision, from_wall_ms, to_wall_ms]
+        properties:
+          first_revision: {$ref: '#/components/schemas/Count'}
+          last_revision: {$ref: '#/components/schemas/Count'}
+          from_wall_ms: {$ref: '#/components/schemas/OptionalCount', description: Null if it is unknown how far back the lost events went.}
+          to_wall_ms: {$ref: '#/components/schemas/Count'}
+      description: The events, of any key, that the responding node has lost to damage.
+    Key: {type: string, minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]+$', maxLength: 512, description: 'The name of a lock: at most 512 bytes of UTF-8, compared as bytes, without control characters. `/` separates its levels.'}
+    LateWrites:
+      type: array
+      items:
+        description: A write that a resource rejected for a stale fence.
+        type: object
+        additionalProperties: false
+        required: [key, fence, highest, wall_ms]
+        properties:
+          key: {$ref: '#/components/schemas/Key'}
+          fence: {$ref: '#/components/schemas/Token', description: The fence of the rejected write.}
+          highest: {$ref: '#/components/schemas/Token', description: The highest fence that the resource had seen for the key.}
+          wall_ms: {$ref: '#/components/schemas/Milliseconds', description: 'When this node received the report, in Unix milliseconds.'}
+      maxItems: 20
+      description: The latest 20 writes that resources rejected for a stale fence, oldest first, as reported to this node since it started.
+    LimitChanges:
+      type: array
+      items:
+        description: The change of one limit.
+        type: object
+        required: [limit, label, cache, old, new, used]
+        properties:
+          limit: {type: string}
+          label: {type: string}
+          cache: {type: boolean}
+          old: {type: [integer, 'null'], description: The value before the change. Null if a quota gains this limit.}
+          new: {type: [integer, 'null'], description: The value after the change. Null if a quota loses this limit.}
+          used: {type: [integer, 'null'], description: 'The current usage. Null for a bound on single requests, and for a new quota.'}
+      description: The limits that change. If only the order of the quotas changes, the one item is named `order of quotas` and has no values.
+    LimitValues:
+      type: [object, 'null']
+      additionalProperties: {type: integer, minimum: 1}
+      examples: [{done_max: 100000000}]
+      description: |-
+        New values by `limit` or `label`, within the bounds of cluster.yml; other limits keep theirs.
+
+        `quota.holds:reports/` sets a limit of an existing quota. The HTTP limits and `acquires_per_second` belong to each node and are
+        refused.
+    Local: {type: string, const: local, description: The mark of a response that may be stale. Present only with `consistency=local`.}
+    MemberList:
+      type: array
+      items:
+        description: One node of the cluster.
+        type: object
+        required: [name, http, raft, state, match_index, votes]
+        properties:
+          name: {type: string}
+          http: {type: string}
+          raft: {type: string}
+          state: {type: string, enum: [leader, follower, candidate, unreachable, unknown]}
+          match_index: {$ref: '#/components/schemas/OptionalCount', description: 'The last log index known to be on that member''s disk, or null if unknown.'}
+          votes: {type: boolean, description: False for a learner that is still catching up.}
     Milliseconds: {type: integer, minimum: 0, maximum: 9007199254740991}
+    Mode: {type: string, enum: [exclusive, shared]}
+    NodeName: {type: string, pattern: '^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$', description: The unique name of a node.}
+    OnUnclean: {type: string, enum: [delay, grant, refuse]}
+    Operator: {type: string, minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f][^\u0000-\u001f\u007f-\u009f]*$', maxLength: 256, description: 'The operator''s name, recorded in the history. Not blank.'}
+    OptionalContext: {type: [string, 'null'], pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 128}
+    OptionalCount: {type: [integer, 'null'], minimum: 0, maximum: 9007199254740991}
+    OptionalDelay: {type: [integer, 'null'], minimum: 1, maximum: 3600000}
+    OptionalKey: {type: [string, 'null'], minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]+$', maxLength: 512}
+    OptionalOperator: {type: [string, 'null'], minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f][^\u0000-\u001f\u007f-\u009f]*$', maxLength: 256}
+    OptionalOwner: {type: [string, 'null'], pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 256}
+    OptionalPermits: {type: [integer, 'null'], minimum: 1, maximum: 1000000}
+    OptionalPrefix: {type: [string, 'null'], pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 512}
+    OptionalReason: {type: [string, 'null'], minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f][^\u0000-\u001f\u007f-\u009f]*$', maxLength: 512}
+    OptionalRequestId: {type: [integer, string, 'null'], minimum: 0, maximum: 9007199254740991, minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]+$', maxLength: 128}
+    OptionalSessionId: {type: [string, 'null'], minLength: 16, maxLength: 64, pattern: '^[A-Za-z0-9._~-]+$'}
+    OptionalToken: {type: [integer, 'null'], minimum: 1, maximum: 9007199254740991}
+    OptionalTtl: {type: [integer, 'null'], minimum: 1000, maximum: 86400000}
+    Owner: {type: string, pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 256, description: 'A display name for the holder. At most 256 bytes, without control characters.'}
+    Permits: {type: integer, minimum: 1, maximum: 1000000, description: The maximum number of concurrent holders.}
+    Prefix: {type: string, pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 512}
+    Quotas:
+      type: [array, 'null']
+      items:
+        description: One replicated quota in a request.
+        type: object
+        additionalProperties: false
+        properties:
+          prefix: {type: [string, 'null']}
+          owner: {type: [string, 'null']}
+          sessions: {type: [integer, 'null'], minimum: 1}
+          holds: {type: [integer, 'null'], minimum: 1}
+          waiters: {type: [integer, 'null'], minimum: 1}
+      maxItems: 64
+      description: The quotas that replace all replicated quotas. Each has either `prefix` or `owner`, and at least one limit.
+    Reason: {type: string, minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f][^\u0000-\u001f\u007f-\u009f]*$', maxLength: 512, description: 'The reason for the intervention, recorded in the history. Not blank.'}
     RequestId:
-      description: |
-        The idempotency key of one acquire within its session. Never derive it from the message being processed. Prefer increasing integers,
-        which `settled` frees. Strings are kept until the session ends and count towards `request_ids_per_session_max`.
       type: [integer, string]
       minimum: 0
       maximum: 9007199254740991
       minLength: 1
+      pattern: ^[^\u0000-\u001f\u007f-\u009f]+$
       maxLength: 128
-      pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]+$"
-    Owner:
-      description: A display name for the holder. At most 256 bytes, without control characters.
-      type: string
-      maxLength: 256
-      pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"
-    Context:
-      description: |
-        Identifies a task or thread within the session, for deadlock detection. An acquire that would complete a cycle of waiting tasks is
-        refused with `deadlock`. Requests without a context are not checked. At most 128 bytes, without control characters.
-      type: string
-      maxLength: 128
-      pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"
-    Mode: {type: string, enum: [exclusive, shared]}
-    Permits: {type: integer, minimum: 1, maximum: 1000000, description: The maximum number of concurrent holders.}
-    OnUnclean: {type: string, enum: [grant, delay, refuse]}
-    Delay: {type: integer, minimum: 1, maximum: 3600000, description: Milliseconds.}
-    Ended: {type: string, enum: [released, completed, expired, forced], description: How a hold ended. A failed hold is `released`.}
-    ClosedBy:
-      type: string
-      enum: [delay, in_doubt, pending, done, declined]
-      description: |
-        Why a key is closed. `delay`: until `delay_ms` has passed. `in_doubt`: until it is resolved or recovered. `pending`: the provider will
-        decide later; once overdue, the key is `in_doubt` in reads, and still `pending` in refusals. `done`: until the stored result
-        expires. `declined`: the same, and the result is a final error.
-    ErrorClass: {type: [string, "null"], maxLength: 200, description: The name of an error's class.}
-    Value: {type: string, maxLength: 4096, description: "Application data, at most 4096 bytes of UTF-8."}
-    Reason: {type: string, minLength: 1, maxLength: 512, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$", description: "The reason for the intervention, recorded in the history. Not blank."}
-    Operator: {type: string, minLength: 1, maxLength: 256, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$", description: "The operator's name, recorded in the history. Not blank."}
+      description: |-
+        The idempotency key of one acquire within its session. Never derive it from the message being processed.
 
-    # The same, or null, which means absent.
-    OptionalKey: {type: [string, "null"], minLength: 1, maxLength: 512, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]+$"}
-    OptionalPrefix: {type: [string, "null"], maxLength: 512, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"}
-    OptionalSessionId: {type: [string, "null"], minLength: 16, maxLength: 64, pattern: "^[A-Za-z0-9._~-]+$"}
-    OptionalPermits: {type: [integer, "null"], minimum: 1, maximum: 1000000}
-    OptionalDelay: {type: [integer, "null"], minimum: 1, maximum: 3600000}
-    OptionalToken: {type: [integer, "null"], minimum: 1, maximum: 9007199254740991}
-    OptionalCount: {type: [integer, "null"], minimum: 0, maximum: 9007199254740991}
-    OptionalTtl: {type: [integer, "null"], minimum: 1000, maximum: 86400000}
-    OptionalOwner: {type: [string, "null"], maxLength: 256, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"}
-    OptionalReason: {type: [string, "null"], minLength: 1, maxLength: 512, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$"}
-    OptionalOperator: {type: [string, "null"], minLength: 1, maxLength: 256, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$"}
-    OptionalContext: {type: [string, "null"], maxLength: 128, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"}
-    OptionalRequestId:
-      type: [integer, string, "null"]
-      minimum: 0
-      maximum: 9007199254740991
-      minLength: 1
-      maxLength: 128
-      pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]+$"
-
-    # -- requests
-    # Defaults are stated in descriptions, because type generators make a property with `default` required.
+        Prefer increasing integers, which `settled` frees. Strings are kept until the session ends and count towards
+        `request_ids_per_session_max`.
+    SessionId: {type: string, minLength: 16, maxLength: 64, pattern: '^[A-Za-z0-9._~-]+$', description: A secret that identifies a session. Generate it from 128 random bits.}
+    SessionRef: {type: string, description: A keyed hash of a session's id; the same on every node.}
+    Token: {type: integer, minimum: 1, maximum: 9007199254740991}
+    Ttl: {type: integer, minimum: 1000, maximum: 86400000, description: 'The length of a session''s lease, in milliseconds.'}
+    Value: {type: string, maxLength: 4096, description: 'Application data, at most 4096 bytes of UTF-8.'}
     OpenRequest:
+      description: The request body for opening a session.
       type: object
       additionalProperties: false
       required: [ttl_ms]
       properties:
-        ttl_ms: {$ref: "#/components/schemas/Ttl"}
-        session: {$ref: "#/components/schemas/OptionalSessionId", description: Generated by the node if absent. Set it to make retries safe.}
-        owner: {$ref: "#/components/schemas/OptionalOwner"}
-        cluster_id: {oneOf: [{$ref: "#/components/schemas/ClusterId"}, {type: "null"}]}
+        ttl_ms: {$ref: '#/components/schemas/Ttl'}
+        session: {$ref: '#/components/schemas/OptionalSessionId', description: Generated by the node if absent. Set it to make retries safe.}
+        owner: {$ref: '#/components/schemas/OptionalOwner'}
+        cluster_id: {oneOf: [{$ref: '#/components/schemas/ClusterId'}, {type: 'null'}]}
     SessionRequest:
+      description: The request body for renewing or closing a session.
       type: object
       additionalProperties: false
       required: [session]
-      properties:
-        session: {$ref: "#/components/schemas/SessionId"}
-    Attempt:
-      type: object
-      additionalProperties: false
-      required: [digest]
-      properties:
-        digest:
-          description: Identifies the arguments of the work, for example by their SHA-256. Compared as text; at most 128 bytes of UTF-8.
-          type: string
-          minLength: 1
-          maxLength: 128
-          pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]+$"
-        recover:
-          description: Accept a key that an earlier attempt left in doubt, instead of `in_doubt`. The grant then has `recovering`.
-          type: [boolean, "null"]
-        arguments:
-          description: |
-            Kept while the key is in doubt or pending, and shown as `doubt.arguments` to identities that may read the key. At most 4096 bytes
-            of UTF-8. The Python client's `reconcile` reads them as a JSON object by parameter name.
-          type: [string, "null"]
-          maxLength: 4096
-        lookup:
-          description: Begin with the mark `lookup`. This implies `recover`, and is the only way to take a pending key.
-          type: [boolean, "null"]
-        any_digest:
-          description: Do not compare the digest. A key in doubt keeps its own digest and arguments.
-          type: [boolean, "null"]
-        verify:
-          description: |
-            Begin with the mark `lookup` if the grant has `verification`. Then ask the provider, and mark `body` before you do the work.
-            This implies `recover`.
-          type: [boolean, "null"]
-        payment:
-          description: |
-            The attempt of a payment, from format level 9 on. It takes a key that is in doubt or pending, as a lookup. It may leave a
-            `note`, and its grant has `doubt_note` and `doubt_first_age_ms`. No other attempt takes a key that has a note.
-          type: [boolean, "null"]
-        reopen:
-          description: |
-            With `payment`, also take a done or declined key. That makes the key pending, with its result as the note (`null` for an
-            empty one). A cancel, or a release as `unused` or `no_effect`, restores the result unless the hold was marked `pending`.
-          type: [boolean, "null"]
-      not: {required: [reopen], properties: {reopen: {const: true}, payment: {enum: [false, null]}}}
+      properties: {session: {$ref: '#/components/schemas/SessionId'}}
     AcquireRequest:
-      description: |
+      description: |-
+        The request body for acquiring a lock.
+
         Exactly one of `key` and `keys`; at least one of `session` and `ttl_ms`; `request_id` and `settled` need `session`. `limit` goes
-        with mode shared, `on_unclean` other than `grant` with mode exclusive; `delay_ms` goes with `on_unclean` delay, and is required then.
-        `attempt` goes with mode exclusive, and with neither `on_unclean` nor `require_clean`.
-        A requested key has no invisible characters, no space at its ends, and is in Unicode's composed form (NFC).
+        with mode shared, `on_unclean` other than `grant` with mode exclusive; `delay_ms` goes with `on_unclean` delay, and is required
+        then. `attempt` goes with mode exclusive, and with neither `on_unclean` nor `require_clean`. A requested key has no invisible
+        characters, no space at its ends, and is in Unicode's composed form (NFC).
       type: object
       additionalProperties: false
       properties:
-        key: {$ref: "#/components/schemas/OptionalKey", description: The key to lock.}
-        keys:
-          type: [array, "null"]
-          minItems: 1
-          maxItems: 64
-          uniqueItems: true
-          items: {$ref: "#/components/schemas/Key"}
-        session: {$ref: "#/components/schemas/OptionalSessionId", description: The session that will hold the lock.}
-        ttl_ms: {$ref: "#/components/schemas/OptionalTtl", description: Creates a session with this TTL for this one hold.}
-        wait_ms: {type: [integer, "null"], minimum: 0, maximum: 30000, description: How long to wait in the queue; 0 if absent.}
-        mode: {oneOf: [{$ref: "#/components/schemas/Mode"}, {type: "null"}], description: Exclusive if absent.}
-        limit: {$ref: "#/components/schemas/OptionalPermits", description: Makes a shared lock a semaphore with this many permits.}
-        on_unclean: {oneOf: [{$ref: "#/components/schemas/OnUnclean"}, {type: "null"}], description: The policy after an unclean end; `grant` if absent.}
-        delay_ms: {$ref: "#/components/schemas/OptionalDelay", description: How long the keys stay closed after an unclean end.}
-        require_clean: {type: [boolean, "null"], description: Refuse a key whose last hold ended uncleanly; false if absent.}
-        request_id: {$ref: "#/components/schemas/OptionalRequestId", description: Makes retries safe. See `RequestId`.}
+        key: {$ref: '#/components/schemas/OptionalKey', description: The key to lock.}
+        keys: {type: [array, 'null'], items: {$ref: '#/components/schemas/Key'}, minItems: 1, maxItems: 64, uniqueItems: true}
+        session: {$ref: '#/components/schemas/OptionalSessionId', description: The session that will hold the lock.}
+        ttl_ms: {$ref: '#/components/schemas/OptionalTtl', description: Creates a session with this TTL for this one hold.}
+        wait_ms: {type: [integer, 'null'], minimum: 0, maximum: 30000, description: How long to wait in the queue; 0 if absent.}
+        mode: {oneOf: [{$ref: '#/components/schemas/Mode'}, {type: 'null'}], description: The mode of the lock; exclusive if absent.}
+        limit: {$ref: '#/components/schemas/OptionalPermits', description: Makes a shared lock a semaphore with this many permits.}
+        on_unclean: {oneOf: [{$ref: '#/components/schemas/OnUnclean'}, {type: 'null'}], description: The policy after an unclean end; `grant` if absent.}
+        delay_ms: {$ref: '#/components/schemas/OptionalDelay', description: How long the keys stay closed after an unclean end.}
+        require_clean: {type: [boolean, 'null'], description: Refuse a key whose last hold ended uncleanly; false if absent.}
+        request_id: {$ref: '#/components/schemas/OptionalRequestId', description: Makes retries safe. See `RequestId`.}
         settled:
-          description: |
-            The client will never retry an integer request id up to this one. The session drops their outcomes and refuses them from now on.
-          type: [integer, "null"]
-          minimum: 0
-          maximum: 9007199254740991
-        owner: {$ref: "#/components/schemas/OptionalOwner", description: A display name for the holder.}
-        context: {$ref: "#/components/schemas/OptionalContext", description: The task or thread. See `Context`.}
-        attempt: {oneOf: [{$ref: "#/components/schemas/Attempt"}, {type: "null"}], description: Marks work that must happen once.}
+          $ref: '#/components/schemas/OptionalCount'
+          description: |-
+            The client will never retry an integer request id up to this one.
+
+            The session drops their outcomes and refuses them from now on.
+        owner: {$ref: '#/components/schemas/OptionalOwner', description: A display name for the holder.}
+        context: {$ref: '#/components/schemas/OptionalContext', description: The task or thread. See `Context`.}
+        attempt: {oneOf: [{$ref: '#/components/schemas/Attempt'}, {type: 'null'}], description: Marks work that must happen once.}
       allOf:
-        - anyOf:
-            - {required: [key, session], properties: {key: {type: string}, keys: {type: "null"}, session: {type: string}}}
-            - {required: [keys, session], properties: {key: {type: "null"}, keys: {type: array}, session: {type: string}}}
-            - required: [key, ttl_ms]
-              properties: {key: {type: string}, keys: {type: "null"}, ttl_ms: {type: integer}, request_id: {type: "null"}, settled: {type: "null"}}
-            - required: [keys, ttl_ms]
-              properties: {key: {type: "null"}, keys: {type: array}, ttl_ms: {type: integer}, request_id: {type: "null"}, settled: {type: "null"}}
-        - anyOf:
-            - properties: {mode: {enum: [exclusive, null]}, limit: {type: "null"}, on_unclean: {enum: [grant, refuse, null]}, delay_ms: {type: "null"}, attempt: {type: "null"}}
-            - required: [on_unclean, delay_ms]
-              properties: {mode: {enum: [exclusive, null]}, limit: {type: "null"}, on_unclean: {const: delay}, delay_ms: {type: integer}, attempt: {type: "null"}}
-            - required: [mode]
-              properties: {mode: {const: shared}, on_unclean: {enum: [grant, null]}, delay_ms: {type: "null"}, attempt: {type: "null"}}
-            - required: [attempt]
-              properties:
-                attempt: {$ref: "#/components/schemas/Attempt"}
-                mode: {enum: [exclusive, null]}
-                limit: {type: "null"}
-                on_unclean: {enum: [grant, null]}
-                delay_ms: {type: "null"}
-                require_clean: {enum: [false, null]}
+      - anyOf:
+        - {required: [key, session], properties: {key: {type: string}, keys: {type: 'null'}, session: {type: string}}}
+        - {required: [keys, session], properties: {key: {type: 'null'}, keys: {type: array}, session: {type: string}}}
+        - {required: [key, ttl_ms], properties: {key: {type: string}, keys: {type: 'null'}, ttl_ms: {type: integer}, request_id: {type: 'null'}, settled: {type: 'null'}}}
+        - {required: [keys, ttl_ms], properties: {key: {type: 'null'}, keys: {type: array}, ttl_ms: {type: integer}, request_id: {type: 'null'}, settled: {type: 'null'}}}
+      - anyOf:
+        - {properties: {mode: {enum: [exclusive, null]}, limit: {type: 'null'}, on_unclean: {enum: [grant, refuse, null]}, delay_ms: {type: 'null'}, attempt: {type: 'null'}}}
+        - {required: [on_unclean, delay_ms], properties: {mode: {enum: [exclusive, null]}, limit: {type: 'null'}, on_unclean: {const: delay}, delay_ms: {type: integer}, attempt: {type: 'null'}}}
+        - {required: [mode], properties: {mode: {const: shared}, on_unclean: {enum: [grant, null]}, delay_ms: {type: 'null'}, attempt: {type: 'null'}}}
+        - {required: [attempt], properties: {attempt: {$ref: '#/components/schemas/Attempt'}, mode: {enum: [exclusive, null]}, limit: {type: 'null'}, on_unclean: {enum: [grant, null]}, delay_ms: {type: 'null'}, require_clean: {enum: [false, null]}}}
     ReleaseRequest:
+      description: The request body for releasing a lock.
       type: object
       additionalProperties: false
       required: [token, session]
       properties:
-        token: {$ref: "#/components/schemas/Token"}
-        session: {$ref: "#/components/schemas/SessionId"}
+        token: {$ref: '#/components/schemas/Token'}
+        session: {$ref: '#/components/schemas/SessionId'}
         outcome:
-          description: |
+          type: [string, 'null']
+          enum: [failed, no_effect, unclean, unused, null]
+          description: |-
             Absent: a clean end, which deletes the checkpoint; for an attempt, the same as `failed`.
 
             * `failed`: the work is unfinished. The checkpoint stays, and the next grant has `previous.failed`.
             * `unclean`: as `failed`, and it triggers `on_unclean` and `require_clean`.
             * `no_effect`: this attempt had no effect. An inherited doubt stays; below format level 8 it is deleted.
             * `unused`: the caller did nothing under the grant. Checkpoint, doubt and a failed or unclean `previous` stay as they were.
-          type: [string, "null"]
-          enum: [failed, unclean, no_effect, unused, null]
-        error:
-          description: The class of the error that ended the work, never its message. Only with `outcome`. At most 200 bytes; not blank.
-          type: [string, "null"]
-          minLength: 1
-          maxLength: 200
-          pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*[^\\s\\u0000-\\u001f\\u007f-\\u009f][^\\u0000-\\u001f\\u007f-\\u009f]*$"
+        error: {type: [string, 'null'], minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f][^\u0000-\u001f\u007f-\u009f]*$', maxLength: 200, description: 'The class of the error that ended the work, never its message. Only with `outcome`. At most 200 bytes; not blank.'}
       allOf:
-        - anyOf:
-            - {properties: {error: {type: "null"}}}
-            - {required: [outcome], properties: {outcome: {type: string}}}
+      - anyOf:
+        - {properties: {error: {type: 'null'}}}
+        - {required: [outcome], properties: {outcome: {type: string}}}
     MarkRequest:
+      description: The request body for reporting the progress of an attempt.
       type: object
       additionalProperties: false
       required: [session, token, mark]
       properties:
-        session: {$ref: "#/components/schemas/SessionId"}
-        token: {$ref: "#/components/schemas/Token"}
-        mark: {type: string, enum: [lookup, body, pending, not_done]}
-        check_after_ms: {type: [integer, "null"], minimum: 0, maximum: 31622400000, description: "Required with `pending`, and only then."}
-        note: {type: [string, "null"], minLength: 1, maxLength: 4096, description: "With `pending` in a payment's attempt: replaces the note of the key. At most 4096 bytes of UTF-8."}
+        session: {$ref: '#/components/schemas/SessionId'}
+        token: {$ref: '#/components/schemas/Token'}
+        mark: {type: string, enum: [body, lookup, not_done, pending]}
+        check_after_ms: {type: [integer, 'null'], minimum: 0, maximum: 31622400000, description: 'The time until the key is due for a lookup. Required with `pending`, and allowed only then.'}
+        note: {type: [string, 'null'], minLength: 1, maxLength: 4096, description: 'With `pending` in a payment''s attempt: replaces the note of the key. At most 4096 bytes of UTF-8.'}
       allOf:
-        - anyOf:
-            - {properties: {mark: {enum: [lookup, body, not_done]}, check_after_ms: {type: "null"}, note: {type: "null"}}}
-            - {required: [check_after_ms], properties: {mark: {const: pending}, check_after_ms: {type: integer}}}
+      - anyOf:
+        - {properties: {mark: {enum: [lookup, body, not_done]}, check_after_ms: {type: 'null'}, note: {type: 'null'}}}
+        - {required: [check_after_ms], properties: {mark: {const: pending}, check_after_ms: {type: integer}}}
     CompleteRequest:
+      description: The request body for ending a hold and storing the result of its work.
       type: object
       additionalProperties: false
       required: [session, token, result, retain_ms]
       properties:
-        session: {$ref: "#/components/schemas/SessionId"}
-        token: {$ref: "#/components/schemas/Token"}
-        result: {$ref: "#/components/schemas/Value"}
+        session: {$ref: '#/components/schemas/SessionId'}
+        token: {$ref: '#/components/schemas/Token'}
+        result: {$ref: '#/components/schemas/Value'}
         retain_ms: {type: integer, minimum: 1000, maximum: 2592000000}
         keys:
-          description: The keys of the hold that are done; the others are released. Absent means all. A key that it cannot complete is a `conflict`.
-          type: [array, "null"]
+          type: [array, 'null']
+          items: {$ref: '#/components/schemas/Key'}
           minItems: 1
           maxItems: 64
           uniqueItems: true
-          items: {$ref: "#/components/schemas/Key", description: Under the spelling rules of an acquire.}
+          description: |-
+            The keys of the hold that are done, spelled as in an acquire; all keys if absent. The other keys are released.
+
+            A key that the hold cannot complete is a `conflict`.
     CheckpointRequest:
+      description: The request body for storing a holder's progress.
       type: object
       additionalProperties: false
       required: [session, token, value]
       properties:
-        session: {$ref: "#/components/schemas/SessionId"}
-        token: {$ref: "#/components/schemas/Token"}
-        value: {$ref: "#/components/schemas/Value"}
-        number:
-          type: [integer, "null"]
-          minimum: 1
-          maximum: 9007199254740991
-          description: A sequence number among the checkpoints of this hold.
+        session: {$ref: '#/components/schemas/SessionId'}
+        token: {$ref: '#/components/schemas/Token'}
+        value: {$ref: '#/components/schemas/Value'}
+        number: {type: [integer, 'null'], minimum: 1, maximum: 9007199254740991, description: A sequence number among the checkpoints of this hold.}
     ForceReleaseRequest:
+      description: The request body for an operator's force-release of a lock.
       type: object
       additionalProperties: false
       required: [key, reason, operator]
       properties:
-        key: {$ref: "#/components/schemas/Key"}
-        token: {$ref: "#/components/schemas/OptionalToken", description: "Only the hold of this token; absent: all holders of the key."}
-        reason: {$ref: "#/components/schemas/Reason"}
-        operator: {$ref: "#/components/schemas/Operator"}
+        key: {$ref: '#/components/schemas/Key'}
+        reason: {$ref: '#/components/schemas/Reason'}
+        operator: {$ref: '#/components/schemas/Operator'}
+        token: {$ref: '#/components/schemas/OptionalToken', description: 'The token of the one hold to end. If absent, all holds of the key end.'}
     ResolveRequest:
+      description: The request body for reopening a closed key or marking it as done.
       type: object
       additionalProperties: false
       required: [key, token, reason, operator]
       properties:
-        key: {$ref: "#/components/schemas/Key"}
-        token: {$ref: "#/components/schemas/Token", description: The token of the hold that closed the key.}
-        reason: {$ref: "#/components/schemas/Reason"}
-        operator: {$ref: "#/components/schemas/Operator"}
-        result:
-          description: The work was done, with this result. At most 4096 bytes of UTF-8. The Python client's `once` reads it as JSON.
-          type: [string, "null"]
-          maxLength: 4096
-        retain_ms: {type: [integer, "null"], minimum: 1000, maximum: 2592000000, description: Only with `result`; 30 days if absent.}
-        new_idempotency_key:
-          description: Give later attempts a new `generation`, so that the provider does not replay its old response. Not with `result`.
-          type: [boolean, "null"]
+        key: {$ref: '#/components/schemas/Key'}
+        token: {$ref: '#/components/schemas/Token', description: The token of the hold that closed the key.}
+        reason: {$ref: '#/components/schemas/Reason'}
+        operator: {$ref: '#/components/schemas/Operator'}
+        result: {type: [string, 'null'], maxLength: 4096, description: 'The work was done, with this result. At most 4096 bytes of UTF-8. The Python client''s `once` reads it as JSON.'}
+        retain_ms: {type: [integer, 'null'], minimum: 1000, maximum: 2592000000, description: How long `result` is kept. Only with `result`; 30 days if absent.}
+        new_idempotency_key: {type: [boolean, 'null'], description: 'Give later attempts a new `generation`, so that the provider does not replay its old response. Not with `result`.'}
       anyOf:
-        - {properties: {result: {type: "null"}, retain_ms: {type: "null"}}}
-        - {required: [result], properties: {result: {type: string}, new_idempotency_key: {enum: [false, null]}}}
+      - {properties: {result: {type: 'null'}, retain_ms: {type: 'null'}}}
+      - {required: [result], properties: {result: {type: string}, new_idempotency_key: {enum: [false, null]}}}
     SetVerificationRequest:
+      description: The request body for starting a verification period, or for ending one now or after `duration_ms`.
       type: object
       additionalProperties: false
       required: [action, reason, operator]
       properties:
-        action: {type: string, enum: [start, end]}
-        reason: {$ref: "#/components/schemas/Reason"}
-        operator: {$ref: "#/components/schemas/Operator"}
-        prefix: {$ref: "#/components/schemas/OptionalPrefix", description: All keys if absent.}
-        duration_ms:
-          description: The period lasts at least this long after `start` (30 days if absent), and at most this long after `end` (0 if absent).
-          type: [integer, "null"]
-          minimum: 0
-          maximum: 31622400000
+        action: {type: string, enum: [end, start]}
+        reason: {$ref: '#/components/schemas/Reason'}
+        operator: {$ref: '#/components/schemas/Operator'}
+        prefix: {$ref: '#/components/schemas/OptionalPrefix', description: The prefix of the keys that the period covers; all keys if absent.}
+        duration_ms: {type: [integer, 'null'], minimum: 0, maximum: 31622400000, description: 'The period lasts at least this long after `start` (30 days if absent), and at most this long after `end` (0 if absent).'}
       anyOf:
-        - {properties: {action: {const: end}}}
-        - {properties: {duration_ms: {type: [integer, "null"], minimum: 1}}}
+      - {properties: {action: {const: end}}}
+      - {properties: {duration_ms: {type: [integer, 'null'], minimum: 1}}}
     ReadRecordsRequest:
+      description: The request body for reading one page of an export.
       type: object
       additionalProperties: false
       properties:
-        prefix: {$ref: "#/components/schemas/OptionalPrefix"}
-        limit: {type: [integer, "null"], minimum: 1, maximum: 5000, description: 100 if absent. A node with a lowered `list_limit_max` returns at most that many.}
-        after: {$ref: "#/components/schemas/OptionalKey"}
+        prefix: {$ref: '#/components/schemas/OptionalPrefix'}
+        limit: {type: [integer, 'null'], minimum: 1, maximum: 5000, description: The page size; 100 if absent. A node with a lowered `list_limit_max` returns at most that many.}
+        after: {$ref: '#/components/schemas/OptionalKey'}
     ImportRecordsRequest:
+      description: The request body for importing records of another store.
       type: object
       additionalProperties: false
       required: [records, floor, operator]
       properties:
-        records: {type: array, maxItems: 500, items: {$ref: "#/components/schemas/PortableRecord"}, description: "Each key once, and below `prefix`."}
+        records: {type: array, items: {$ref: '#/components/schemas/PortableRecord'}, maxItems: 500, description: 'The records to import. Each key appears once, and starts with `prefix`.'}
         floor: {type: integer, minimum: 0, maximum: 4503599627370496, description: The `floor` of the exported page.}
-        operator: {$ref: "#/components/schemas/Operator"}
-        prefix: {$ref: "#/components/schemas/OptionalPrefix", description: The prefix that was exported.}
-    PortableRecord:
-      description: "What a store knows of the work of one key: `result` and `retain_ms`, or `doubt`, or only `generation`."
-      type: object
-      additionalProperties: false
-      required: [key]
-      properties:
-        key: {$ref: "#/components/schemas/Key"}
-        digest: {type: [string, "null"], minLength: 1, maxLength: 128}
-        result: {type: [string, "null"], maxLength: 4096}
-        retain_ms: {type: [integer, "null"], minimum: 1, maximum: 2592000000, description: The remaining retention time.}
-        doubt: {oneOf: [{$ref: "#/components/schemas/PortableDoubt"}, {type: "null"}]}
-        generation: {type: [integer, "null"], minimum: 1, maximum: 4503599627370496, description: As in a grant.}
-    PortableDoubt:
-      description: A key that is in doubt or pending. The fields are those of `Closure` and `Doubt`.
-      type: object
-      additionalProperties: false
-      required: [ended]
-      properties:
-        ended: {type: string, enum: [released, expired, forced]}
-        age_ms: {$ref: "#/components/schemas/Milliseconds"}
-        owner: {$ref: "#/components/schemas/OptionalOwner"}
-        context: {$ref: "#/components/schemas/OptionalContext"}
-        ended_wall_ms: {$ref: "#/components/schemas/OptionalCount"}
-        error: {$ref: "#/components/schemas/ErrorClass"}
-        arguments: {type: [string, "null"], maxLength: 4096}
-        check_after_ms: {type: [integer, "null"], minimum: 0, maximum: 31622400000}
-        later_attempts: {$ref: "#/components/schemas/Count"}
-        later_age_ms: {$ref: "#/components/schemas/OptionalCount"}
-        later_wall_ms: {$ref: "#/components/schemas/OptionalCount"}
-        later_error: {$ref: "#/components/schemas/ErrorClass"}
-        first_age_ms: {$ref: "#/components/schemas/OptionalCount", description: The time since a payment's first attempt began.}
-        note: {type: [string, "null"], maxLength: 4096, description: "As `doubt_note` of a grant. Unless it is empty, it needs `check_after_ms`."}
+        operator: {$ref: '#/components/schemas/Operator'}
+        prefix: {$ref: '#/components/schemas/OptionalPrefix', description: The prefix that was exported.}
     LateWriteRequest:
+      description: The request body for reporting that a resource rejected a write with a stale fence.
       type: object
       additionalProperties: false
       required: [key, fence, highest]
       properties:
-        key: {$ref: "#/components/schemas/Key"}
-        fence: {$ref: "#/components/schemas/Token", description: The fence of the rejected write; lower than `highest`.}
-        highest: {$ref: "#/components/schemas/Token", description: The highest fence that the resource had seen for the key.}
+        key: {$ref: '#/components/schemas/Key'}
+        fence: {$ref: '#/components/schemas/Token', description: The fence of the rejected write; lower than `highest`.}
+        highest: {$ref: '#/components/schemas/Token', description: The highest fence that the resource had seen for the key.}
     ExplainRequest:
+      description: The request body for explaining why requests wait for a key.
       type: object
       additionalProperties: false
       required: [key]
-      properties: {key: {$ref: "#/components/schemas/Key"}}
+      properties: {key: {$ref: '#/components/schemas/Key'}}
     ReadClosedRequest:
-      description: As the query of GET /v1/closed.
+      description: The request body for listing closed keys, with the parameters of GET /v1/closed.
       type: object
       additionalProperties: false
       properties:
-        prefix: {$ref: "#/components/schemas/OptionalPrefix"}
-        by: {type: [string, "null"], enum: [delay, in_doubt, pending, done, null]}
-        limit: {type: [integer, "null"], minimum: 1, maximum: 1000, description: 100 if absent.}
-        after: {$ref: "#/components/schemas/OptionalKey"}
+        prefix: {$ref: '#/components/schemas/OptionalPrefix'}
+        by: {type: [string, 'null'], enum: [delay, done, in_doubt, pending, null]}
+        limit: {type: [integer, 'null'], minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
+        after: {$ref: '#/components/schemas/OptionalKey'}
     ReadHistoryRequest:
-      description: As the query of GET /v1/history. `to_ms` is not before `from_ms`.
+      description: The request body for reading a key's events, with the parameters of GET /v1/history. `to_ms` is not before `from_ms`.
       type: object
       additionalProperties: false
       required: [key]
       properties:
-        key: {$ref: "#/components/schemas/Key"}
-        from_ms: {$ref: "#/components/schemas/OptionalCount"}
-        to_ms: {$ref: "#/components/schemas/OptionalCount"}
-        after: {$ref: "#/components/schemas/OptionalCount", description: Only events after this revision.}
-        before: {$ref: "#/components/schemas/OptionalCount", description: "Only events before this revision, newest first."}
-        limit: {type: [integer, "null"], minimum: 1, maximum: 1000, description: 100 if absent.}
+        key: {$ref: '#/components/schemas/Key'}
+        from_ms: {$ref: '#/components/schemas/OptionalCount'}
+        to_ms: {$ref: '#/components/schemas/OptionalCount'}
+        after: {$ref: '#/components/schemas/OptionalCount', description: Only events after this revision.}
+        limit: {type: [integer, 'null'], minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
+        before: {$ref: '#/components/schemas/OptionalCount', description: 'Only events before this revision, newest first.'}
     CancelRequest:
+      description: The request body for cancelling an acquire.
       type: object
       additionalProperties: false
       required: [session, request_id]
       properties:
-        session: {$ref: "#/components/schemas/SessionId"}
-        request_id: {$ref: "#/components/schemas/RequestId"}
+        session: {$ref: '#/components/schemas/SessionId'}
+        request_id: {$ref: '#/components/schemas/RequestId'}
     ReadSessionsRequest:
-      description: "`session_ref` and `token` cannot be combined with any other field."
+      description: The request body for listing sessions. `session_ref` and `token` cannot be combined with any other field.
       type: object
       additionalProperties: false
       properties:
-        owner: {$ref: "#/components/schemas/OptionalOwner", description: A prefix of the owner's name.}
-        session_ref: {type: [string, "null"], maxLength: 256, pattern: "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"}
-        token: {$ref: "#/components/schemas/OptionalToken", description: The token of one of the session's holds.}
-        limit: {type: [integer, "null"], minimum: 1, maximum: 1000, description: 100 if absent.}
+        owner: {$ref: '#/components/schemas/OptionalOwner', description: A prefix of the owner's name.}
+        session_ref: {type: [string, 'null'], pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 256}
+        token: {$ref: '#/components/schemas/OptionalToken', description: The token of one of the session's holds.}
+        limit: {type: [integer, 'null'], minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
       anyOf:
-        - {properties: {session_ref: {type: "null"}, token: {type: "null"}}}
-        - {properties: {owner: {type: "null"}, limit: {type: "null"}, token: {type: "null"}}}
-        - {properties: {owner: {type: "null"}, limit: {type: "null"}, session_ref: {type: "null"}}}
+      - {properties: {session_ref: {type: 'null'}, token: {type: 'null'}}}
+      - {properties: {owner: {type: 'null'}, limit: {type: 'null'}, token: {type: 'null'}}}
+      - {properties: {owner: {type: 'null'}, limit: {type: 'null'}, session_ref: {type: 'null'}}}
     ReadTopRequest:
+      description: The request body for listing the most contended or longest-held locks.
       type: object
       additionalProperties: false
       properties:
-        prefix: {$ref: "#/components/schemas/OptionalPrefix"}
-        by: {type: [string, "null"], enum: [waiters, held, null], description: The sort order; `waiters` if absent.}
-        limit: {type: [integer, "null"], minimum: 1, maximum: 1000, description: 100 if absent.}
+        prefix: {$ref: '#/components/schemas/OptionalPrefix'}
+        by: {type: [string, 'null'], enum: [held, waiters, null], description: The sort order; `waiters` if absent.}
+        limit: {type: [integer, 'null'], minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
     StepDownRequest:
+      description: The request body for making the leader step down.
       type: object
       additionalProperties: false
       properties:
-        reason: {$ref: "#/components/schemas/OptionalReason"}
-        operator: {$ref: "#/components/schemas/OptionalOperator"}
+        reason: {$ref: '#/components/schemas/OptionalReason'}
+        operator: {$ref: '#/components/schemas/OptionalOperator'}
     ReplaceRequest:
+      description: The request body for declaring that a node's data directory has been replaced.
       type: object
       additionalProperties: false
       required: [node]
-      properties:
-        node: {type: string, minLength: 1, description: "Name of a node of the cluster, as in cluster.yml."}
-    NodeName: {type: string, pattern: "^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$", description: The unique name of a node.}
+      properties: {node: {type: string, minLength: 1, description: 'Name of a node of the cluster, as in cluster.yml.'}}
     AddMemberRequest:
+      description: The request body for adding a node to the cluster.
       type: object
       additionalProperties: false
       required: [node, raft, http]
       properties:
-        node: {$ref: "#/components/schemas/NodeName"}
-        raft: {type: string, description: "`host:port` where the other nodes reach it."}
-        http: {type: string, description: "URL where callers reach it, such as http://10.0.0.4:7601."}
+        node: {$ref: '#/components/schemas/NodeName'}
+        raft: {type: string, description: 'The `host:port` at which the other nodes reach the new node.'}
+        http: {type: string, description: 'The URL at which clients reach the new node, such as http://10.0.0.4:7601.'}
     RemoveMemberRequest:
+      description: The request body for removing a node from the cluster.
       type: object
       additionalProperties: false
       required: [node]
-      properties: {node: {$ref: "#/components/schemas/NodeName"}}
-    PreviewLimitsRequest:
+      properties: {node: {$ref: '#/components/schemas/NodeName'}}
+    ReadRequest:
+      description: The request body for reading locks, with the parameters of GET /v1/locks. `key` cannot be combined with another field.
       type: object
       additionalProperties: false
       properties:
-        revision: {$ref: "#/components/schemas/OptionalCount"}
-        limits: {$ref: "#/components/schemas/LimitValues"}
-        quotas: {$ref: "#/components/schemas/Quotas"}
+        key: {$ref: '#/components/schemas/OptionalKey'}
+        prefix: {$ref: '#/components/schemas/OptionalPrefix'}
+        limit: {type: [integer, 'null'], minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
+        after: {$ref: '#/components/schemas/OptionalKey'}
+      anyOf:
+      - {properties: {key: {type: 'null'}}}
+      - {properties: {prefix: {type: 'null'}, limit: {type: 'null'}, after: {type: 'null'}}}
+    PreviewLimitsRequest:
+      description: The request body for previewing or changing the replicated limits. `quotas` is applied first, and then `limits`.
+      type: object
+      additionalProperties: false
+      properties:
+        revision: {$ref: '#/components/schemas/OptionalCount', description: The revision of the limits on which the change is based.}
+        limits: {$ref: '#/components/schemas/LimitValues'}
+        quotas: {$ref: '#/components/schemas/Quotas'}
     ChangeLimitsRequest:
+      description: The request body for previewing or changing the replicated limits. `quotas` is applied first, and then `limits`.
       type: object
       additionalProperties: false
       required: [revision]
       properties:
-        revision: {$ref: "#/components/schemas/Count", description: The revision of the limits on which the change is based.}
-        limits: {$ref: "#/components/schemas/LimitValues"}
-        quotas: {$ref: "#/components/schemas/Quotas"}
-    LimitValues:
-      description: |
-        New values by `limit` or `label`, within the bounds of cluster.yml; other limits keep theirs. `quota.holds:reports/` sets a limit of
-        an existing quota. The HTTP limits and `acquires_per_second` belong to each node and are refused.
-      type: [object, "null"]
-      additionalProperties: {type: integer, minimum: 1}
-      examples: [{done_max: 100000000}]
-    Quotas:
-      description: Replaces all replicated quotas. Each has either `prefix` or `owner`, and at least one limit.
-      type: [array, "null"]
-      maxItems: 64
-      items:
-        type: object
-        additionalProperties: false
-        properties:
-          prefix: {type: [string, "null"]}
-          owner: {type: [string, "null"]}
-          sessions: {type: [integer, "null"], minimum: 1}
-          holds: {type: [integer, "null"], minimum: 1}
-          waiters: {type: [integer, "null"], minimum: 1}
-    ReadRequest:
-      description: The query parameters of GET /v1/locks. `key` cannot be combined with any other field.
+        revision: {$ref: '#/components/schemas/Count', description: The revision of the limits on which the change is based.}
+        limits: {$ref: '#/components/schemas/LimitValues'}
+        quotas: {$ref: '#/components/schemas/Quotas'}
+    Attempt:
+      description: The part of an acquire request that makes the request an attempt at work that must happen once.
       type: object
       additionalProperties: false
+      required: [digest]
       properties:
-        key: {$ref: "#/components/schemas/OptionalKey"}
-        prefix: {$ref: "#/components/schemas/OptionalPrefix"}
-        limit: {type: [integer, "null"], minimum: 1, maximum: 1000, description: 100 if absent.}
-        after: {$ref: "#/components/schemas/OptionalKey"}
-      anyOf:
-        - {properties: {key: {type: "null"}}}
-        - {properties: {prefix: {type: "null"}, limit: {type: "null"}, after: {type: "null"}}}
+        digest: {type: string, minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]+$', maxLength: 128, description: 'Identifies the arguments of the work, for example by their SHA-256. Compared as text; at most 128 bytes of UTF-8.'}
+        recover: {type: [boolean, 'null'], description: 'Accept a key that an earlier attempt left in doubt, instead of `in_doubt`. The grant then has `recovering`.'}
+        arguments:
+          type: [string, 'null']
+          maxLength: 4096
+          description: |-
+            Kept while the key is in doubt or pending, and shown as `doubt.arguments` to identities that may read the key.
 
-    # -- responses
-    Session:
+            At most 4096 bytes of UTF-8. The Python client's `reconcile` reads them as a JSON object by parameter name.
+        lookup: {type: [boolean, 'null'], description: 'Begin with the mark `lookup`. This implies `recover`, and is the only way to take a pending key.'}
+        any_digest: {type: [boolean, 'null'], description: Do not compare the digest. A key in doubt keeps its own digest and arguments.}
+        verify:
+          type: [boolean, 'null']
+          description: |-
+            Begin with the mark `lookup` if the grant has `verification`. Then ask the provider, and mark `body` before you do the work.
+
+            This implies `recover`.
+        payment:
+          type: [boolean, 'null']
+          description: |-
+            The attempt of a payment, from format level 9 on. It takes a key that is in doubt or pending, as a lookup.
+
+            It may leave a `note`, and its grant has `doubt_note` and `doubt_first_age_ms`. No other attempt takes a key that has a note.
+        reopen:
+          type: [boolean, 'null']
+          description: |-
+            With `payment`, also take a done or declined key.
+
+            That makes the key pending, with its result as the note (`null` for an empty one). A cancel, or a release as `unused` or
+            `no_effect`, restores the result unless the hold was marked `pending`.
+      not: {required: [reopen], properties: {reopen: {const: true}, payment: {enum: [false, null]}}}
+    PortableRecord:
+      description: 'What a store knows of the work of one key: `result` and `retain_ms`, or `doubt`, or only `generation`.'
       type: object
-      required: [session, ttl_ms, remaining_ms]
+      additionalProperties: false
+      required: [key]
       properties:
-        session: {$ref: "#/components/schemas/SessionId"}
-        ttl_ms: {$ref: "#/components/schemas/Ttl"}
-        remaining_ms: {$ref: "#/components/schemas/Milliseconds"}
-        cluster_id: {$ref: "#/components/schemas/ClusterId"}
+        key: {$ref: '#/components/schemas/Key'}
+        digest: {type: [string, 'null'], minLength: 1, maxLength: 128, description: 'The digest of the arguments, if `once` has used the key.'}
+        result: {type: [string, 'null'], maxLength: 4096}
+        retain_ms: {type: [integer, 'null'], minimum: 1, maximum: 2592000000, description: The remaining retention time.}
+        doubt: {oneOf: [{$ref: '#/components/schemas/PortableDoubt'}, {type: 'null'}], description: 'Present if the key is in doubt or pending, or if an attempt was running.'}
+        generation: {type: [integer, 'null'], minimum: 1, maximum: 4503599627370496, description: 'The number from which a new idempotency key derives, as in a grant.'}
+    PortableDoubt:
+      description: A key that is in doubt or pending. Each field means the same as in `Closure` or `Doubt`.
+      type: object
+      additionalProperties: false
+      required: [ended]
+      properties:
+        ended: {type: string, enum: [expired, forced, released]}
+        age_ms: {type: integer, minimum: 0, maximum: 9007199254740991}
+        owner: {$ref: '#/components/schemas/OptionalOwner'}
+        context: {$ref: '#/components/schemas/OptionalContext'}
+        ended_wall_ms: {type: [integer, 'null'], minimum: 0, maximum: 9007199254740991}
+        error: {$ref: '#/components/schemas/ErrorClass'}
+        arguments: {type: [string, 'null'], maxLength: 4096}
+        check_after_ms: {type: [integer, 'null'], minimum: 0, maximum: 31622400000}
+        later_attempts: {type: integer, minimum: 0, maximum: 9007199254740991}
+        later_age_ms: {type: [integer, 'null'], minimum: 0, maximum: 9007199254740991}
+        later_wall_ms: {type: [integer, 'null'], minimum: 0, maximum: 9007199254740991}
+        later_error: {$ref: '#/components/schemas/ErrorClass'}
+        first_age_ms: {type: [integer, 'null'], minimum: 0, maximum: 9007199254740991, description: The time since a payment's first attempt began.}
+        note: {type: [string, 'null'], maxLength: 4096, description: The `doubt_note` of a grant. A note that is not empty needs `check_after_ms`.}
     Renewed:
+      description: The response to a lease renewal.
       type: object
       additionalProperties: false
       required: [remaining_ms, forced]
       properties:
-        remaining_ms: {$ref: "#/components/schemas/Milliseconds"}
+        remaining_ms: {$ref: '#/components/schemas/Milliseconds'}
         forced:
-          description: |
-            Tokens of this session's holds that an operator has ended. Stop their work. Every renewal lists them until the client releases
-            them.
           type: array
-          items: {$ref: "#/components/schemas/Token"}
-        cluster_id: {$ref: "#/components/schemas/ClusterId"}
-    ClusterId:
-      description: |
-        Tells a cluster from another one at the same address, from format level 9 on. Send the last one that you were told whenever you open a
-        session. Another cluster then refuses every client's attempts on the keys that you may acquire, with `cluster_replaced`, and omits its
-        own id, until an operator starts or ends a verification period. A restored cluster only verifies.
-      type: string
-      pattern: "^[0-9a-f]{32}$"
-    SessionClosed:
-      type: object
-      required: [released]
-      properties: {released: {type: array, items: {$ref: "#/components/schemas/Token"}}}
+          items: {$ref: '#/components/schemas/Token'}
+          description: |-
+            The tokens of this session's holds that an operator has ended; stop their work.
+
+            Each is listed until the client releases it.
+        cluster_id: {$ref: '#/components/schemas/ClusterId'}
     Previous:
       description: How the last hold of the key ended. After `expired`, `forced` or a failure, work may be half done.
       type: object
       additionalProperties: false
       required: [token, ended]
       properties:
-        token: {$ref: "#/components/schemas/Token"}
-        ended: {$ref: "#/components/schemas/Ended"}
-        floor: {$ref: "#/components/schemas/Token", description: Only after a forced release. The resource should reject lower fences.}
+        token: {$ref: '#/components/schemas/Token'}
+        ended: {$ref: '#/components/schemas/Ended'}
+        floor: {$ref: '#/components/schemas/Token', description: Only after a forced release. The resource should reject lower fences.}
         resolved: {type: boolean, const: true, description: Only if an operator has resolved the unclean end.}
         failed: {type: boolean, const: true, description: Only if the hold was released with its work unfinished.}
     CheckpointNote:
+      description: The progress that a holder has stored.
       type: object
       additionalProperties: false
       required: [token, value]
       properties:
-        token: {$ref: "#/components/schemas/Token", description: The token of the hold that stored the checkpoint.}
-        value: {$ref: "#/components/schemas/Value"}
+        token: {$ref: '#/components/schemas/Token', description: The token of the hold that stored the checkpoint.}
+        value: {$ref: '#/components/schemas/Value'}
     Closure:
-      description: |
-        A closed key and the hold that closed it. If `ended` is `released`, that hold failed. A result stored by an operator has its own
-        token.
+      description: A closed key and the hold that closed the key.
       type: object
       additionalProperties: false
       required: [key, by, token, ended, remaining_ms, result]
       properties:
-        key: {$ref: "#/components/schemas/Key"}
-        by: {$ref: "#/components/schemas/ClosedBy"}
-        token: {$ref: "#/components/schemas/Token"}
-        ended: {$ref: "#/components/schemas/Ended"}
-        remaining_ms: {oneOf: [{$ref: "#/components/schemas/Milliseconds"}, {type: "null"}], description: "Null: until it is resolved."}
-        result: {oneOf: [{$ref: "#/components/schemas/Value"}, {type: "null"}], description: "With `done` and `declined`, else null."}
-        owner: {oneOf: [{$ref: "#/components/schemas/Owner"}, {type: "null"}], description: Present with `ended_wall_ms`.}
-        context: {type: [string, "null"], description: Present with `ended_wall_ms`.}
+        key: {$ref: '#/components/schemas/Key'}
+        by: {$ref: '#/components/schemas/ClosedBy'}
+        token: {$ref: '#/components/schemas/Token', description: The token of the hold. A result that an operator has stored has its own token.}
+        ended: {$ref: '#/components/schemas/Ended', description: How the hold ended. `released` means that the hold failed.}
+        remaining_ms: {oneOf: [{$ref: '#/components/schemas/Milliseconds'}, {type: 'null'}], description: How long the key stays closed. Null if the key stays closed until it is resolved.}
+        result: {oneOf: [{$ref: '#/components/schemas/Value'}, {type: 'null'}], description: 'The stored result with `done` and `declined`, and otherwise null.'}
+        owner: {oneOf: [{$ref: '#/components/schemas/Owner'}, {type: 'null'}], description: The owner of the hold. Present with `ended_wall_ms`.}
+        context: {type: [string, 'null'], description: The task or thread of the hold. Present with `ended_wall_ms`.}
         ended_wall_ms:
-          $ref: "#/components/schemas/Count"
-          description: |
-            When the first hold that closed the key ended, in Unix milliseconds. Absent in refusals. For a done key, explanations look it
-            up in the history. For a key that was closed below format level 8, listings do so too, for about a second each.
-        doubt: {$ref: "#/components/schemas/Doubt"}
-    Doubt:
-      description: The details of a key that is delayed, in doubt or pending. Absent in refusals, and below format level 8.
-      type: object
-      additionalProperties: false
-      required: [age_ms, error, arguments, check_after_ms, later_attempts, later_age_ms, later_wall_ms, later_error, recovering]
-      properties:
-        age_ms: {$ref: "#/components/schemas/Milliseconds", description: The time since the end of the last hold that may have had an effect.}
-        error: {$ref: "#/components/schemas/ErrorClass", description: The `error` of the first attempt's release.}
-        arguments: {oneOf: [{$ref: "#/components/schemas/Value"}, {type: "null"}], description: The kept arguments.}
-        check_after_ms: {$ref: "#/components/schemas/OptionalCount", description: "The time until a pending key is due; 0 if it is overdue, null if it is not pending."}
-        later_attempts: {$ref: "#/components/schemas/Count", description: The attempts and lookups that have ended since the first.}
-        later_age_ms: {$ref: "#/components/schemas/OptionalCount", description: The time since the last of them ended.}
-        later_wall_ms: {$ref: "#/components/schemas/OptionalCount", description: "When it ended, in Unix milliseconds."}
-        later_error: {$ref: "#/components/schemas/ErrorClass", description: "Its `error`, or `expired` or `forced`."}
-        recovering: {type: boolean, description: Whether an attempt holds the key now.}
-        note: {$ref: "#/components/schemas/Value", description: What a payment has recorded. Absent if the key has no note.}
+          $ref: '#/components/schemas/Count'
+          description: |-
+            When the first hold that closed the key ended, in Unix milliseconds. Absent in refusals.
+
+            For a done key, explanations look it up in the history. For a key that was closed below format level 8, listings do so too, for
+            about a second each.
+        doubt: {$ref: '#/components/schemas/Doubt'}
     ClosedPage:
+      description: One page of a closed-key listing, with the cursor for the next page.
       type: object
       additionalProperties: false
       required: [closed, next]
       properties:
-        closed: {type: array, items: {$ref: "#/components/schemas/Closure"}}
-        next: {oneOf: [{$ref: "#/components/schemas/Key"}, {type: "null"}], description: Pass as `after` for the next page. Null on the last page.}
-        consistency: {$ref: "#/components/schemas/Local"}
-        age_ms: {$ref: "#/components/schemas/Age"}
+        closed: {type: array, items: {$ref: '#/components/schemas/Closure'}}
+        next: {oneOf: [{$ref: '#/components/schemas/Key'}, {type: 'null'}], description: The cursor to pass as `after` for the next page. Null on the last page.}
+        consistency: {$ref: '#/components/schemas/Local'}
+        age_ms: {$ref: '#/components/schemas/Age'}
     Blocked:
-      description: |
-        One step of a deadlock cycle. This task waits for `key`, which the next task holds under `token`; the last waits for the first.
+      description: 'One step of a deadlock cycle: a task waits for `key`, which the next task holds. The last task waits for the first.'
       type: object
       additionalProperties: false
       required: [session_ref, context, owner, key, token]
       properties:
-        session_ref: {$ref: "#/components/schemas/SessionRef"}
-        context: {oneOf: [{$ref: "#/components/schemas/Context"}, {type: "null"}]}
-        owner: {oneOf: [{$ref: "#/components/schemas/Owner"}, {type: "null"}]}
-        key: {$ref: "#/components/schemas/Key"}
-        token: {oneOf: [{$ref: "#/components/schemas/Token"}, {type: "null"}], description: Null if the next task is ahead in the queue of `key` instead of holding it.}
+        session_ref: {$ref: '#/components/schemas/SessionRef'}
+        context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
+        owner: {oneOf: [{$ref: '#/components/schemas/Owner'}, {type: 'null'}]}
+        key: {$ref: '#/components/schemas/Key'}
+        token: {$ref: '#/components/schemas/OptionalToken', description: The token of the next task's hold. Null if that task is ahead in the queue of `key` instead of holding the key.}
     Completed:
+      description: The response to completing a hold.
       type: object
       additionalProperties: false
       required: [completed, remaining_ms]
       properties:
         completed: {type: boolean, const: true}
-        remaining_ms: {$ref: "#/components/schemas/Milliseconds", description: The remaining retention time of the result.}
+        remaining_ms: {$ref: '#/components/schemas/Milliseconds', description: The remaining retention time of the result.}
     CheckpointWritten:
+      description: The response to storing a checkpoint.
       type: object
       additionalProperties: false
       required: [written]
       properties: {written: {type: boolean, const: true}}
     Marked:
+      description: The response to marking an attempt.
       type: object
       additionalProperties: false
       required: [marked]
       properties: {marked: {type: boolean, const: true}}
     ForceReleased:
+      description: 'The response to a force-release: the ended tokens, and a fencing token above all of them.'
       type: object
       additionalProperties: false
       required: [released, floor]
       properties:
-        released: {type: array, minItems: 1, items: {$ref: "#/components/schemas/Token"}}
-        floor: {$ref: "#/components/schemas/Token"}
+        released: {type: array, items: {$ref: '#/components/schemas/Token'}, minItems: 1}
+        floor: {$ref: '#/components/schemas/Token'}
     Noted:
+      description: The response to a report of a write with a stale fencing token.
       type: object
       additionalProperties: false
       required: [noted]
       properties: {noted: {type: boolean}}
-    LateWrites:
-      description: The latest 20 writes that resources rejected for a stale fence, oldest first, as reported to this node since it started.
-      type: array
-      maxItems: 20
-      items:
-        type: object
-        additionalProperties: false
-        required: [key, fence, highest, wall_ms]
-        properties:
-          key: {$ref: "#/components/schemas/Key"}
-          fence: {$ref: "#/components/schemas/Token", description: The fence of the rejected write.}
-          highest: {$ref: "#/components/schemas/Token", description: The highest fence that the resource had seen for the key.}
-          wall_ms: {$ref: "#/components/schemas/Milliseconds", description: "When this node received the report, in Unix milliseconds."}
     Resolved:
+      description: The response to resolving a closed key.
       type: object
       additionalProperties: false
       required: [resolved]
       properties: {resolved: {type: boolean}}
     Periods:
+      description: The verification periods, sorted by prefix.
       type: object
       additionalProperties: false
       required: [periods]
@@ -2137,343 +2125,323 @@ components:
         periods:
           type: array
           items:
+            description: A verification period.
             type: object
             additionalProperties: false
             required: [prefix, number, age_ms, remaining_ms, cause, reason, operator]
             properties:
-              prefix: {$ref: "#/components/schemas/Prefix"}
-              number: {$ref: "#/components/schemas/Token", description: The `verification` of its grants.}
-              age_ms: {$ref: "#/components/schemas/Milliseconds"}
-              remaining_ms: {$ref: "#/components/schemas/Milliseconds", description: "With 0, the keys are exempt from the period of a shorter prefix."}
-              cause: {type: string, enum: [restore, failover, missing_tables, import, operator, replaced], description: Only SQL stores have the second and third.}
-              reason: {$ref: "#/components/schemas/OptionalReason"}
-              operator: {$ref: "#/components/schemas/OptionalOperator"}
-        consistency: {$ref: "#/components/schemas/Local"}
-        age_ms: {$ref: "#/components/schemas/Age"}
+              prefix: {$ref: '#/components/schemas/Prefix'}
+              number: {$ref: '#/components/schemas/Token', description: The `verification` of the grants in this period.}
+              age_ms: {$ref: '#/components/schemas/Milliseconds'}
+              remaining_ms: {$ref: '#/components/schemas/Milliseconds', description: 'With 0, the keys are exempt from the period of a shorter prefix.'}
+              cause: {type: string, enum: [restore, failover, missing_tables, import, operator, replaced], description: Why the period began. Only SQL stores report `failover` and `missing_tables`.}
+              reason: {oneOf: [{$ref: '#/components/schemas/Reason'}, {type: 'null'}]}
+              operator: {oneOf: [{$ref: '#/components/schemas/Operator'}, {type: 'null'}]}
+        consistency: {$ref: '#/components/schemas/Local'}
+        age_ms: {$ref: '#/components/schemas/Age'}
     VerificationChanged:
+      description: The response to starting or ending a verification period.
       type: object
       additionalProperties: false
       required: [changed]
       properties: {changed: {type: boolean, const: true}}
     RecordPage:
+      description: One page of an export.
       type: object
       additionalProperties: false
       required: [records, next, floor]
       properties:
-        records: {type: array, items: {$ref: "#/components/schemas/PortableRecord"}}
-        next: {oneOf: [{$ref: "#/components/schemas/Key"}, {type: "null"}], description: Pass as `after` for the next page. Null on the last page.}
-        floor: {$ref: "#/components/schemas/Count", description: No token issued so far is higher.}
+        records: {type: array, items: {$ref: '#/components/schemas/PortableRecord'}}
+        next: {oneOf: [{$ref: '#/components/schemas/Key'}, {type: 'null'}], description: The cursor to pass as `after` for the next page. Null on the last page.}
+        floor: {$ref: '#/components/schemas/Count', description: A number that no token issued so far exceeds.}
     Imported:
+      description: The response to an import.
       type: object
       additionalProperties: false
       required: [outcomes, floor]
       properties:
         outcomes:
-          description: |
-            Parallel to `records`. `updated`: an earlier import had brought the key's doubt. `already_done`: the key has a result, and the
-            record has none. The last five are conflicts, which leave the key as it was; after `held`, repeat the record later.
           type: array
           items: {type: string, enum: [added, updated, unchanged, already_done, held, other_arguments, other_result, other_attempt, other_idempotency_key]}
-        floor: {$ref: "#/components/schemas/Token", description: All later tokens are higher.}
-    Grant:
-      type: object
-      additionalProperties: false
-      required: [token, fence, keys, mode, session, remaining_ms, previous, previous_horizon, checkpoint]
-      properties:
-        token: {$ref: "#/components/schemas/Token"}
-        fence:
-          description: |
-            The number to send with every write to the protected resource. For an exclusive hold it is the token. For a shared hold it is
-            the token that opened the key's current shared phase, or a map by key if there are several keys. Null for a semaphore (`limit`).
-          anyOf:
-            - {$ref: "#/components/schemas/Token"}
-            - {type: "null"}
-            - {type: object, additionalProperties: {$ref: "#/components/schemas/Token"}}
-        keys: {type: array, minItems: 1, items: {$ref: "#/components/schemas/Key"}}
-        mode: {$ref: "#/components/schemas/Mode"}
-        session: {$ref: "#/components/schemas/SessionId"}
-        remaining_ms: {$ref: "#/components/schemas/Milliseconds"}
-        previous:
-          description: |
-            How the key's last hold ended, or a map by key if there are several keys. Null if the key had no hold with a token above
-            `previous_horizon`.
-          anyOf:
-            - {$ref: "#/components/schemas/Previous"}
-            - {type: "null"}
-            - type: object
-              additionalProperties: {oneOf: [{$ref: "#/components/schemas/Previous"}, {type: "null"}]}
-        previous_horizon: {$ref: "#/components/schemas/Count", description: Holds with a token up to this one may have been forgotten.}
-        checkpoint:
-          description: The key's latest checkpoint or null, or a map by key if there are several keys.
-          anyOf:
-            - {$ref: "#/components/schemas/CheckpointNote"}
-            - {type: "null"}
-            - type: object
-              additionalProperties: {oneOf: [{$ref: "#/components/schemas/CheckpointNote"}, {type: "null"}]}
-        limit: {$ref: "#/components/schemas/Permits", description: Only if the request had one.}
-        recovering:
-          $ref: "#/components/schemas/Token"
-          description: Only if this attempt took over a key in doubt; the token of the earlier attempt. Find out what that did before doing the work.
-        generation:
-          $ref: "#/components/schemas/Token"
-          description: Only for an attempt at a key that was reopened with `new_idempotency_key`. It changes `idempotency_key`.
-        doubt_age_ms: {$ref: "#/components/schemas/Milliseconds", description: "With `recovering`, from format level 8 on: `age_ms` of the `Doubt`."}
-        doubt_later_attempts: {$ref: "#/components/schemas/Count", description: With `doubt_age_ms`.}
-        doubt_check_after_ms: {$ref: "#/components/schemas/Milliseconds", description: Only if the key is pending; 0 if it is overdue.}
-        doubt_first_age_ms: {$ref: "#/components/schemas/Milliseconds", description: "Only for a payment: the time since its first attempt, if known."}
-        doubt_note: {type: string, maxLength: 4096, description: "Only for a payment: the note of the key. It is empty if only payments have attempted the key and none has left a note."}
-        verification:
-          $ref: "#/components/schemas/Token"
-          description: Only in a verification period, for a payment or an attempt whose key has no record; its number. The work may have been done.
-        idempotency_key:
-          type: string
-          format: uuid
-          description: |
-            Only for an attempt. Send it to the payment provider. It is the same in every attempt at the first key, until the
-            `generation` changes. Nodes of release 0.1 omit it.
-    Released:
-      type: object
-      required: [released]
-      properties: {released: {type: boolean, const: true}}
-    SteppedDown:
-      type: object
-      required: [leader]
-      properties: {leader: {type: string}}
-    NodeReplaced:
-      type: object
-      required: [node]
-      properties: {node: {type: string}}
-    MemberAdded:
-      type: object
-      required: [added]
-      properties: {added: {type: string}}
-    Founding:
-      type: object
-      required: [cluster, node, directory, nodes, ready, obstacle]
-      properties:
-        cluster: {type: string}
-        node: {type: string}
-        directory: {type: string, description: The id of the node's data directory.}
-        nodes: {type: object, additionalProperties: {type: string}, description: The URL of each node by its name.}
-        ready: {type: boolean, description: Whether the node serves clients.}
-        obstacle: {type: [string, "null"], description: Why the node cannot found a cluster.}
-    MemberRemoved:
-      type: object
-      required: [removed]
-      properties: {removed: {type: string}}
-    Cancelled:
-      type: object
-      required: [released]
-      properties: {released: {oneOf: [{$ref: "#/components/schemas/Token"}, {type: "null"}]}}
+          description: |-
+            One outcome for each of `records`. `updated`: an earlier import had brought the key's doubt.
+
+            `already_done`: the key has a result, and the record has none. The last five are conflicts, which leave the key as it was; after
+            `held`, repeat the record later.
+        floor: {$ref: '#/components/schemas/Token', description: A number that all later tokens exceed.}
     Holder:
+      description: The holder of a lock.
       type: object
       additionalProperties: false
       required: [token, session_ref, owner, context, mode, limit, held_ms, remaining_ms]
       properties:
-        token: {$ref: "#/components/schemas/Token"}
-        session_ref: {$ref: "#/components/schemas/SessionRef"}
-        owner: {oneOf: [{$ref: "#/components/schemas/Owner"}, {type: "null"}]}
-        context: {oneOf: [{$ref: "#/components/schemas/Context"}, {type: "null"}]}
-        mode: {$ref: "#/components/schemas/Mode"}
-        limit: {oneOf: [{$ref: "#/components/schemas/Permits"}, {type: "null"}]}
-        held_ms: {$ref: "#/components/schemas/Milliseconds"}
-        remaining_ms: {$ref: "#/components/schemas/Milliseconds"}
-        redis: {type: boolean, const: true, description: "Present for a key of the Redis port, whose `session_ref` names no session."}
+        token: {$ref: '#/components/schemas/Token'}
+        session_ref: {$ref: '#/components/schemas/SessionRef'}
+        owner: {oneOf: [{$ref: '#/components/schemas/Owner'}, {type: 'null'}]}
+        context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
+        mode: {$ref: '#/components/schemas/Mode'}
+        limit: {oneOf: [{$ref: '#/components/schemas/Permits'}, {type: 'null'}]}
+        held_ms: {$ref: '#/components/schemas/Milliseconds'}
+        remaining_ms: {$ref: '#/components/schemas/Milliseconds'}
+        redis: {type: boolean, const: true, description: 'Present for a key of the Redis port, whose `session_ref` names no session.'}
     Waiter:
+      description: A waiting acquire request in an API response.
       type: object
       additionalProperties: false
       required: [session_ref, owner, context, keys, mode, limit, waited_ms, remaining_wait_ms]
       properties:
-        session_ref: {$ref: "#/components/schemas/SessionRef"}
-        owner: {oneOf: [{$ref: "#/components/schemas/Owner"}, {type: "null"}]}
-        context: {oneOf: [{$ref: "#/components/schemas/Context"}, {type: "null"}]}
-        keys: {type: array, minItems: 1, items: {$ref: "#/components/schemas/Key"}}
-        mode: {$ref: "#/components/schemas/Mode"}
-        limit: {oneOf: [{$ref: "#/components/schemas/Permits"}, {type: "null"}]}
-        waited_ms: {$ref: "#/components/schemas/Milliseconds"}
-        remaining_wait_ms: {$ref: "#/components/schemas/Milliseconds"}
+        session_ref: {$ref: '#/components/schemas/SessionRef'}
+        owner: {oneOf: [{$ref: '#/components/schemas/Owner'}, {type: 'null'}]}
+        context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
+        keys: {type: array, items: {$ref: '#/components/schemas/Key'}, minItems: 1}
+        mode: {$ref: '#/components/schemas/Mode'}
+        limit: {oneOf: [{$ref: '#/components/schemas/Permits'}, {type: 'null'}]}
+        waited_ms: {$ref: '#/components/schemas/Milliseconds'}
+        remaining_wait_ms: {$ref: '#/components/schemas/Milliseconds'}
     Lock:
+      description: The state of one key in an API response.
       type: object
       additionalProperties: false
       required: [key, holders, waiters, queue_length, closed, checkpoint, previous]
       properties:
-        key: {$ref: "#/components/schemas/Key"}
-        holders: {type: array, items: {$ref: "#/components/schemas/Holder"}, description: "At most 100, oldest first."}
-        holder_count: {$ref: "#/components/schemas/Count", description: "The total number of holders, if `holders` is truncated."}
-        generation: {$ref: "#/components/schemas/Token", description: The token that was last resolved with `new_idempotency_key`.}
-        waiters:
-          description: The head of the queue, at most 100, in the order in which they will be granted.
-          type: array
-          items: {$ref: "#/components/schemas/Waiter"}
-        queue_length: {$ref: "#/components/schemas/Count"}
-        closed: {oneOf: [{$ref: "#/components/schemas/Closure"}, {type: "null"}]}
-        checkpoint: {oneOf: [{$ref: "#/components/schemas/CheckpointNote"}, {type: "null"}]}
-        previous: {oneOf: [{$ref: "#/components/schemas/Previous"}, {type: "null"}], description: The last hold that ended; null if none is remembered.}
-        consistency: {$ref: "#/components/schemas/Local"}
-        age_ms: {$ref: "#/components/schemas/Age"}
+        key: {$ref: '#/components/schemas/Key'}
+        holders: {type: array, items: {$ref: '#/components/schemas/Holder'}, description: 'At most 100 holders, oldest first.'}
+        waiters: {type: array, items: {$ref: '#/components/schemas/Waiter'}, description: 'The head of the queue, at most 100, in the order in which they will be granted.'}
+        queue_length: {$ref: '#/components/schemas/Count'}
+        closed: {oneOf: [{$ref: '#/components/schemas/Closure'}, {type: 'null'}]}
+        checkpoint: {oneOf: [{$ref: '#/components/schemas/CheckpointNote'}, {type: 'null'}]}
+        previous: {oneOf: [{$ref: '#/components/schemas/Previous'}, {type: 'null'}], description: The last hold that ended; null if none is remembered.}
+        consistency: {$ref: '#/components/schemas/Local'}
+        age_ms: {$ref: '#/components/schemas/Age'}
+        holder_count: {$ref: '#/components/schemas/Count', description: 'The total number of holders, if `holders` is truncated.'}
+        generation: {$ref: '#/components/schemas/Token', description: The token that was last resolved with `new_idempotency_key`.}
+    Doubt:
+      description: The details of a key that is delayed, in doubt or pending. Absent in refusals, and below format level 8.
+      type: object
+      additionalProperties: false
+      required: [age_ms, error, arguments, check_after_ms, later_attempts, later_age_ms, later_wall_ms, later_error, recovering]
+      properties:
+        age_ms: {$ref: '#/components/schemas/Milliseconds', description: The time since the end of the last hold that may have had an effect.}
+        error: {$ref: '#/components/schemas/ErrorClass', description: The `error` of the first attempt's release.}
+        arguments: {oneOf: [{$ref: '#/components/schemas/Value'}, {type: 'null'}], description: The kept arguments.}
+        check_after_ms: {$ref: '#/components/schemas/OptionalCount', description: 'The time until a pending key is due; 0 if it is overdue, null if it is not pending.'}
+        later_attempts: {$ref: '#/components/schemas/Count', description: The attempts and lookups that have ended since the first.}
+        later_age_ms: {$ref: '#/components/schemas/OptionalCount', description: The time since the last of the later attempts ended.}
+        later_wall_ms: {$ref: '#/components/schemas/OptionalCount', description: 'When the last of the later attempts ended, in Unix milliseconds.'}
+        later_error: {$ref: '#/components/schemas/ErrorClass', description: 'The `error` of the last of the later attempts, or `expired` or `forced`.'}
+        recovering: {type: boolean, description: Whether an attempt holds the key now.}
+        note: {$ref: '#/components/schemas/Value', description: What a payment has recorded. Absent if the key has no note.}
+    Grant:
+      description: The response to a successful acquire.
+      type: object
+      additionalProperties: false
+      required: [token, fence, keys, mode, session, remaining_ms, previous, previous_horizon, checkpoint]
+      properties:
+        token: {$ref: '#/components/schemas/Token'}
+        fence:
+          anyOf:
+          - {$ref: '#/components/schemas/Token'}
+          - {type: object, additionalProperties: {$ref: '#/components/schemas/Token'}}
+          - {type: 'null'}
+          description: |-
+            The number to send with every write to the protected resource. For an exclusive hold it is the token.
+
+            For a shared hold it is the token that opened the key's current shared phase, or a map by key if there are several keys. Null
+            for a semaphore (`limit`).
+        keys: {type: array, items: {$ref: '#/components/schemas/Key'}, minItems: 1}
+        mode: {$ref: '#/components/schemas/Mode'}
+        session: {$ref: '#/components/schemas/SessionId'}
+        remaining_ms: {$ref: '#/components/schemas/Milliseconds'}
+        previous:
+          anyOf:
+          - {$ref: '#/components/schemas/Previous'}
+          - {type: object, additionalProperties: {oneOf: [{$ref: '#/components/schemas/Previous'}, {type: 'null'}]}}
+          - {type: 'null'}
+          description: |-
+            How the key's last hold ended, or a map by key if there are several keys.
+
+            Null if the key had no hold with a token above `previous_horizon`.
+        previous_horizon: {$ref: '#/components/schemas/Count', description: Holds with a token up to this one may have been forgotten.}
+        checkpoint:
+          anyOf:
+          - {$ref: '#/components/schemas/CheckpointNote'}
+          - {type: object, additionalProperties: {oneOf: [{$ref: '#/components/schemas/CheckpointNote'}, {type: 'null'}]}}
+          - {type: 'null'}
+          description: The key's latest checkpoint or null, or a map by key if there are several keys.
+        limit: {$ref: '#/components/schemas/Permits', description: 'The number of permits, only if the request had a `limit`.'}
+        recovering: {$ref: '#/components/schemas/Token', description: 'The token of the earlier attempt, if the key was in doubt. Find out what that attempt did before doing the work.'}
+        generation: {$ref: '#/components/schemas/Token', description: Only for an attempt at a key that was reopened with `new_idempotency_key`. It changes `idempotency_key`.}
+        doubt_age_ms: {$ref: '#/components/schemas/Milliseconds', description: 'With `recovering`, from format level 8 on: `age_ms` of the `Doubt`.'}
+        doubt_later_attempts: {$ref: '#/components/schemas/Count', description: 'With `doubt_age_ms`: `later_attempts` of the `Doubt`.'}
+        doubt_check_after_ms: {$ref: '#/components/schemas/Milliseconds', description: 'Only if the key is pending: the time until the key is due for a lookup, or 0 if it is overdue.'}
+        verification:
+          $ref: '#/components/schemas/Token'
+          description: |-
+            The current verification period's number, for a payment or an attempt whose key has no record.
+
+            The work may have been done.
+        idempotency_key:
+          type: string
+          format: uuid
+          description: |-
+            Only for an attempt: the idempotency key to send to the payment provider.
+
+            The value is the same in every attempt at the first key, until `generation` changes. Nodes of release 0.1 omit the field.
+        doubt_first_age_ms: {$ref: '#/components/schemas/Milliseconds', description: 'Only for a payment: the time since its first attempt, if known.'}
+        doubt_note: {type: string, maxLength: 4096, description: 'Only for a payment: the note of the key. It is empty if only payments have attempted the key and none has left a note.'}
     Blocker:
-      description: A hold that has to end before the waiter is granted, and the key that it blocks.
+      description: A hold that has to end before a waiter is granted, and the key on which they conflict.
       type: object
       additionalProperties: false
       required: [key, token, session_ref, owner, context]
       properties:
-        key: {$ref: "#/components/schemas/Key"}
-        token: {$ref: "#/components/schemas/Token"}
-        session_ref: {$ref: "#/components/schemas/SessionRef"}
-        owner: {oneOf: [{$ref: "#/components/schemas/Owner"}, {type: "null"}]}
-        context: {oneOf: [{$ref: "#/components/schemas/Context"}, {type: "null"}]}
+        key: {$ref: '#/components/schemas/Key'}
+        token: {$ref: '#/components/schemas/Token'}
+        session_ref: {$ref: '#/components/schemas/SessionRef'}
+        owner: {oneOf: [{$ref: '#/components/schemas/Owner'}, {type: 'null'}]}
+        context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
     ExplainedWaiter:
+      description: A waiter in an explain response, with the holds that block it.
       type: object
       additionalProperties: false
       required: [session_ref, owner, context, keys, mode, limit, waited_ms, remaining_wait_ms, waits_for]
       properties:
-        session_ref: {$ref: "#/components/schemas/SessionRef"}
-        owner: {oneOf: [{$ref: "#/components/schemas/Owner"}, {type: "null"}]}
-        context: {oneOf: [{$ref: "#/components/schemas/Context"}, {type: "null"}]}
-        keys: {type: array, minItems: 1, items: {$ref: "#/components/schemas/Key"}}
-        mode: {$ref: "#/components/schemas/Mode"}
-        limit: {oneOf: [{$ref: "#/components/schemas/Permits"}, {type: "null"}]}
-        waited_ms: {$ref: "#/components/schemas/Milliseconds"}
-        remaining_wait_ms: {$ref: "#/components/schemas/Milliseconds"}
-        waits_for: {type: array, maxItems: 100, items: {$ref: "#/components/schemas/Blocker"}}
+        session_ref: {$ref: '#/components/schemas/SessionRef'}
+        owner: {oneOf: [{$ref: '#/components/schemas/Owner'}, {type: 'null'}]}
+        context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
+        keys: {type: array, items: {$ref: '#/components/schemas/Key'}, minItems: 1}
+        mode: {$ref: '#/components/schemas/Mode'}
+        limit: {oneOf: [{$ref: '#/components/schemas/Permits'}, {type: 'null'}]}
+        waited_ms: {$ref: '#/components/schemas/Milliseconds'}
+        remaining_wait_ms: {$ref: '#/components/schemas/Milliseconds'}
+        waits_for: {type: array, items: {$ref: '#/components/schemas/Blocker'}, maxItems: 100}
     Durations:
+      description: The lower median and the maximum of a set of durations, in milliseconds.
       type: object
       additionalProperties: false
       required: [p50, max]
-      properties: {p50: {$ref: "#/components/schemas/Milliseconds"}, max: {$ref: "#/components/schemas/Milliseconds"}}
+      properties:
+        p50: {$ref: '#/components/schemas/Milliseconds'}
+        max: {$ref: '#/components/schemas/Milliseconds'}
     Explanation:
-      description: A `Lock` with the holds that block each waiter.
+      description: 'The response to an explain request: the state of a lock and the holds that block each waiter.'
       type: object
       additionalProperties: false
       required: [key, holders, waiters, queue_length, closed, checkpoint, previous, grants, late_writes]
       properties:
-        key: {$ref: "#/components/schemas/Key"}
-        holders: {type: array, items: {$ref: "#/components/schemas/Holder"}, description: "At most 100, oldest first."}
-        holder_count: {$ref: "#/components/schemas/Count", description: "The total number of holders, if `holders` is truncated."}
-        waiters: {type: array, items: {$ref: "#/components/schemas/ExplainedWaiter"}}
-        queue_length: {$ref: "#/components/schemas/Count"}
-        closed: {oneOf: [{$ref: "#/components/schemas/Closure"}, {type: "null"}]}
-        checkpoint: {oneOf: [{$ref: "#/components/schemas/CheckpointNote"}, {type: "null"}]}
-        previous: {oneOf: [{$ref: "#/components/schemas/Previous"}, {type: "null"}]}
-        consistency: {$ref: "#/components/schemas/Local"}
-        age_ms: {$ref: "#/components/schemas/Age"}
+        key: {$ref: '#/components/schemas/Key'}
+        holders: {type: array, items: {$ref: '#/components/schemas/Holder'}, description: 'At most 100 holders, oldest first.'}
+        waiters: {type: array, items: {$ref: '#/components/schemas/ExplainedWaiter'}}
+        queue_length: {$ref: '#/components/schemas/Count'}
+        closed: {oneOf: [{$ref: '#/components/schemas/Closure'}, {type: 'null'}]}
+        checkpoint: {oneOf: [{$ref: '#/components/schemas/CheckpointNote'}, {type: 'null'}]}
+        previous: {oneOf: [{$ref: '#/components/schemas/Previous'}, {type: 'null'}]}
         grants:
-          description: Statistics of this key's grants since `since_revision`. The durations are null without any.
+          description: Statistics of a key's grants since `since_revision`. The durations are null if there are no samples.
           type: object
           additionalProperties: false
           required: [count, waited_ms, held_ms, since_revision]
           properties:
-            count: {$ref: "#/components/schemas/Count"}
-            waited_ms: {oneOf: [{$ref: "#/components/schemas/Durations"}, {type: "null"}], description: From the request to the grant.}
-            held_ms: {oneOf: [{$ref: "#/components/schemas/Durations"}, {type: "null"}], description: From the grant to its end.}
-            since_revision: {$ref: "#/components/schemas/Count"}
-            since_wall_ms: {$ref: "#/components/schemas/OptionalCount", description: The time of that revision in Unix milliseconds.}
-        last_end: {oneOf: [{$ref: "#/components/schemas/Record"}, {type: "null"}], description: The key's newest `ended` event.}
-        first_wall_ms: {$ref: "#/components/schemas/OptionalCount", description: As in `HistoryPage`.}
-        late_writes: {$ref: "#/components/schemas/LateWrites"}
+            count: {$ref: '#/components/schemas/Count'}
+            waited_ms: {oneOf: [{$ref: '#/components/schemas/Durations'}, {type: 'null'}], description: The time from the request to the grant.}
+            held_ms: {oneOf: [{$ref: '#/components/schemas/Durations'}, {type: 'null'}], description: The time from the grant to its end.}
+            since_revision: {$ref: '#/components/schemas/Count'}
+            since_wall_ms: {$ref: '#/components/schemas/OptionalCount', description: The time of `since_revision` in Unix milliseconds.}
+        late_writes: {$ref: '#/components/schemas/LateWrites'}
+        consistency: {$ref: '#/components/schemas/Local'}
+        age_ms: {$ref: '#/components/schemas/Age'}
+        holder_count: {$ref: '#/components/schemas/Count', description: 'The total number of holders, if `holders` is truncated.'}
+        last_end: {oneOf: [{$ref: '#/components/schemas/Record'}, {type: 'null'}], description: The key's newest `ended` event.}
+        first_wall_ms: {$ref: '#/components/schemas/OptionalCount', description: 'The time at which the retained history begins, as in `HistoryPage`.'}
     Record:
-      description: |
-        An event of the history. `granted`: a hold began. `ended`: a hold ended. `resolved`: an operator reopened the key that this token
-        closed. `forgotten`: a stored result expired. Fields that do not apply to the kind are absent.
+      description: |-
+        An event of the history. `granted`: a hold began. `ended`: a hold ended.
 
-        The end of a failed hold has `ended` "released" and `reason` "failed". A `resolved` record with `context` "done" marked the key as
-        done instead of opening it; one with "new_idempotency_key" started a generation. The mark `not_done` also writes a `resolved` record.
-        So does an import, with `reason` "imported", and `context` "done" for a result or else "imported".
+        `resolved`: an operator reopened the key that this token closed. `forgotten`: a stored result expired. Fields that do not apply
+        to the kind are absent.
 
-        The `reason` of an attempt's end is "failed", "pending", "lookup", "no_effect" or "declined", and absent after an ordinary result.
-        A colon and the error's class may follow the last two.
+        The end of a failed hold has `ended` "released" and `reason` "failed". A `resolved` record with `context` "done" marked the key
+        as done instead of opening it; one with "new_idempotency_key" started a generation. The mark `not_done` also writes a `resolved`
+        record. So does an import, with `reason` "imported", and `context` "done" for a result or else "imported".
+
+        The `reason` of an attempt's end is "failed", "pending", "lookup", "no_effect" or "declined", and absent after an ordinary
+        result. A colon and the error's class may follow the last two.
       type: object
       additionalProperties: false
       required: [revision, kind, cluster_ms, wall_ms, token, keys]
       properties:
-        revision: {type: integer, minimum: 1, maximum: 9007199254740991, description: "1, 2, 3, ... over the whole cluster."}
+        revision: {type: integer, minimum: 1, maximum: 9007199254740991, description: 'The number of the event: 1, 2, 3, ... over the whole cluster.'}
         kind: {type: string, enum: [granted, ended, resolved, forgotten]}
-        cluster_ms: {$ref: "#/components/schemas/Milliseconds"}
-        wall_ms: {$ref: "#/components/schemas/Milliseconds", description: "Unix milliseconds by the leader's clock, for display only."}
-        token: {$ref: "#/components/schemas/Token"}
-        keys: {type: array, minItems: 1, items: {$ref: "#/components/schemas/Key"}}
-        owner: {$ref: "#/components/schemas/Owner"}
-        context: {$ref: "#/components/schemas/Context"}
-        mode: {$ref: "#/components/schemas/Mode"}
-        limit: {$ref: "#/components/schemas/Permits"}
-        waited_ms: {$ref: "#/components/schemas/Milliseconds", description: The time in the queue; only with `granted`.}
-        held_ms: {$ref: "#/components/schemas/Milliseconds", description: The duration of the hold; only with `ended`.}
-        ended: {$ref: "#/components/schemas/Ended"}
-        operator: {$ref: "#/components/schemas/Operator"}
-        reason: {$ref: "#/components/schemas/Reason"}
-        result_before: {$ref: "#/components/schemas/Value", description: The result that a `resolved` event deleted or replaced.}
-        result_after: {$ref: "#/components/schemas/Value", description: The result that a `resolved` event stored.}
+        cluster_ms: {$ref: '#/components/schemas/Milliseconds'}
+        wall_ms: {$ref: '#/components/schemas/Milliseconds', description: 'Unix milliseconds by the leader''s clock, for display only.'}
+        token: {$ref: '#/components/schemas/Token'}
+        keys: {type: array, items: {$ref: '#/components/schemas/Key'}, minItems: 1}
+        owner: {$ref: '#/components/schemas/Owner'}
+        context: {$ref: '#/components/schemas/Context'}
+        mode: {$ref: '#/components/schemas/Mode'}
+        limit: {$ref: '#/components/schemas/Permits'}
+        waited_ms: {$ref: '#/components/schemas/Milliseconds', description: The time in the queue; only with `granted`.}
+        held_ms: {$ref: '#/components/schemas/Milliseconds', description: The duration of the hold; only with `ended`.}
+        ended: {$ref: '#/components/schemas/Ended'}
+        operator: {$ref: '#/components/schemas/Operator'}
+        reason: {$ref: '#/components/schemas/Reason'}
+        result_before: {$ref: '#/components/schemas/Value', description: The result that a `resolved` event deleted or replaced.}
+        result_after: {$ref: '#/components/schemas/Value', description: The result that a `resolved` event stored.}
     HistoryPage:
+      description: One page of a key's event history.
       type: object
       additionalProperties: false
       required: [key, records, next, first_revision, last_revision, late_writes]
       properties:
-        key: {$ref: "#/components/schemas/Key"}
-        records: {type: array, items: {$ref: "#/components/schemas/Record"}}
-        next: {oneOf: [{$ref: "#/components/schemas/Count"}, {type: "null"}], description: "Pass as `after`, or as `before` if the request had it, for the next page. Null on the last page."}
-        first_revision: {$ref: "#/components/schemas/Count", description: The oldest retained revision of any key.}
-        first_wall_ms: {$ref: "#/components/schemas/OptionalCount", description: The time of that revision in Unix milliseconds. Null if there are no events.}
-        last_revision: {$ref: "#/components/schemas/Count"}
-        gaps: {$ref: "#/components/schemas/HistoryGaps", description: Those within the requested range. Absent if there are none.}
-        late_writes: {$ref: "#/components/schemas/LateWrites"}
-        consistency: {$ref: "#/components/schemas/Local"}
-        age_ms: {$ref: "#/components/schemas/Age"}
-    HistoryGaps:
-      description: The events, of any key, that the responding node has lost to damage, between the times of the events around them.
-      type: array
-      items:
-        type: object
-        additionalProperties: false
-        required: [first_revision, last_revision, from_wall_ms, to_wall_ms]
-        properties:
-          first_revision: {$ref: "#/components/schemas/Count"}
-          last_revision: {$ref: "#/components/schemas/Count"}
-          from_wall_ms: {$ref: "#/components/schemas/OptionalCount", description: Null if it is unknown how far back the lost events went.}
-          to_wall_ms: {$ref: "#/components/schemas/Count"}
-    Event:
-      type: object
-      additionalProperties: false
-      required: [event, data]
-      properties:
-        id: {type: string, pattern: "^[0-9]+$", description: "A revision; `gone` has none."}
-        event: {type: string, enum: [at, granted, ended, resolved, forgotten, gone]}
-        data: {type: string, contentMediaType: application/json, description: "An `EventAt`, a `Record`, or an `EventGone`."}
+        key: {$ref: '#/components/schemas/Key'}
+        records: {type: array, items: {$ref: '#/components/schemas/Record'}}
+        next: {$ref: '#/components/schemas/OptionalCount', description: 'Pass as `after`, or as `before` if the request had it, for the next page. Null on the last page.'}
+        first_revision: {$ref: '#/components/schemas/Count', description: The oldest retained revision of any key.}
+        last_revision: {$ref: '#/components/schemas/Count'}
+        late_writes: {$ref: '#/components/schemas/LateWrites'}
+        consistency: {$ref: '#/components/schemas/Local'}
+        age_ms: {$ref: '#/components/schemas/Age'}
+        first_wall_ms: {$ref: '#/components/schemas/OptionalCount', description: The time of `first_revision` in Unix milliseconds. Null if there are no events.}
+        gaps: {$ref: '#/components/schemas/HistoryGaps', description: 'The lost events within the requested range, on every page. Absent if there are none.'}
     EventAt:
-      description: "Data of the event `at`."
+      description: The data of the event `at`, which is the first message of an event stream.
       type: object
       additionalProperties: false
       required: [revision, first_revision, node]
       properties:
-        revision: {$ref: "#/components/schemas/Count", description: The stream starts after this revision.}
-        first_revision: {$ref: "#/components/schemas/Count", description: The oldest retained revision.}
+        revision: {$ref: '#/components/schemas/Count', description: The stream starts after this revision.}
+        first_revision: {$ref: '#/components/schemas/Count', description: The oldest retained revision.}
         node: {type: string}
     EventGone:
-      description: "Data of the event `gone`."
+      description: The data of the event `gone`, which is the last message of an event stream that the server ends.
       type: object
       additionalProperties: false
       required: [reason, detail, first_revision]
       properties:
         reason: {type: string, enum: [no_longer_kept, slow_reader, stopping]}
         detail: {type: string}
-        first_revision: {$ref: "#/components/schemas/Count"}
+        first_revision: {$ref: '#/components/schemas/Count'}
     HolderLease:
-      description: |
-        A holder and its lease. `ttl_ms` minus `remaining_ms` is the time since the last renewal. Clients renew about every third of
-        `ttl_ms`; a much longer time means that the client is paused, partitioned or dead.
+      description: |-
+        A lock holder and the state of its lease.
+
+        `ttl_ms` minus `remaining_ms` is the time since the last renewal. Clients renew about every third of `ttl_ms`; a much longer
+        time means that the client is paused, partitioned or dead.
       type: object
       additionalProperties: false
       required: [token, session_ref, owner, context, mode, held_ms, ttl_ms, remaining_ms]
       properties:
-        token: {$ref: "#/components/schemas/Token"}
-        session_ref: {$ref: "#/components/schemas/SessionRef"}
-        owner: {oneOf: [{$ref: "#/components/schemas/Owner"}, {type: "null"}]}
-        context: {oneOf: [{$ref: "#/components/schemas/Context"}, {type: "null"}]}
-        mode: {$ref: "#/components/schemas/Mode"}
-        held_ms: {$ref: "#/components/schemas/Milliseconds"}
-        ttl_ms: {$ref: "#/components/schemas/Milliseconds"}
-        remaining_ms: {$ref: "#/components/schemas/Milliseconds"}
-        redis: {type: boolean, const: true, description: "Present for a key of the Redis port, whose `session_ref` names no session."}
+        token: {$ref: '#/components/schemas/Token'}
+        session_ref: {$ref: '#/components/schemas/SessionRef'}
+        owner: {oneOf: [{$ref: '#/components/schemas/Owner'}, {type: 'null'}]}
+        context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
+        mode: {$ref: '#/components/schemas/Mode'}
+        held_ms: {$ref: '#/components/schemas/Milliseconds'}
+        ttl_ms: {$ref: '#/components/schemas/Milliseconds'}
+        remaining_ms: {$ref: '#/components/schemas/Milliseconds'}
+        redis: {type: boolean, const: true, description: 'Present for a key of the Redis port, whose `session_ref` names no session.'}
     TopLocks:
+      description: The response with a ranking of locks and the recently rejected late writes.
       type: object
       additionalProperties: false
       required: [locks, late_writes]
@@ -2481,40 +2449,44 @@ components:
         locks:
           type: array
           items:
+            description: A summary of one lock in a ranking by contention or hold time.
             type: object
             additionalProperties: false
             required: [key, holder, waits_for, holder_count, queue_length, waited_ms]
             properties:
-              key: {$ref: "#/components/schemas/Key"}
-              holder: {oneOf: [{$ref: "#/components/schemas/HolderLease"}, {type: "null"}], description: The oldest holder.}
-              waits_for: {type: array, items: {$ref: "#/components/schemas/Key"}, description: The keys that this holder itself waits for.}
-              holder_count: {$ref: "#/components/schemas/Count"}
-              queue_length: {$ref: "#/components/schemas/Count"}
-              waited_ms: {oneOf: [{$ref: "#/components/schemas/Milliseconds"}, {type: "null"}], description: How long the first waiter has waited.}
-        late_writes: {$ref: "#/components/schemas/LateWrites", description: Rejected writes for keys under the prefix.}
-        consistency: {$ref: "#/components/schemas/Local"}
-        age_ms: {$ref: "#/components/schemas/Age"}
+              key: {$ref: '#/components/schemas/Key'}
+              holder: {oneOf: [{$ref: '#/components/schemas/HolderLease'}, {type: 'null'}], description: The oldest holder.}
+              waits_for: {type: array, items: {$ref: '#/components/schemas/Key'}, description: The keys that this holder itself waits for.}
+              holder_count: {$ref: '#/components/schemas/Count'}
+              queue_length: {$ref: '#/components/schemas/Count'}
+              waited_ms: {oneOf: [{$ref: '#/components/schemas/Milliseconds'}, {type: 'null'}], description: How long the first waiter has waited.}
+        late_writes: {$ref: '#/components/schemas/LateWrites', description: Rejected writes for keys under the prefix.}
+        consistency: {$ref: '#/components/schemas/Local'}
+        age_ms: {$ref: '#/components/schemas/Age'}
     WaitChain:
+      description: A chain of lock holders, each waiting for the next; `cycle` marks a probable deadlock.
       type: object
       additionalProperties: false
       required: [key, links, cycle]
       properties:
-        key: {$ref: "#/components/schemas/Key"}
+        key: {$ref: '#/components/schemas/Key'}
         links:
           type: array
-          maxItems: 20
           items:
+            description: 'One step of a wait chain: a lock, its holder, and the keys for which that holder is waiting.'
             type: object
             additionalProperties: false
             required: [key, holder, waits_for]
             properties:
-              key: {$ref: "#/components/schemas/Key"}
-              holder: {$ref: "#/components/schemas/HolderLease"}
-              waits_for: {type: array, items: {$ref: "#/components/schemas/Key"}, description: The keys that this holder waits for.}
-        cycle: {type: boolean, description: The last link waits for an earlier one.}
-        consistency: {$ref: "#/components/schemas/Local"}
-        age_ms: {$ref: "#/components/schemas/Age"}
+              key: {$ref: '#/components/schemas/Key'}
+              holder: {$ref: '#/components/schemas/HolderLease'}
+              waits_for: {type: array, items: {$ref: '#/components/schemas/Key'}, description: The keys that this holder waits for.}
+          maxItems: 20
+        cycle: {type: boolean, description: Whether the last link waits for an earlier link.}
+        consistency: {$ref: '#/components/schemas/Local'}
+        age_ms: {$ref: '#/components/schemas/Age'}
     SessionRows:
+      description: The response with a list of session summaries.
       type: object
       additionalProperties: false
       required: [sessions]
@@ -2522,47 +2494,51 @@ components:
         sessions:
           type: array
           items:
+            description: 'A summary of one session: its lease, its oldest holds and waits, and their total counts.'
             type: object
             additionalProperties: false
             required: [session_ref, owner, ttl_ms, remaining_ms, holds, hold_count, waits, wait_count]
             properties:
-              session_ref: {$ref: "#/components/schemas/SessionRef"}
-              owner: {oneOf: [{$ref: "#/components/schemas/Owner"}, {type: "null"}]}
-              ttl_ms: {$ref: "#/components/schemas/Milliseconds"}
-              remaining_ms: {$ref: "#/components/schemas/Milliseconds"}
+              session_ref: {$ref: '#/components/schemas/SessionRef'}
+              owner: {oneOf: [{$ref: '#/components/schemas/Owner'}, {type: 'null'}]}
+              ttl_ms: {$ref: '#/components/schemas/Milliseconds'}
+              remaining_ms: {$ref: '#/components/schemas/Milliseconds'}
               holds:
-                description: The oldest holds. `hold_count` is the total.
                 type: array
-                maxItems: 100
                 items:
+                  description: A lock held by a session, as shown in a session listing.
                   type: object
                   additionalProperties: false
                   required: [token, keys, mode, context, held_ms]
                   properties:
-                    token: {$ref: "#/components/schemas/Token"}
-                    keys: {type: array, items: {$ref: "#/components/schemas/Key"}}
-                    mode: {$ref: "#/components/schemas/Mode"}
-                    context: {oneOf: [{$ref: "#/components/schemas/Context"}, {type: "null"}]}
-                    held_ms: {$ref: "#/components/schemas/Milliseconds"}
-              hold_count: {$ref: "#/components/schemas/Count"}
-              waits:
-                description: The oldest waits. `wait_count` is the total.
-                type: array
+                    token: {$ref: '#/components/schemas/Token'}
+                    keys: {type: array, items: {$ref: '#/components/schemas/Key'}}
+                    mode: {$ref: '#/components/schemas/Mode'}
+                    context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
+                    held_ms: {$ref: '#/components/schemas/Milliseconds'}
                 maxItems: 100
+                description: The oldest holds. `hold_count` is the total.
+              hold_count: {$ref: '#/components/schemas/Count'}
+              waits:
+                type: array
                 items:
+                  description: A session's queued acquire request, as shown in a session listing.
                   type: object
                   additionalProperties: false
                   required: [keys, mode, context, waited_ms, remaining_wait_ms]
                   properties:
-                    keys: {type: array, items: {$ref: "#/components/schemas/Key"}}
-                    mode: {$ref: "#/components/schemas/Mode"}
-                    context: {oneOf: [{$ref: "#/components/schemas/Context"}, {type: "null"}]}
-                    waited_ms: {$ref: "#/components/schemas/Milliseconds"}
-                    remaining_wait_ms: {$ref: "#/components/schemas/Milliseconds"}
-              wait_count: {$ref: "#/components/schemas/Count"}
-        consistency: {$ref: "#/components/schemas/Local"}
-        age_ms: {$ref: "#/components/schemas/Age"}
+                    keys: {type: array, items: {$ref: '#/components/schemas/Key'}}
+                    mode: {$ref: '#/components/schemas/Mode'}
+                    context: {oneOf: [{$ref: '#/components/schemas/Context'}, {type: 'null'}]}
+                    waited_ms: {$ref: '#/components/schemas/Milliseconds'}
+                    remaining_wait_ms: {$ref: '#/components/schemas/Milliseconds'}
+                maxItems: 100
+                description: The oldest waits. `wait_count` is the total.
+              wait_count: {$ref: '#/components/schemas/Count'}
+        consistency: {$ref: '#/components/schemas/Local'}
+        age_ms: {$ref: '#/components/schemas/Age'}
     Findings:
+      description: The response with the health problems that one node has detected.
       type: object
       additionalProperties: false
       required: [node, findings]
@@ -2571,6 +2547,7 @@ components:
         findings:
           type: array
           items:
+            description: A failed health check, with the affected nodes, the observation and the suggested remedy.
             type: object
             additionalProperties: false
             required: [check, severity, nodes, seen, advice]
@@ -2578,376 +2555,104 @@ components:
               check: {type: string}
               severity: {type: string, enum: [warning, bad]}
               nodes: {type: array, items: {type: string}}
-              seen: {type: string, description: "The observation. Like `advice`, it is display text that may change."}
+              seen: {type: string, description: 'The observation. Like `advice`, it is display text that may change.'}
               advice: {type: string}
+    Session:
+      description: The response to opening a session.
+      type: object
+      required: [session, ttl_ms, remaining_ms]
+      properties:
+        session: {$ref: '#/components/schemas/SessionId'}
+        ttl_ms: {$ref: '#/components/schemas/Ttl'}
+        remaining_ms: {$ref: '#/components/schemas/Milliseconds'}
+        cluster_id: {$ref: '#/components/schemas/ClusterId'}
+    SessionClosed:
+      description: The response to closing a session, with the tokens that were released.
+      type: object
+      required: [released]
+      properties: {released: {type: array, items: {$ref: '#/components/schemas/Token'}}}
+    Released:
+      description: The response to releasing a lock.
+      type: object
+      required: [released]
+      properties: {released: {type: boolean, const: true}}
+    SteppedDown:
+      description: The response to a step-down request, naming the new leader.
+      type: object
+      required: [leader]
+      properties: {leader: {type: string}}
+    NodeReplaced:
+      description: The response to replacing a node's data directory.
+      type: object
+      required: [node]
+      properties: {node: {type: string}}
+    MemberAdded:
+      description: The response to adding a node, which starts as a learner and votes once it has caught up.
+      type: object
+      required: [added]
+      properties: {added: {type: string}}
+    MemberRemoved:
+      description: The response to removing a node from the cluster.
+      type: object
+      required: [removed]
+      properties: {removed: {type: string}}
+    Cancelled:
+      description: The response to cancelling an acquire, with the token that was released, if any.
+      type: object
+      required: [released]
+      properties: {released: {$ref: '#/components/schemas/OptionalToken'}}
     LockPage:
+      description: One page of a lock listing, with the cursor for the next page.
       type: object
       required: [locks, next]
       properties:
-        locks: {type: array, items: {$ref: "#/components/schemas/Lock"}}
-        next: {oneOf: [{$ref: "#/components/schemas/Key"}, {type: "null"}], description: Pass as `after` for the next page. Null on the last page.}
-        consistency: {$ref: "#/components/schemas/Local"}
-        age_ms: {$ref: "#/components/schemas/Age"}
+        locks: {type: array, items: {$ref: '#/components/schemas/Lock'}}
+        next: {oneOf: [{$ref: '#/components/schemas/Key'}, {type: 'null'}], description: The cursor to pass as `after` for the next page. Null on the last page.}
+        consistency: {$ref: '#/components/schemas/Local'}
+        age_ms: {$ref: '#/components/schemas/Age'}
     Check:
+      description: The response that says whether a token currently holds a key.
       type: object
       required: [current]
       properties:
         current: {type: boolean}
-        consistency: {$ref: "#/components/schemas/Local"}
-        age_ms: {$ref: "#/components/schemas/Age"}
-    Local: {type: string, const: local, description: Only with `consistency=local`.}
-    Age:
-      description: |
-        Only with `consistency=local`: milliseconds since the node last knew that it had applied everything committed; null if it never has.
-      oneOf: [{$ref: "#/components/schemas/Milliseconds"}, {type: "null"}]
+        consistency: {$ref: '#/components/schemas/Local'}
+        age_ms: {$ref: '#/components/schemas/Age'}
     Cluster:
+      description: The cluster status as the responding node sees it.
       type: object
       required: [cluster, node, leader, term, nodes, commit_index, applied_index, cluster_time_ms, epoch]
       properties:
         cluster: {type: string}
         node: {type: string, description: The name of the responding node.}
-        leader: {type: [string, "null"]}
-        term: {$ref: "#/components/schemas/Count"}
-        nodes: {$ref: "#/components/schemas/MemberList"}
-        commit_index: {$ref: "#/components/schemas/Count"}
-        applied_index: {$ref: "#/components/schemas/Count"}
-        cluster_time_ms: {$ref: "#/components/schemas/Milliseconds", description: The replicated lease clock. It is unrelated to wall time.}
-        epoch: {$ref: "#/components/schemas/Count", description: The `epoch` of the cluster.yml whose addresses this node uses.}
-        state_hash:
-          type: string
-          description: The hexadecimal hash of the state at `applied_index`. Only if requested.
-    MemberList:
-      type: array
-      items:
-        type: object
-        required: [name, http, raft, state, match_index, votes]
-        properties:
-          name: {type: string}
-          http: {type: string}
-          raft: {type: string}
-          state: {type: string, enum: [leader, follower, candidate, unreachable, unknown]}
-          match_index:
-            description: The last log index known to be on that member's disk, or null if unknown.
-            oneOf: [{$ref: "#/components/schemas/Count"}, {type: "null"}]
-          votes: {type: boolean, description: False for a learner that is still catching up.}
-    Limits:
-      type: object
-      required: [cluster, revision, changeable, limits]
-      properties:
-        cluster: {type: string}
-        revision: {$ref: "#/components/schemas/Count", description: 0 until the first change.}
-        changeable: {type: boolean, description: False below format level 7.}
-        limits:
-          type: array
-          items:
-            type: object
-            required: [limit, label, cache, value, used]
-            properties:
-              limit: {type: string, description: "The name in cluster.yml, or for a quota `quota.holds:reports/` or `quota.sessions:owner batch`."}
-              label: {type: string, description: "The name in this node's metrics and logs, which omits prefixes and owners."}
-              cache: {type: boolean, description: Whether the oldest entries give way at the limit. A full cache is normal.}
-              value: {$ref: "#/components/schemas/Count"}
-              used: {type: [integer, "null"], description: Null for a bound on single requests.}
-    LimitChanges:
-      description: If only the order of the quotas changes, the one item is named `order of quotas` and has no values.
-      type: array
-      items:
-        type: object
-        required: [limit, label, cache, old, new, used]
-        properties:
-          limit: {type: string}
-          label: {type: string}
-          cache: {type: boolean}
-          old: {type: [integer, "null"], description: Null if a quota gains this limit.}
-          new: {type: [integer, "null"], description: Null if a quota loses this limit.}
-          used: {type: [integer, "null"], description: "Null for a bound on single requests, and for a new quota."}
-    LimitsPreview:
-      type: object
-      required: [cluster, changes, request]
-      properties:
-        cluster: {type: string}
-        changes: {$ref: "#/components/schemas/LimitChanges"}
-        request: {$ref: "#/components/schemas/ChangeLimitsRequest"}
-    LimitsChanged:
-      type: object
-      required: [revision, changes]
-      properties:
-        revision: {$ref: "#/components/schemas/Count"}
-        changes: {$ref: "#/components/schemas/LimitChanges", description: Empty if the limits already had the requested values.}
+        leader: {type: [string, 'null']}
+        term: {$ref: '#/components/schemas/Count'}
+        nodes: {$ref: '#/components/schemas/MemberList'}
+        commit_index: {$ref: '#/components/schemas/Count'}
+        applied_index: {$ref: '#/components/schemas/Count'}
+        cluster_time_ms: {$ref: '#/components/schemas/Milliseconds', description: The replicated lease clock. It is unrelated to wall time.}
+        epoch: {$ref: '#/components/schemas/Count', description: The `epoch` of the cluster.yml whose addresses this node uses.}
+        state_hash: {type: string, description: The hexadecimal hash of the state at `applied_index`. Only if requested.}
     Reloaded:
+      description: The response to a configuration reload, which names the settings of the file that are not in force.
       type: object
       required: [epoch]
       properties:
-        epoch: {$ref: "#/components/schemas/Count"}
+        epoch: {$ref: '#/components/schemas/Count'}
         needs_restart: {type: array, items: {type: string}, description: The changed settings that apply only after a restart. Absent if there are none.}
         outdated_limits: {type: array, items: {type: string}, description: The limits in which the file differs from the replicated ones. Absent if there are none.}
-    BackupSummary:
-      type: object
-      required: [age_ms]
-      properties:
-        age_ms:
-          $ref: "#/components/schemas/OptionalCount"
-          description: The cluster time since the last confirmed backup. Null if there has been none since the founding or the last restore.
-    NodeReport:
-      type: object
-      required:
-        - cluster
-        - node
-        - version
-        - format_levels
-        - leader
-        - term
-        - ready
-        - lag_ms
-        - commit_index
-        - applied_index
-        - leader_changes
-        - clock_us
-        - boot
-        - stalls
-        - peers
-        - syncs
-        - storage
-        - certificates
-        - settings
-        - locks
-        - doubts
-        - reconcilers
-        - backups
-        - limits
-        - redis_databases
-        - usage
-        - history
-        - config
-        - members
-        - refused_directories
-      properties:
-        cluster: {type: string}
-        node: {type: string, description: The name of the responding node.}
-        version: {type: string, description: The Holdfast version.}
-        format_levels:
-          description: The log's current format level, and the range that this version supports.
-          type: object
-          required: [current, min, max]
-          properties:
-            current: {type: integer, minimum: 1, maximum: 100}
-            min: {type: integer, minimum: 1, maximum: 100}
-            max: {type: integer, minimum: 1, maximum: 100}
-        leader: {type: [string, "null"]}
-        term: {$ref: "#/components/schemas/Count"}
-        ready: {type: boolean}
-        lag_ms:
-          description: How long the node has been behind the leader's commit index; null if it never caught up.
-          oneOf: [{$ref: "#/components/schemas/Milliseconds"}, {type: "null"}]
-        commit_index: {$ref: "#/components/schemas/Count"}
-        applied_index: {$ref: "#/components/schemas/Count"}
-        leader_changes: {$ref: "#/components/schemas/Count", description: Leader changes since this process started.}
-        clock_us:
-          $ref: "#/components/schemas/Count"
-          description: The machine's CLOCK_BOOTTIME in microseconds. Only differences are meaningful.
-        boot: {$ref: "#/components/schemas/Count", description: How often the data directory has been opened.}
-        stalls: {$ref: "#/components/schemas/Count", description: How often the event loop stalled for half an election timeout.}
-        members: {$ref: "#/components/schemas/MemberList"}
-        refused_directories:
-          description: The members whose data directory this node refuses, by name; the node itself if it was rolled back.
-          type: object
-          additionalProperties: {type: string, enum: [rolled back, another data directory]}
-        peers:
-          type: array
-          items:
-            type: object
-            required: [name, connected, version, format_level_max]
-            properties:
-              name: {type: string}
-              connected: {type: boolean}
-              version: {type: [string, "null"], description: Null if the peer has not reported its version.}
-              format_level_max: {type: [integer, "null"]}
-        syncs:
-          description: Durations of up to 1000 recent journal syncs.
-          type: object
-          required: [count, median_us, p99_us, longest_us]
-          properties:
-            count: {$ref: "#/components/schemas/Count"}
-            median_us: {$ref: "#/components/schemas/Count"}
-            p99_us: {$ref: "#/components/schemas/Count"}
-            longest_us: {$ref: "#/components/schemas/Count"}
-        timing:
-          description: The timeouts in force, which back off while disks or the network are slow.
-          type: object
-          required: [election_ms_min, election_ms_max, quorum_check_ms, backoff_ms, slow_sync_ms, elections_without_leader, slow_disk_transfers]
-          properties:
-            election_ms_min: {$ref: "#/components/schemas/Count"}
-            election_ms_max: {$ref: "#/components/schemas/Count"}
-            quorum_check_ms: {$ref: "#/components/schemas/Count", description: The time without responses from a quorum after which a leader steps down.}
-            backoff_ms: {$ref: "#/components/schemas/Count", description: The amount by which `quorum_check_ms` exceeds its configured value.}
-            slow_sync_ms: {$ref: "#/components/schemas/Count", description: "The usual duration of a sync if the disk is persistently slow, or 0."}
-            elections_without_leader: {$ref: "#/components/schemas/Count", description: Terms that the node has entered since it last knew a leader.}
-            slow_disk_transfers: {$ref: "#/components/schemas/Count", description: Leadership transfers that the node has started because its disk was slow.}
-        backlog:
-          description: The memory that snapshots have yet to free.
-          type: object
-          required: [size_bytes, due_bytes, failure]
-          properties:
-            size_bytes: {$ref: "#/components/schemas/Count"}
-            due_bytes: {$ref: "#/components/schemas/Count", description: The size at which a snapshot is due at the latest.}
-            failure: {type: [string, "null"], description: "Why the last snapshot failed, or that the current one has stalled."}
-        throttle:
-          description: How the node treats new work because of a backlog.
-          type: object
-          required: [state, delay_ms, cause]
-          properties:
-            state: {type: string, enum: [none, delaying, refusing, paused]}
-            delay_ms: {$ref: "#/components/schemas/Count"}
-            cause: {type: [string, "null"], description: The node whose backlog is the reason.}
-        storage:
-          type: object
-          required: [journal_bytes, log_entries, snapshot_index, free_bytes, used_bytes, store_bytes]
-          properties:
-            journal_bytes: {$ref: "#/components/schemas/Count"}
-            log_entries: {$ref: "#/components/schemas/Count"}
-            snapshot_index: {$ref: "#/components/schemas/Count"}
-            free_bytes: {type: [integer, "null"], description: Free space on the file system of the data directory.}
-            used_bytes: {type: [integer, "null"], description: Used space on that file system.}
-            store_bytes: {$ref: "#/components/schemas/Count", description: The size of the records and the history on disk.}
-            damage: {type: [string, "null"], description: "What is damaged, while the node serves no clients and awaits a peer's snapshot. The report then describes an empty lock table."}
-            removed_for_room: {type: boolean, description: "Whether nothing is damaged, although `damage` is set: the node has removed its outdated store to make room for the leader's."}
-            waiting_for_copy: {type: boolean, description: "Whether the node is damaged, and no peer is sending it a snapshot."}
-            scrub_age_seconds: {$ref: "#/components/schemas/Count", description: "The time since all files of the store were last verified, or since the start."}
-        certificates:
-          type: array
-          items:
-            type: object
-            required: [use, file, not_after_ms, error]
-            properties:
-              use: {type: string, description: The setting that names the file.}
-              file: {type: string}
-              not_after_ms: {type: [integer, "null"], description: Unix milliseconds; null if it cannot be read.}
-              error: {type: [string, "null"]}
-        settings:
-          description: The settings that must match on all nodes, as text or as a digest.
-          type: object
-          additionalProperties: {type: string}
-        locks:
-          description: Counts from the lock table. `*_total` counts since the cluster was created.
-          type: object
-          required: [sessions, holds, keys, waiters, grants_total, releases_total, expired_total, forced_total, delayed, in_doubt, done, attempts, done_bytes, redis_keys, redis_bytes]
-          properties:
-            sessions: {$ref: "#/components/schemas/Count"}
-            holds: {$ref: "#/components/schemas/Count"}
-            keys: {$ref: "#/components/schemas/Count"}
-            waiters: {$ref: "#/components/schemas/Count"}
-            grants_total: {$ref: "#/components/schemas/Count"}
-            releases_total: {$ref: "#/components/schemas/Count"}
-            expired_total: {$ref: "#/components/schemas/Count"}
-            forced_total: {$ref: "#/components/schemas/Count"}
-            delayed: {$ref: "#/components/schemas/Count", description: Keys closed for a delay.}
-            in_doubt: {$ref: "#/components/schemas/Count", description: As in `doubts`.}
-            done: {$ref: "#/components/schemas/Count"}
-            attempts: {$ref: "#/components/schemas/Count", description: Held or in doubt or pending. They count towards `done_max` together with `done`.}
-            done_bytes: {$ref: "#/components/schemas/Count", description: "The size of stored results, plus the space that held attempts reserve."}
-            redis_keys: {$ref: "#/components/schemas/Count", description: "Keys of the Redis port. `holds` and `keys` include them."}
-            redis_bytes: {$ref: "#/components/schemas/Count", description: The size of their names and values.}
-        doubts:
-          description: The keys that wait for an outcome. With more than 5,000 of them, the figures may be 20 s old.
-          type: object
-          required: [in_doubt, overdue, pending, oldest_age_ms]
-          properties:
-            in_doubt: {$ref: "#/components/schemas/Count", description: Includes overdue keys and those that an attempt is recovering.}
-            overdue: {$ref: "#/components/schemas/Count", description: Pending keys whose lookup is due.}
-            pending: {$ref: "#/components/schemas/Count", description: Pending keys that are not yet due.}
-            oldest_age_ms:
-              $ref: "#/components/schemas/OptionalCount"
-              description: The age of the oldest doubt, since its first attempt ended or since it was due. 0 without one; null below format level 8.
-        backups: {$ref: "#/components/schemas/BackupSummary"}
-        reconcilers:
-          description: When a pass of `reconcile` last covered each key template. With more than 5,000 sessions and waiting keys, the figures may be 20 s old.
-          type: object
-          required: [heartbeats, uncovered_keys]
-          properties:
-            heartbeats:
-              description: Oldest first, and at most 500. A template is forgotten a day after its last pass.
-              type: array
-              items:
-                type: object
-                required: [template, age_ms]
-                properties:
-                  template: {type: [string, "null"], description: "As in `payments/{}/collect`. Null if the caller may read none of its keys."}
-                  age_ms: {$ref: "#/components/schemas/Count"}
-            uncovered_keys: {$ref: "#/components/schemas/Count", description: The keys of `once` that are in doubt or pending and match no template.}
-        limits:
-          description: Four of the replicated limits; `usage` has all that can fill up.
-          type: object
-          required: [done_max, done_bytes_max, redis_keys_max, redis_bytes_max, changeable]
-          properties:
-            done_max: {$ref: "#/components/schemas/Count"}
-            done_bytes_max: {$ref: "#/components/schemas/Count"}
-            redis_keys_max: {$ref: "#/components/schemas/Count"}
-            redis_bytes_max: {$ref: "#/components/schemas/Count"}
-            changeable: {type: boolean, description: Whether the format level allows changing the limits.}
-        usage:
-          type: array
-          items:
-            type: object
-            required: [limit, kind, used, maximum]
-            properties:
-              limit: {type: string, description: "The name in cluster.yml. A quota has its label, as in `quota.holds:2`."}
-              kind: {type: string, enum: [replicated, cache, node], description: "A `cache` may be full. A `node` limit applies to this node alone."}
-              used: {$ref: "#/components/schemas/Count"}
-              maximum: {$ref: "#/components/schemas/Count"}
-        history:
-          description: The history on this node's disk.
-          type: object
-          required: [bytes, bytes_max, needed_bytes, retention_ms]
-          properties:
-            bytes: {$ref: "#/components/schemas/Count"}
-            bytes_max: {$ref: "#/components/schemas/Count"}
-            needed_bytes: {$ref: "#/components/schemas/Count", description: "The size that `retention_ms` needs at the rate of the retained events."}
-            retention_ms: {$ref: "#/components/schemas/Count"}
-            damaged: {type: boolean, description: Whether damage has been found and is not yet salvaged.}
-            gaps: {$ref: "#/components/schemas/HistoryGaps"}
-        config:
-          description: The state of this node's cluster.yml.
-          type: object
-          required: [outdated_limits, reload_refused, secondary_secret]
-          properties:
-            outdated_limits: {type: array, items: {type: string}, description: The limits in which the file differs from the replicated ones.}
-            reload_refused: {type: boolean, description: Whether the last reload was refused.}
-            secondary_secret: {type: boolean, description: "Whether a second cluster secret is valid, as during a rotation."}
-            concerns:
-              description: |
-                The names of up to 32 settings for each kind of problem: `placeholder_secret`, `placeholder_token`, `literal_pattern`,
-                `plaintext_raft` and `needs_restart`. Absent on older nodes.
-              type: object
-              additionalProperties: {type: array, items: {type: string}}
-        incarnation:
-          description: A restore needs an `incarnation` above both. Absent on older nodes.
-          type: object
-          required: [configured, of_tokens]
-          properties:
-            configured: {$ref: "#/components/schemas/Count", description: The value in this node's cluster.yml.}
-            of_tokens: {$ref: "#/components/schemas/Count", description: "The last token divided by 2^40, which an import can raise."}
-        redis_databases:
-          description: Whether the database numbers of the Redis port have their own locks.
-          type: object
-          required: [mode, in_use]
-          properties:
-            mode: {type: string, enum: [separate, shared]}
-            in_use:
-              description: The numbers that this node has recently served. Empty while they are separate.
-              type: array
-              items: {$ref: "#/components/schemas/Count"}
     Alive:
+      description: The response to a liveness probe.
       type: object
       required: [alive]
       properties: {alive: {type: boolean, const: true}}
     Ready:
+      description: The response to a readiness probe.
       type: object
       required: [ready]
       properties: {ready: {type: boolean, const: true}}
-
-    # -- problems
     Problem:
-      description: RFC 9457. Branch on `code`.
+      description: An error response in the format of RFC 9457. Branch on `code`. Fields that do not apply are omitted, never null.
       type: object
       required: [type, title, status, detail, code]
       properties:
@@ -2955,49 +2660,298 @@ components:
         title: {type: string}
         status: {type: integer, minimum: 400, maximum: 599}
         detail: {type: string, description: A message for display; it may change.}
-        code:
-          type: string
-          enum:
-            - bad_request
-            - unauthenticated
-            - forbidden
-            - not_found
-            - no_such_session
-            - method_not_allowed
-            - held
-            - wait_timeout
-            - not_held
-            - deadlock
-            - closed
-            - in_doubt
-            - already_done
-            - declined
-            - payload_mismatch
-            - cluster_replaced
-            - no_longer_kept
-            - conflict
-            - session_expired
-            - too_large
-            - unsupported_media_type
-            - upgrade_required
-            - limit_reached
-            - internal
-            - no_leader
-            - overloaded
-            - unknown_outcome
-        field: {type: string, description: "The invalid input: `ttl_ms`, `keys[3]`, a query parameter's name, or `body`."}
+        code: {type: string, enum: [bad_request, unauthenticated, forbidden, not_found, no_such_session, method_not_allowed, held, wait_timeout, not_held, deadlock, closed, in_doubt, already_done, declined, cluster_replaced, payload_mismatch, no_longer_kept, conflict, session_expired, too_large, unsupported_media_type, upgrade_required, limit_reached, internal, no_leader, overloaded, unknown_outcome]}
+        field: {type: string, description: 'The invalid input: `ttl_ms`, `keys[3]`, a query parameter''s name, or `body`.'}
         limit: {type: string, description: The name of the limit that is reached.}
-        ended: {$ref: "#/components/schemas/Ended", description: How the hold ended.}
-        holders: {type: array, items: {$ref: "#/components/schemas/Holder"}, description: "With `held`: at most 100."}
-        holder_count: {$ref: "#/components/schemas/Count", description: "With `held`: the total number of holders, if `holders` is truncated."}
-        queue_length: {$ref: "#/components/schemas/Count", description: "With `held`."}
-        closed: {$ref: "#/components/schemas/Closure", description: "With `closed`, `in_doubt`, `already_done` and `declined`."}
-        cycle:
-          description: "With `deadlock`: the cycle, starting at this request; at most 100 steps."
+        ended: {$ref: '#/components/schemas/Ended', description: How the hold ended.}
+        holders: {type: array, items: {$ref: '#/components/schemas/Holder'}, description: 'With `held`: the holders, at most 100.'}
+        holder_count: {$ref: '#/components/schemas/Count', description: 'With `held`: the total number of holders, if `holders` is truncated.'}
+        queue_length: {$ref: '#/components/schemas/Count', description: 'With `held`: the number of waiters.'}
+        closed: {$ref: '#/components/schemas/Closure', description: 'With `closed`, `in_doubt`, `already_done` and `declined`: the closed key.'}
+        cycle: {type: array, items: {$ref: '#/components/schemas/Blocked'}, description: 'With `deadlock`: the cycle, starting at this request; at most 100 steps.'}
+        first_revision: {$ref: '#/components/schemas/Count', description: 'With `no_longer_kept`: the oldest retained revision.'}
+        retry_after_ms: {$ref: '#/components/schemas/Milliseconds', description: 'The time to wait before a retry. With `no_leader`, `overloaded`, and rate quotas.'}
+    Founding:
+      description: A node's view of the cluster that the node would found.
+      type: object
+      required: [cluster, node, directory, nodes, ready, obstacle]
+      properties:
+        cluster: {type: string}
+        node: {type: string}
+        directory: {type: string, description: The id of the node's data directory.}
+        nodes: {type: object, additionalProperties: {type: string}, description: The URL of each node by its name.}
+        ready: {type: boolean, description: Whether the node serves clients.}
+        obstacle: {type: [string, 'null'], description: Why the node cannot found a cluster.}
+    Limits:
+      description: The replicated limits in force, returned by `GET /v1/cluster/limits`.
+      type: object
+      required: [cluster, revision, changeable, limits]
+      properties:
+        cluster: {type: string}
+        revision: {$ref: '#/components/schemas/Count', description: 'The revision of the limits, which is 0 until the first change.'}
+        changeable: {type: boolean, description: Whether the limits can be changed; false below format level 7.}
+        limits:
           type: array
-          items: {$ref: "#/components/schemas/Blocked"}
-        first_revision: {$ref: "#/components/schemas/Count", description: "With `no_longer_kept`: the oldest retained revision."}
-        retry_after_ms: {$ref: "#/components/schemas/Milliseconds", description: "The time to wait before a retry. With `no_leader`, `overloaded`, and rate quotas."}
+          items:
+            description: One replicated limit with its usage.
+            type: object
+            required: [limit, label, cache, value, used]
+            properties:
+              limit: {type: string, description: 'The name in cluster.yml, or for a quota `quota.holds:reports/` or `quota.sessions:owner batch`.'}
+              label: {type: string, description: 'The name in this node''s metrics and logs, which omits prefixes and owners.'}
+              cache: {type: boolean, description: Whether the oldest entries give way at the limit. A full cache is normal.}
+              value: {$ref: '#/components/schemas/Count'}
+              used: {type: [integer, 'null'], description: The current usage. Null for a bound on single requests.}
+    LimitsPreview:
+      description: The effect that a change would have, and the request that makes exactly this change on any node.
+      type: object
+      required: [cluster, changes, request]
+      properties:
+        cluster: {type: string}
+        changes: {$ref: '#/components/schemas/LimitChanges'}
+        request: {$ref: '#/components/schemas/ChangeLimitsRequest'}
+    LimitsChanged:
+      description: The response to changing the replicated limits.
+      type: object
+      required: [revision, changes]
+      properties:
+        revision: {$ref: '#/components/schemas/Count'}
+        changes: {$ref: '#/components/schemas/LimitChanges', description: Empty if the limits already had the requested values.}
+    BackupSummary:
+      description: The age of the cluster's last backup.
+      type: object
+      required: [age_ms]
+      properties: {age_ms: {$ref: '#/components/schemas/OptionalCount', description: The cluster time since the last confirmed backup. Null if there has been none since the founding or the last restore.}}
+    NodeReport:
+      description: The diagnostic report of one node, returned by `GET /v1/cluster/node`.
+      type: object
+      required: [cluster, node, version, format_levels, leader, term, ready, lag_ms, commit_index, applied_index, leader_changes, clock_us, boot, stalls, peers, syncs, storage, certificates, settings, locks, doubts, reconcilers, backups, limits, redis_databases, usage, history, config, members, refused_directories]
+      properties:
+        cluster: {type: string}
+        node: {type: string, description: The name of the responding node.}
+        version: {type: string, description: The Holdfast version.}
+        format_levels:
+          description: The log format version in effect on a node, and the range of versions that the node supports.
+          type: object
+          required: [current, min, max]
+          properties:
+            current: {type: integer, minimum: 1, maximum: 100}
+            min: {type: integer, minimum: 1, maximum: 100}
+            max: {type: integer, minimum: 1, maximum: 100}
+        leader: {type: [string, 'null']}
+        term: {$ref: '#/components/schemas/Count'}
+        ready: {type: boolean}
+        lag_ms: {oneOf: [{$ref: '#/components/schemas/Milliseconds'}, {type: 'null'}], description: How long the node has been behind the leader's commit index; null if it never caught up.}
+        commit_index: {$ref: '#/components/schemas/Count'}
+        applied_index: {$ref: '#/components/schemas/Count'}
+        leader_changes: {$ref: '#/components/schemas/Count', description: Leader changes since this process started.}
+        clock_us: {$ref: '#/components/schemas/Count', description: The machine's CLOCK_BOOTTIME in microseconds. Only differences are meaningful.}
+        boot: {$ref: '#/components/schemas/Count', description: How often the data directory has been opened.}
+        stalls: {$ref: '#/components/schemas/Count', description: How often the event loop stalled for half an election timeout.}
+        peers:
+          type: array
+          items:
+            description: A peer's connection state and version.
+            type: object
+            required: [name, connected, version, format_level_max]
+            properties:
+              name: {type: string}
+              connected: {type: boolean}
+              version: {type: [string, 'null'], description: Null if the peer has not reported its version.}
+              format_level_max: {type: [integer, 'null']}
+        syncs:
+          description: The durations of up to 1000 recent journal syncs, in microseconds; all 0 before the first sync.
+          type: object
+          required: [count, median_us, p99_us, longest_us]
+          properties:
+            count: {$ref: '#/components/schemas/Count'}
+            median_us: {$ref: '#/components/schemas/Count'}
+            p99_us: {$ref: '#/components/schemas/Count'}
+            longest_us: {$ref: '#/components/schemas/Count'}
+        timing:
+          description: The timeouts in force, which back off while disks or the network are slow.
+          type: object
+          required: [election_ms_min, election_ms_max, quorum_check_ms, backoff_ms, slow_sync_ms, elections_without_leader, slow_disk_transfers]
+          properties:
+            election_ms_min: {$ref: '#/components/schemas/Count'}
+            election_ms_max: {$ref: '#/components/schemas/Count'}
+            quorum_check_ms: {$ref: '#/components/schemas/Count', description: The time without responses from a quorum after which a leader steps down.}
+            backoff_ms: {$ref: '#/components/schemas/Count', description: The amount by which `quorum_check_ms` exceeds its configured value.}
+            slow_sync_ms: {$ref: '#/components/schemas/Count', description: 'The usual duration of a sync if the disk is persistently slow, or 0.'}
+            elections_without_leader: {$ref: '#/components/schemas/Count', description: Terms that the node has entered since it last knew a leader.}
+            slow_disk_transfers: {$ref: '#/components/schemas/Count', description: Leadership transfers that the node has started because its disk was slow.}
+        backlog:
+          description: 'A node''s snapshot backlog: an estimate of the memory that snapshots have yet to free.'
+          type: object
+          required: [size_bytes, due_bytes, failure]
+          properties:
+            size_bytes: {$ref: '#/components/schemas/Count'}
+            due_bytes: {$ref: '#/components/schemas/Count', description: 'The size at which a snapshot is due at the latest, or 0 if the node takes no snapshots.'}
+            failure: {type: [string, 'null'], description: 'Why the last snapshot failed, or that the current one has stalled.'}
+        throttle:
+          description: How the node treats new work because of a backlog.
+          type: object
+          required: [state, delay_ms, cause]
+          properties:
+            state: {type: string, enum: [none, delaying, refusing, paused]}
+            delay_ms: {$ref: '#/components/schemas/Count'}
+            cause: {type: [string, 'null'], description: The node whose backlog is the reason.}
+        storage:
+          description: A node's journal and store sizes, snapshot position and disk space.
+          type: object
+          required: [journal_bytes, log_entries, snapshot_index, free_bytes, used_bytes, store_bytes]
+          properties:
+            journal_bytes: {$ref: '#/components/schemas/Count'}
+            log_entries: {$ref: '#/components/schemas/Count'}
+            snapshot_index: {$ref: '#/components/schemas/Count'}
+            free_bytes: {type: [integer, 'null'], description: Free space on the file system of the data directory.}
+            used_bytes: {type: [integer, 'null'], description: Used space on the file system of the data directory.}
+            store_bytes: {$ref: '#/components/schemas/Count', description: The size of the records and the history on disk.}
+            damage:
+              type: [string, 'null']
+              description: |-
+                What is damaged, while the node serves no clients and awaits a peer's snapshot.
+
+                The report then describes an empty lock table.
+            removed_for_room:
+              type: boolean
+              description: "Whether nothing is damaged, although `damage` is set: the node has removed its outdated store to make room for the leader's.\n    "
+            waiting_for_copy: {type: boolean, description: 'Whether the node is damaged, and no peer is sending it a snapshot.'}
+            scrub_age_seconds: {$ref: '#/components/schemas/Count', description: 'The time since all files of the store were last verified, or since the start.'}
+        certificates:
+          type: array
+          items:
+            description: The expiry date of one configured certificate.
+            type: object
+            required: [use, file, not_after_ms, error]
+            properties:
+              use: {type: string, description: The setting that names the file.}
+              file: {type: string}
+              not_after_ms: {type: [integer, 'null'], description: 'The expiry in Unix milliseconds. Null if the file cannot be read, in which case `error` says why.'}
+              error: {type: [string, 'null']}
+        settings: {type: object, additionalProperties: {type: string}, description: 'The settings that must match on all nodes, as text or as a digest.'}
+        locks:
+          description: Counts of the lock table's contents; the `*_total` fields accumulate over the cluster's lifetime.
+          type: object
+          required: [sessions, holds, keys, waiters, grants_total, releases_total, expired_total, forced_total, delayed, in_doubt, done, attempts, done_bytes, redis_keys, redis_bytes]
+          properties:
+            sessions: {$ref: '#/components/schemas/Count'}
+            holds: {$ref: '#/components/schemas/Count'}
+            keys: {$ref: '#/components/schemas/Count'}
+            waiters: {$ref: '#/components/schemas/Count'}
+            grants_total: {$ref: '#/components/schemas/Count'}
+            releases_total: {$ref: '#/components/schemas/Count'}
+            expired_total: {$ref: '#/components/schemas/Count'}
+            forced_total: {$ref: '#/components/schemas/Count'}
+            delayed: {$ref: '#/components/schemas/Count', description: Keys closed for a delay.}
+            in_doubt: {$ref: '#/components/schemas/Count', description: 'The number of keys in doubt, as in `doubts`.'}
+            done: {$ref: '#/components/schemas/Count'}
+            attempts: {$ref: '#/components/schemas/Count', description: 'The attempts that are held, in doubt or pending. They count towards `done_max` together with `done`.'}
+            done_bytes: {$ref: '#/components/schemas/Count', description: 'The size of stored results, plus the space that held attempts reserve.'}
+            redis_keys: {$ref: '#/components/schemas/Count', description: Keys of the Redis port. `holds` and `keys` include them.}
+            redis_bytes: {$ref: '#/components/schemas/Count', description: The size of the names and values of the Redis port's keys.}
+        doubts:
+          description: The counts of keys that wait for an outcome. With more than 5,000 such keys, the figures may be 20 s old.
+          type: object
+          required: [in_doubt, overdue, pending, oldest_age_ms]
+          properties:
+            in_doubt: {$ref: '#/components/schemas/Count', description: 'The keys in doubt, including overdue keys and keys that an attempt is recovering.'}
+            overdue: {$ref: '#/components/schemas/Count', description: Pending keys whose lookup is due.}
+            pending: {$ref: '#/components/schemas/Count', description: Pending keys that are not yet due.}
+            oldest_age_ms: {$ref: '#/components/schemas/OptionalCount', description: 'The age of the oldest doubt, since its first attempt ended or since it was due. 0 without one; null below format level 8.'}
+        reconcilers:
+          description: |-
+            When a pass of `reconcile` last covered each key template.
+
+            With more than 5,000 sessions and waiting keys, the figures may be 20 s old.
+          type: object
+          required: [heartbeats, uncovered_keys]
+          properties:
+            heartbeats:
+              type: array
+              items:
+                description: The time since a pass of `reconcile` last covered a key template.
+                type: object
+                required: [template, age_ms]
+                properties:
+                  template: {type: [string, 'null'], description: 'A key template such as `payments/{}/collect`. Null if the caller may read none of its keys.'}
+                  age_ms: {$ref: '#/components/schemas/Count'}
+              description: At most 500 heartbeats, oldest first. A template is forgotten a day after its last pass.
+            uncovered_keys: {$ref: '#/components/schemas/Count', description: The keys of `once` that are in doubt or pending and match no template.}
+        backups: {$ref: '#/components/schemas/BackupSummary'}
+        limits:
+          description: Four of the replicated limits, which older commands read. `usage` has all limits that can fill up.
+          type: object
+          required: [done_max, done_bytes_max, redis_keys_max, redis_bytes_max, changeable]
+          properties:
+            done_max: {$ref: '#/components/schemas/Count'}
+            done_bytes_max: {$ref: '#/components/schemas/Count'}
+            redis_keys_max: {$ref: '#/components/schemas/Count'}
+            redis_bytes_max: {$ref: '#/components/schemas/Count'}
+            changeable: {type: boolean, description: Whether the format level allows changing the limits.}
+        redis_databases:
+          description: Whether the database numbers of the Redis port have their own locks.
+          type: object
+          required: [mode, in_use]
+          properties:
+            mode: {type: string, enum: [separate, shared]}
+            in_use: {type: array, items: {$ref: '#/components/schemas/Count'}, description: The numbers that this node has recently served. Empty while they are separate.}
+        usage:
+          type: array
+          items:
+            description: The usage of one limit.
+            type: object
+            required: [limit, kind, used, maximum]
+            properties:
+              limit: {type: string, description: 'The name in cluster.yml. A quota has its label, as in `quota.holds:2`.'}
+              kind: {type: string, enum: [replicated, cache, node], description: A `cache` may be full. A `node` limit applies to this node alone.}
+              used: {$ref: '#/components/schemas/Count'}
+              maximum: {$ref: '#/components/schemas/Count'}
+        history:
+          description: The size and the bounds of the history on this node's disk.
+          type: object
+          required: [bytes, bytes_max, needed_bytes, retention_ms]
+          properties:
+            bytes: {$ref: '#/components/schemas/Count'}
+            bytes_max: {$ref: '#/components/schemas/Count'}
+            needed_bytes: {$ref: '#/components/schemas/Count', description: The size that `retention_ms` needs at the rate of the retained events.}
+            retention_ms: {$ref: '#/components/schemas/Count'}
+            damaged: {type: boolean, description: Whether damage has been found and is not yet salvaged.}
+            gaps: {$ref: '#/components/schemas/HistoryGaps'}
+        config:
+          description: The state of a node's cluster.yml.
+          type: object
+          required: [outdated_limits, reload_refused, secondary_secret]
+          properties:
+            outdated_limits: {type: array, items: {type: string}, description: The limits in which the file differs from the replicated ones.}
+            reload_refused: {type: boolean, description: Whether the last reload was refused.}
+            secondary_secret: {type: boolean, description: 'Whether a second cluster secret is valid, as during a rotation.'}
+            concerns:
+              type: object
+              additionalProperties: {type: array, items: {type: string}}
+              description: |-
+                The names of up to 32 settings for each kind of problem: `placeholder_secret`, `placeholder_token`, `literal_pattern`,
+                `plaintext_raft` and `needs_restart`. Absent on older nodes.
+        incarnation:
+          description: The two incarnations that a node knows. A restore needs an `incarnation` above both. Absent on older nodes.
+          type: object
+          required: [configured, of_tokens]
+          properties:
+            configured: {$ref: '#/components/schemas/Count', description: The value in this node's cluster.yml.}
+            of_tokens: {$ref: '#/components/schemas/Count', description: 'The last token divided by 2^40, which an import can raise.'}
+        members: {$ref: '#/components/schemas/MemberList'}
+        refused_directories: {type: object, additionalProperties: {type: string, enum: [rolled back, another data directory]}, description: 'The members whose data directory this node refuses, by name; the node itself if it was rolled back.'}
+    # END GENERATED
+
+    # The envelope of a server-sent event is not JSON, and has no msgspec type.
+    Event:
+      type: object
+      additionalProperties: false
+      required: [event, data]
+      properties:
+        id: {type: string, pattern: "^[0-9]+$", description: "A revision; `gone` has none."}
+        event: {type: string, enum: [at, granted, ended, resolved, forgotten, gone]}
+        data: {type: string, contentMediaType: application/json, description: "An `EventAt`, a `Record`, or an `EventGone`."}
 
   responses:
     Locks:

@@ -16,8 +16,7 @@ import holdfast
 from holdfast import wire
 from holdfast.cli.output import print_notice
 from holdfast.cli.records.record_file import Block
-from holdfast.portable import RECORDS_PER_IMPORT_MAX, PortableRecord
-from holdfast.protocol.record_calls import RECORDS_PER_PAGE_MAX
+from holdfast.portable import RECORDS_PER_IMPORT_MAX, RECORDS_PER_PAGE_MAX, PortableRecord
 
 T = TypeVar("T")
 

@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
+
+from holdfast import wire
+from holdfast.wire import document
 
 
 class FoundingStatus(msgspec.Struct, frozen=True):
-    """A node's view of the cluster that it would found; `Founding` in `openapi.yaml` describes the fields."""
+    """A node's view of the cluster that the node would found."""
 
     cluster: str
     node: str
     directory: str
+    """The id of the node's data directory."""
     nodes: dict[str, str]
+    """The URL of each node by its name."""
     ready: bool
+    """Whether the node serves clients."""
     obstacle: str | None
+    """Why the node cannot found a cluster."""
 
 
 class QuotaBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
@@ -21,62 +30,89 @@ class QuotaBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_de
 
     prefix: str | None = None
     owner: str | None = None
-    sessions: int | None = None
-    holds: int | None = None
-    waiters: int | None = None
+    sessions: Annotated[int, document(minimum=1)] | None = None
+    holds: Annotated[int, document(minimum=1)] | None = None
+    waiters: Annotated[int, document(minimum=1)] | None = None
+
+
+_QUOTAS_MAX = "holdfast_coordinator.config.quotas:QUOTAS_MAX"
+Quotas = Annotated[list[QuotaBody] | None, document("Quotas", maxItems=_QUOTAS_MAX)]
+"""The quotas that replace all replicated quotas. Each has either `prefix` or `owner`, and at least one limit."""
+LimitValues = Annotated[
+    dict[str, int | str],  # text is decoded only so that the error can suggest a number
+    document("LimitValues", type=["object", "null"], examples=[{"done_max": 100_000_000}]),
+    document(additionalProperties={"type": "integer", "minimum": 1}),
+]
+"""New values by `limit` or `label`, within the bounds of cluster.yml; other limits keep theirs.
+
+`quota.holds:reports/` sets a limit of an existing quota. The HTTP limits and `acquires_per_second` belong to each node and are
+refused.
+"""
 
 
 class ChangeLimitsBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
-    """The request body for previewing or making a change of the replicated limits.
+    """The request body for previewing or changing the replicated limits. `quotas` is applied first, and then `limits`."""
 
-    `quotas` replaces all quotas, and then `limits` sets single values. Text is decoded only to suggest its number.
-    """
-
-    revision: int | None = None
-    limits: dict[str, int | str] = {}
-    quotas: list[QuotaBody] | None = None
+    revision: wire.Count | None = None
+    """The revision of the limits on which the change is based."""
+    limits: LimitValues = {}
+    quotas: Quotas = None
 
 
 class LimitView(msgspec.Struct, frozen=True):
-    """One replicated limit with its usage; `label` is its name in metrics and logs, which hides a quota's tenant."""
+    """One replicated limit with its usage."""
 
     limit: str
+    """The name in cluster.yml, or for a quota `quota.holds:reports/` or `quota.sessions:owner batch`."""
     label: str
+    """The name in this node's metrics and logs, which omits prefixes and owners."""
     cache: bool
-    value: int
+    """Whether the oldest entries give way at the limit. A full cache is normal."""
+    value: wire.Count
     used: int | None
+    """The current usage. Null for a bound on single requests."""
 
 
 class LimitListView(msgspec.Struct, frozen=True):
     """The replicated limits in force, returned by `GET /v1/cluster/limits`."""
 
     cluster: str
-    revision: int
+    revision: wire.Count
+    """The revision of the limits, which is 0 until the first change."""
     changeable: bool
+    """Whether the limits can be changed; false below format level 7."""
     limits: list[LimitView]
 
 
 class LimitChangeView(msgspec.Struct, frozen=True):
-    """The change of one limit; `old` or `new` is None where a quota does not set it."""
+    """The change of one limit."""
 
     limit: str
     label: str
     cache: bool
     old: int | None
+    """The value before the change. Null if a quota gains this limit."""
     new: int | None
+    """The value after the change. Null if a quota loses this limit."""
     used: int | None
+    """The current usage. Null for a bound on single requests, and for a new quota."""
+
+
+LimitChanges = Annotated[list[LimitChangeView], document("LimitChanges")]
+"""The limits that change. If only the order of the quotas changes, the one item is named `order of quotas` and has no values."""
 
 
 class LimitPreviewView(msgspec.Struct, frozen=True):
     """The effect that a change would have, and the request that makes exactly this change on any node."""
 
     cluster: str
-    changes: list[LimitChangeView]
+    changes: LimitChanges
     request: ChangeLimitsBody
 
 
 class LimitsChangedView(msgspec.Struct, frozen=True):
-    """The revision after a change, and what changed; nothing if the limits already had the requested values."""
+    """The response to changing the replicated limits."""
 
-    revision: int
-    changes: list[LimitChangeView]
+    revision: wire.Count
+    changes: LimitChanges
+    """Empty if the limits already had the requested values."""

@@ -6,119 +6,111 @@ a field with a fixed set of values is a plain `str`. A section of the report is 
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 from holdfast import wire
-from holdfast.protocol.views import MemberView
-from holdfast.wire import DoubtSummary, EventGap
+from holdfast.protocol.views import MemberList
+from holdfast.wire import DoubtSummary, EventGap, document
+
+_FormatLevel = Annotated[
+    int, document(minimum=1, maximum="holdfast.table.formats.levels:LEVEL_MAX")
+]
+_Refusal = Annotated[str, document(enum=("rolled back", "another data directory"))]
+_ThrottleState = Annotated[
+    str, document(enum="holdfast_coordinator.node.diagnostics.report:ThrottleState")
+]
 
 
 class PeerReport(msgspec.Struct, frozen=True):
-    """A peer's connection state and version; `version` is None if the peer has not reported one."""
+    """A peer's connection state and version."""
 
     name: str
     connected: bool
     version: str | None = None
+    """Null if the peer has not reported its version."""
     format_level_max: int | None = None
 
 
 class DiskSyncTimes(msgspec.Struct, frozen=True):
-    """Latency statistics of recent journal syncs, in microseconds; all 0 before the first sync."""
+    """The durations of up to 1000 recent journal syncs, in microseconds; all 0 before the first sync."""
 
-    count: int = 0
-    median_us: int = 0
-    p99_us: int = 0
-    longest_us: int = 0
+    count: wire.Count = 0
+    median_us: wire.Count = 0
+    p99_us: wire.Count = 0
+    longest_us: wire.Count = 0
 
 
 class ThrottleStatus(msgspec.Struct, frozen=True):
-    """How a node treats new work.
+    """How the node treats new work because of a backlog."""
 
-    Attributes:
-        state: `none`, `delaying` or `refusing` new work, or `paused`.
-        delay_ms: The delay of new work.
-        cause: The node whose backlog is the reason, or None.
-    """
-
-    state: str = "none"
-    delay_ms: int = 0
+    state: _ThrottleState = "none"
+    delay_ms: wire.Count = 0
     cause: str | None = None
+    """The node whose backlog is the reason."""
 
 
 class CertificateReport(msgspec.Struct, frozen=True):
-    """The expiry date of one configured certificate.
-
-    `use` is the setting that names the file. `not_after_ms` is in Unix milliseconds, or None if the file is unreadable,
-    in which case `error` says why.
-    """
+    """The expiry date of one configured certificate."""
 
     use: str
+    """The setting that names the file."""
     file: str
     not_after_ms: int | None
+    """The expiry in Unix milliseconds. Null if the file cannot be read, in which case `error` says why."""
     error: str | None = None
 
 
 class LimitUsage(msgspec.Struct, frozen=True):
-    """The usage of one limit; a quota's name has its label instead of its prefix or owner.
-
-    A `replicated` limit applies to the cluster and a `node` limit to this node. A `cache` is replicated and may be full.
-    """
+    """The usage of one limit."""
 
     limit: str
-    kind: str
-    used: int
-    maximum: int
+    """The name in cluster.yml. A quota has its label, as in `quota.holds:2`."""
+    kind: Annotated[str, document(enum=("replicated", "cache", "node"))]
+    """A `cache` may be full. A `node` limit applies to this node alone."""
+    used: wire.Count
+    maximum: wire.Count
 
 
 class HistoryUsage(msgspec.Struct, frozen=True):
-    """The size of the history on disk and its bounds.
+    """The size and the bounds of the history on this node's disk."""
 
-    `needed_bytes` is the size that `retention_ms` of history would have at the average rate of the retained events.
-    """
-
-    bytes: int
-    bytes_max: int
-    needed_bytes: int
-    retention_ms: int
-    damaged: bool = False
+    bytes: wire.Count
+    bytes_max: wire.Count
+    needed_bytes: wire.Count
+    """The size that `retention_ms` needs at the rate of the retained events."""
+    retention_ms: wire.Count
+    damaged: wire.AddedLater[bool] = False
     """Whether damage has been found and is not yet salvaged."""
-    gaps: tuple[EventGap, ...] = ()
+    gaps: wire.AddedLater[wire.HistoryGaps[tuple[EventGap, ...]]] = ()
 
 
 class TimingStatus(msgspec.Struct, frozen=True):
-    """A node's timeouts in force, and the causes for which they exceed the configured ones.
+    """The timeouts in force, which back off while disks or the network are slow."""
 
-    Attributes:
-        election_ms_min: The minimum election timeout.
-        election_ms_max: The maximum election timeout.
-        quorum_check_ms: The time without responses from a quorum after which the node steps down as leader.
-        backoff_ms: The amount by which `quorum_check_ms` exceeds its configured value; 0 on a healthy node.
-        slow_sync_ms: The median duration of the recent slow syncs if the disk is persistently slow, or 0.
-        elections_without_leader: Terms that the node has entered since it last knew a leader.
-        slow_disk_transfers: Leadership transfers that the node has started because its disk was slow.
-    """
-
-    election_ms_min: int = 400
-    election_ms_max: int = 800
-    quorum_check_ms: int = 800
-    backoff_ms: int = 0
-    slow_sync_ms: int = 0
-    elections_without_leader: int = 0
-    slow_disk_transfers: int = 0
+    election_ms_min: wire.Count = 400
+    election_ms_max: wire.Count = 800
+    quorum_check_ms: wire.Count = 800
+    """The time without responses from a quorum after which a leader steps down."""
+    backoff_ms: wire.Count = 0
+    """The amount by which `quorum_check_ms` exceeds its configured value."""
+    slow_sync_ms: wire.Count = 0
+    """The usual duration of a sync if the disk is persistently slow, or 0."""
+    elections_without_leader: wire.Count = 0
+    """Terms that the node has entered since it last knew a leader."""
+    slow_disk_transfers: wire.Count = 0
+    """Leadership transfers that the node has started because its disk was slow."""
 
 
 class BacklogStatus(msgspec.Struct, frozen=True):
-    """A node's snapshot backlog: the memory held by applied entries that no snapshot covers yet.
+    """A node's snapshot backlog: an estimate of the memory that snapshots have yet to free."""
 
-    Attributes:
-        size_bytes: An estimate of that memory.
-        due_bytes: The size at which a snapshot is due at the latest, or 0 if the node takes none.
-        failure: Why the last snapshot failed, or that the current one has stalled; otherwise None.
-    """
-
-    size_bytes: int = 0
-    due_bytes: int = 0
+    size_bytes: wire.Count = 0
+    due_bytes: wire.Count = 0
+    """The size at which a snapshot is due at the latest, or 0 if the node takes no snapshots."""
     failure: str | None = None
+    """Why the last snapshot failed, or that the current one has stalled."""
 
     @property
     def percent(self) -> int:
@@ -127,17 +119,23 @@ class BacklogStatus(msgspec.Struct, frozen=True):
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
-    """The time since a pass last covered a template. The template is None for a reader without rights to its keys."""
+    """The time since a pass of `reconcile` last covered a key template."""
 
     template: str | None
-    age_ms: int
+    """A key template such as `payments/{}/collect`. Null if the caller may read none of its keys."""
+    age_ms: wire.Count
 
 
 class ReconcilerSummary(msgspec.Struct, frozen=True):
-    """The heartbeats of a store, oldest first, and the number of keys in doubt or pending that match none of them."""
+    """When a pass of `reconcile` last covered each key template.
+
+    With more than 5,000 sessions and waiting keys, the figures may be 20 s old.
+    """
 
     heartbeats: list[Heartbeat] = []
-    uncovered_keys: int = 0
+    """At most 500 heartbeats, oldest first. A template is forgotten a day after its last pass."""
+    uncovered_keys: wire.Count = 0
+    """The keys of `once` that are in doubt or pending and match no template."""
 
     def list_gauges(self) -> list[tuple[str, str, float]]:
         """Return the name, description and value of each Prometheus gauge."""
@@ -151,85 +149,113 @@ class ReconcilerSummary(msgspec.Struct, frozen=True):
 
 
 class BackupSummary(msgspec.Struct, frozen=True):
-    """The cluster time since the last confirmed backup, or None if there has been none."""
+    """The age of the cluster's last backup."""
 
-    age_ms: int | None = None
+    age_ms: wire.Count | None = None
+    """The cluster time since the last confirmed backup. Null if there has been none since the founding or the last restore."""
 
 
 class FormatLevelsView(msgspec.Struct, frozen=True):
     """The log format version in effect on a node, and the range of versions that the node supports."""
 
-    current: int
-    min: int
-    max: int
+    current: _FormatLevel
+    min: _FormatLevel
+    max: _FormatLevel
 
 
 class StorageView(msgspec.Struct, frozen=True):
     """A node's journal and store sizes, snapshot position and disk space."""
 
-    journal_bytes: int
-    log_entries: int
-    snapshot_index: int
+    journal_bytes: wire.Count
+    log_entries: wire.Count
+    snapshot_index: wire.Count
     free_bytes: int | None
+    """Free space on the file system of the data directory."""
     used_bytes: int | None = None
-    store_bytes: int = 0
-    damage: str | None = None
-    removed_for_room: bool = False
-    waiting_for_copy: bool = False
-    scrub_age_seconds: int = 0
+    """Used space on the file system of the data directory."""
+    store_bytes: wire.Count = 0
+    """The size of the records and the history on disk."""
+    damage: wire.AddedLater[str | None] = None
+    """What is damaged, while the node serves no clients and awaits a peer's snapshot.
+
+    The report then describes an empty lock table.
+    """
+    removed_for_room: wire.AddedLater[bool] = False
+    """Whether nothing is damaged, although `damage` is set: the node has removed its outdated store to make room for the leader's.
+    """
+    waiting_for_copy: wire.AddedLater[bool] = False
+    """Whether the node is damaged, and no peer is sending it a snapshot."""
+    scrub_age_seconds: wire.AddedLater[wire.Count] = 0
+    """The time since all files of the store were last verified, or since the start."""
 
 
 class LockCountsView(msgspec.Struct, frozen=True):
     """Counts of the lock table's contents; the `*_total` fields accumulate over the cluster's lifetime."""
 
-    sessions: int
-    holds: int
-    keys: int
-    waiters: int
-    grants_total: int
-    releases_total: int
-    expired_total: int
-    forced_total: int
-    delayed: int = 0
-    in_doubt: int | None = None
-    done: int = 0
-    attempts: int = 0
-    done_bytes: int = 0
-    redis_keys: int = 0
-    redis_bytes: int = 0
+    sessions: wire.Count
+    holds: wire.Count
+    keys: wire.Count
+    waiters: wire.Count
+    grants_total: wire.Count
+    releases_total: wire.Count
+    expired_total: wire.Count
+    forced_total: wire.Count
+    delayed: wire.Count = 0
+    """Keys closed for a delay."""
+    in_doubt: wire.SetByNodes[wire.Count | None] = None
+    """The number of keys in doubt, as in `doubts`."""
+    done: wire.Count = 0
+    attempts: wire.Count = 0
+    """The attempts that are held, in doubt or pending. They count towards `done_max` together with `done`."""
+    done_bytes: wire.Count = 0
+    """The size of stored results, plus the space that held attempts reserve."""
+    redis_keys: wire.Count = 0
+    """Keys of the Redis port. `holds` and `keys` include them."""
+    redis_bytes: wire.Count = 0
+    """The size of the names and values of the Redis port's keys."""
 
 
 class LimitsView(msgspec.Struct, frozen=True):
-    """Whether the replicated limits can be changed, and the four values that older commands compare with the counts."""
+    """Four of the replicated limits, which older commands read. `usage` has all limits that can fill up."""
 
-    done_max: int
-    done_bytes_max: int
-    redis_keys_max: int = 0
-    redis_bytes_max: int = 0
+    done_max: wire.Count
+    done_bytes_max: wire.Count
+    redis_keys_max: wire.Count = 0
+    redis_bytes_max: wire.Count = 0
     changeable: bool = False
+    """Whether the format level allows changing the limits."""
 
 
 class ConfigView(msgspec.Struct, frozen=True):
     """The state of a node's cluster.yml."""
 
     outdated_limits: list[str]
+    """The limits in which the file differs from the replicated ones."""
     reload_refused: bool
+    """Whether the last reload was refused."""
     secondary_secret: bool
-    concerns: dict[str, list[str]] = {}
+    """Whether a second cluster secret is valid, as during a rotation."""
+    concerns: wire.AddedLater[dict[str, list[str]]] = {}
+    """The names of up to 32 settings for each kind of problem: `placeholder_secret`, `placeholder_token`, `literal_pattern`,
+    `plaintext_raft` and `needs_restart`. Absent on older nodes.
+    """
 
 
 class IncarnationView(msgspec.Struct, frozen=True):
-    """The incarnation in a node's cluster.yml, and that of the fencing tokens, which an import may have raised."""
+    """The two incarnations that a node knows. A restore needs an `incarnation` above both. Absent on older nodes."""
 
-    configured: int
-    of_tokens: int
+    configured: wire.Count
+    """The value in this node's cluster.yml."""
+    of_tokens: wire.Count
+    """The last token divided by 2^40, which an import can raise."""
 
 
 class RedisDatabasesView(msgspec.Struct, frozen=True):
-    """The cluster's Redis database mode and, while it is `shared`, the numbers that a node has recently served."""
+    """Whether the database numbers of the Redis port have their own locks."""
 
-    mode: str
-    in_use: list[int]
+    mode: Annotated[str, document(enum="holdfast_coordinator.config.types:RedisDatabases")]
+    in_use: list[wire.Count]
+    """The numbers that this node has recently served. Empty while they are separate."""
 
 
 class NodeReportView(msgspec.Struct, frozen=True, kw_only=True):
@@ -237,35 +263,44 @@ class NodeReportView(msgspec.Struct, frozen=True, kw_only=True):
 
     cluster: str
     node: str
+    """The name of the responding node."""
     version: str
+    """The Holdfast version."""
     format_levels: FormatLevelsView
     leader: str | None
-    term: int
+    term: wire.Count
     ready: bool
-    lag_ms: int | None
-    commit_index: int
-    applied_index: int
-    leader_changes: int
-    clock_us: int
-    boot: int
-    stalls: int
+    lag_ms: wire.Milliseconds | None
+    """How long the node has been behind the leader's commit index; null if it never caught up."""
+    commit_index: wire.Count
+    applied_index: wire.Count
+    leader_changes: wire.Count
+    """Leader changes since this process started."""
+    clock_us: wire.Count
+    """The machine's CLOCK_BOOTTIME in microseconds. Only differences are meaningful."""
+    boot: wire.Count
+    """How often the data directory has been opened."""
+    stalls: wire.Count
+    """How often the event loop stalled for half an election timeout."""
     peers: list[PeerReport]
     syncs: DiskSyncTimes
-    timing: TimingStatus | None = None
-    backlog: BacklogStatus | None = None
-    throttle: ThrottleStatus = ThrottleStatus()
+    timing: wire.AddedLater[wire.SetByNodes[TimingStatus | None]] = None
+    backlog: wire.AddedLater[wire.SetByNodes[BacklogStatus | None]] = None
+    throttle: wire.AddedLater[ThrottleStatus] = ThrottleStatus()
     storage: StorageView
     certificates: list[CertificateReport]
     settings: dict[str, str]
+    """The settings that must match on all nodes, as text or as a digest."""
     locks: LockCountsView
-    doubts: DoubtSummary | None = None
-    reconcilers: ReconcilerSummary | None = None
-    backups: BackupSummary | None = None
-    limits: LimitsView | None = None
-    redis_databases: RedisDatabasesView | None = None
-    usage: list[LimitUsage] | None = None
-    history: HistoryUsage | None = None
-    config: ConfigView | None = None
-    incarnation: IncarnationView | None = None
-    members: list[MemberView] = []
-    refused_directories: dict[str, str] | None = None
+    doubts: wire.SetByNodes[DoubtSummary | None] = None
+    reconcilers: wire.SetByNodes[ReconcilerSummary | None] = None
+    backups: wire.SetByNodes[BackupSummary | None] = None
+    limits: wire.SetByNodes[LimitsView | None] = None
+    redis_databases: wire.SetByNodes[RedisDatabasesView | None] = None
+    usage: wire.SetByNodes[list[LimitUsage] | None] = None
+    history: wire.SetByNodes[HistoryUsage | None] = None
+    config: wire.SetByNodes[ConfigView | None] = None
+    incarnation: wire.AddedLater[wire.SetByNodes[IncarnationView | None]] = None
+    members: MemberList = []
+    refused_directories: wire.SetByNodes[dict[str, _Refusal] | None] = None
+    """The members whose data directory this node refuses, by name; the node itself if it was rolled back."""

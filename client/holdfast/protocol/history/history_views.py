@@ -1,17 +1,18 @@
 """Response types based on the event log: history, explain and event streams.
 
-An event has the same form in every response, and omits fields that do not apply. `openapi.yaml` describes these types.
+An event has the same form in every response, and omits fields that do not apply.
 """
 
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 
+from holdfast import wire
 from holdfast.protocol import views
-from holdfast.wire import EventGap
+from holdfast.wire import EventGap, document
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -21,123 +22,163 @@ if TYPE_CHECKING:
 
 
 class LockEventView(msgspec.Struct, omit_defaults=True, frozen=True):
-    """A lock event in an API response."""
+    """An event of the history. `granted`: a hold began. `ended`: a hold ended.
 
-    revision: int
-    kind: str
-    cluster_ms: int
-    wall_ms: int
-    token: int
-    keys: list[str]
-    owner: str | None = None
-    context: str | None = None
-    mode: str | None = None
-    limit: int | None = None
-    waited_ms: int | None = None
-    held_ms: int | None = None
-    ended: str | None = None
-    operator: str | None = None
-    reason: str | None = None
-    result_before: str | None = None
-    result_after: str | None = None
+    `resolved`: an operator reopened the key that this token closed. `forgotten`: a stored result expired. Fields that do not apply
+    to the kind are absent.
+
+    The end of a failed hold has `ended` "released" and `reason` "failed". A `resolved` record with `context` "done" marked the key
+    as done instead of opening it; one with "new_idempotency_key" started a generation. The mark `not_done` also writes a `resolved`
+    record. So does an import, with `reason` "imported", and `context` "done" for a result or else "imported".
+
+    The `reason` of an attempt's end is "failed", "pending", "lookup", "no_effect" or "declined", and absent after an ordinary
+    result. A colon and the error's class may follow the last two.
+    """
+
+    revision: wire.Positive
+    """The number of the event: 1, 2, 3, ... over the whole cluster."""
+    kind: Annotated[str, document(enum="holdfast.table.event_log:Kind")]
+    cluster_ms: wire.Milliseconds
+    wall_ms: wire.Milliseconds
+    """Unix milliseconds by the leader's clock, for display only."""
+    token: wire.Token
+    keys: Annotated[list[wire.Key], document(minItems=1)]
+    owner: wire.Owner | None = None
+    context: wire.Context | None = None
+    mode: wire.Mode | None = None
+    limit: wire.Permits | None = None
+    waited_ms: wire.Milliseconds | None = None
+    """The time in the queue; only with `granted`."""
+    held_ms: wire.Milliseconds | None = None
+    """The duration of the hold; only with `ended`."""
+    ended: wire.Ended | None = None
+    operator: wire.Operator | None = None
+    reason: wire.Reason | None = None
+    result_before: wire.Value | None = None
+    """The result that a `resolved` event deleted or replaced."""
+    result_after: wire.Value | None = None
+    """The result that a `resolved` event stored."""
 
 
 class LateWriteView(msgspec.Struct, frozen=True):
-    """A reported write that a resource rejected because its token `fence` was below `highest`."""
+    """A write that a resource rejected for a stale fence."""
 
-    key: str
-    fence: int
-    highest: int
-    wall_ms: int
+    key: wire.Key
+    fence: wire.Token
+    """The fence of the rejected write."""
+    highest: wire.Token
+    """The highest fence that the resource had seen for the key."""
+    wall_ms: wire.Milliseconds
+    """When this node received the report, in Unix milliseconds."""
+
+
+_LATE_WRITES_MAX = "holdfast_coordinator.http.routes.late_writes:REPORTS_PER_RESPONSE_MAX"
+LateWrites = Annotated[list[LateWriteView], document("LateWrites", maxItems=_LATE_WRITES_MAX)]
+"""The latest 20 writes that resources rejected for a stale fence, oldest first, as reported to this node since it started."""
 
 
 class HistoryPage(msgspec.Struct, frozen=True):
-    """One page of a key's event history. The history of all keys begins at `first_revision` and `first_wall_ms`.
+    """One page of a key's event history."""
 
-    `gaps` has the lost events within the request's range, on every page.
-    """
-
-    key: str
+    key: wire.Key
     records: list[LockEventView]
-    next: int | None
-    first_revision: int
-    last_revision: int
-    late_writes: list[LateWriteView] = []
-    consistency: str | msgspec.UnsetType = msgspec.UNSET
-    age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
-    first_wall_ms: int | None = None
-    gaps: list[EventGap] | msgspec.UnsetType = msgspec.UNSET
+    next: wire.Count | None
+    """Pass as `after`, or as `before` if the request had it, for the next page. Null on the last page."""
+    first_revision: wire.Count
+    """The oldest retained revision of any key."""
+    last_revision: wire.Count
+    late_writes: LateWrites = []
+    consistency: wire.Local = msgspec.UNSET
+    age_ms: wire.Age = msgspec.UNSET
+    first_wall_ms: wire.AddedLater[wire.Count | None] = None
+    """The time of `first_revision` in Unix milliseconds. Null if there are no events."""
+    gaps: wire.HistoryGaps[list[EventGap]] | msgspec.UnsetType = msgspec.UNSET
+    """The lost events within the requested range, on every page. Absent if there are none."""
 
 
 class BlockerView(msgspec.Struct, frozen=True):
-    """A hold that blocks a waiter, and the key on which they conflict."""
+    """A hold that has to end before a waiter is granted, and the key on which they conflict."""
 
-    key: str
-    token: int
-    session_ref: str = ""
-    owner: str | None = None
-    context: str | None = None
+    key: wire.Key
+    token: wire.Token
+    session_ref: wire.SessionRef = ""
+    owner: wire.Owner | None = None
+    context: wire.Context | None = None
+
+
+_Blockers = Annotated[
+    list[BlockerView], document(maxItems="holdfast.table.queries.views:BLOCKERS_MAX")
+]
 
 
 class ExplainedWaiter(views.QueuedView, frozen=True):
     """A waiter in an explain response, with the holds that block it."""
 
-    waits_for: list[BlockerView] = msgspec.field(default_factory=list)
+    waits_for: _Blockers = msgspec.field(default_factory=list)
 
 
 class DurationsView(msgspec.Struct, frozen=True):
     """The lower median and the maximum of a set of durations, in milliseconds."""
 
-    p50: int
-    max: int
+    p50: wire.Milliseconds
+    max: wire.Milliseconds
 
 
 class GrantStatistics(msgspec.Struct, frozen=True):
-    """Wait and hold time statistics of a key's recent grants. Durations are null if there are no samples."""
+    """Statistics of a key's grants since `since_revision`. The durations are null if there are no samples."""
 
-    count: int
+    count: wire.Count
     waited_ms: DurationsView | None
+    """The time from the request to the grant."""
     held_ms: DurationsView | None
-    since_revision: int
-    since_wall_ms: int | None = None
+    """The time from the grant to its end."""
+    since_revision: wire.Count
+    since_wall_ms: wire.AddedLater[wire.Count | None] = None
+    """The time of `since_revision` in Unix milliseconds."""
 
 
 class ExplanationView(msgspec.Struct, frozen=True):
     """The response to an explain request: the state of a lock and the holds that block each waiter."""
 
-    key: str
+    key: wire.Key
     holders: list[views.HolderView]
+    """At most 100 holders, oldest first."""
     waiters: list[ExplainedWaiter]
-    queue_length: int
+    queue_length: wire.Count
     closed: views.ClosedKeyView | None
     checkpoint: views.CheckpointView | None
     previous: views.PreviousHoldView | None
     grants: GrantStatistics
-    late_writes: list[LateWriteView] = []
-    consistency: str | msgspec.UnsetType = msgspec.UNSET
-    age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
-    holder_count: int | msgspec.UnsetType = msgspec.UNSET
-    last_end: LockEventView | None = None
-    first_wall_ms: int | None = None
+    late_writes: LateWrites = []
+    consistency: wire.Local = msgspec.UNSET
+    age_ms: wire.Age = msgspec.UNSET
+    holder_count: wire.Count | msgspec.UnsetType = msgspec.UNSET
+    """The total number of holders, if `holders` is truncated."""
+    last_end: wire.AddedLater[LockEventView | None] = None
+    """The key's newest `ended` event."""
+    first_wall_ms: wire.AddedLater[wire.Count | None] = None
+    """The time at which the retained history begins, as in `HistoryPage`."""
 
 
 # -- a stream of events ----------------------------------------------------------------------------------------------------
 
 
 class StreamStartEvent(msgspec.Struct, frozen=True):
-    """The first message of an event stream: events after `revision` follow, and `first_revision` is the oldest retained."""
+    """The data of the event `at`, which is the first message of an event stream."""
 
-    revision: int
-    first_revision: int = 0
+    revision: wire.Count
+    """The stream starts after this revision."""
+    first_revision: wire.Count = 0
+    """The oldest retained revision."""
     node: str = ""
 
 
 class StreamEndEvent(msgspec.Struct, frozen=True):
-    """The last message of an event stream that the server ends, with the reason."""
+    """The data of the event `gone`, which is the last message of an event stream that the server ends."""
 
-    reason: str = ""
+    reason: Annotated[str, document(enum=("no_longer_kept", "slow_reader", "stopping"))] = ""
     detail: str = ""
-    first_revision: int = 0
+    first_revision: wire.Count = 0
 
 
 def build_event_view(record: EventRecord, keys: Sequence[str] | None = None) -> LockEventView:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Final
 
-import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
@@ -48,13 +47,6 @@ _decode_read: Final = bodies.Decoder(bodies.ReadRecordsBody).decode
 _decode_import: Final = bodies.Decoder(bodies.ImportRecordsBody).decode
 
 
-class _ReadPeriodsView(PeriodsView, frozen=True):
-    """The verification periods, with the staleness of a local read."""
-
-    consistency: str | msgspec.UnsetType = msgspec.UNSET
-    age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
-
-
 class RecordHandlers:
     """HTTP handlers that show and change verification periods, and that export and import records."""
 
@@ -75,10 +67,9 @@ class RecordHandlers:
         consistency = parse_consistency(request)
         identity = get_identity(request)
 
-        def read_table(machine: Machine) -> _ReadPeriodsView:
+        def read_table(machine: Machine) -> PeriodsView:
             periods = _select_periods(machine.state.periods, identity)
-            view = record_calls.build_periods_view(periods, machine.cluster_time_ms)
-            return _ReadPeriodsView(view.periods)
+            return record_calls.build_periods_view(periods, machine.cluster_time_ms)
 
         return await self._context.respond_with_table_read(request, consistency, read_table)
 
@@ -144,7 +135,7 @@ _DATABASE: Final = re.compile(rf"{DATABASE_PREFIX}[1-9][0-9]*")
 
 
 def _select_periods(periods: Periods, identity: Identity) -> Periods:
-    """Return the periods that decide for a readable key: those below a readable prefix, and the nearest above each."""
+    """Return the periods that apply to readable keys: every period below a readable prefix, and the nearest period above it."""
     databases = {found[0] for each in periods if (found := _DATABASE.match(each))}
     if any(each and DATABASE_PREFIX.startswith(each) for each in periods):
         databases.add(f"{DATABASE_PREFIX}1")  # it stands for all databases

@@ -104,7 +104,7 @@ class HandlerContext:
         self.reconcilers = ReconcilerMonitor(self.node, self.time_slices, self.metrics.now)
 
     def follow_limits(self) -> None:
-        """Copy the limits from the lock table; call it after each applied entry."""
+        """Copy the limits from the lock table. Call this method after each applied entry."""
         state = self.node.machine.state
         self._can_limits_change = state.level >= STORED_RECORDS_LEVEL
         if state.limits is not self.machine_limits:
@@ -112,7 +112,7 @@ class HandlerContext:
             self.set_quota_labels(self._configured_labels)
 
     def set_quota_labels(self, configured: Mapping[str, str]) -> None:
-        """Give the metrics a label for every quota in force, preferring those `configured` in cluster.yml."""
+        """Give the metrics a label for every quota in force, preferring the labels `configured` in cluster.yml."""
         self._configured_labels = configured
         self.metrics.quota_labels = label_quotas(self.machine_limits.quotas, configured)
 
@@ -132,7 +132,7 @@ class HandlerContext:
             return self.build_possible_retry(partial(parse, body, self.new_session), problem)
 
     def build_possible_retry(self, build: Callable[[Limits], T], problem: Problem) -> T:
-        """Return the operation of a request that only the current limits reject, if it may be a retry; else raise `problem`.
+        """Return the operation of a possible retry that only the current limits reject. For any other request, raise `problem`.
 
         Time 0: an acquire is granted, and its response is lost. Time 1: `ttl_ms_max` is lowered. Time 2: the retry must get
         the grant. Only the lock table can tell, so it decides; it refuses a first attempt with the same code and field.

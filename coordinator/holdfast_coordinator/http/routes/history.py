@@ -147,7 +147,7 @@ class HistoryHandlers:
 
 
 async def run_history_search(context: HandlerContext, search: IncrementalSearch) -> EventLog:
-    """Run a search to its end in time slices, and return the event log as of its last step; read it before the next `await`."""
+    """Finish a search in time slices, and return the event log of the last step. Read that log before the next `await`."""
 
     def step(machine: Machine) -> EventLog | None:
         return machine.event_log if search.scan_blocks(machine.event_log) else None

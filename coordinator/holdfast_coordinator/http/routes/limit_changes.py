@@ -81,7 +81,7 @@ def _validate(quotas: Sequence[QuotaBody]) -> tuple[Quota, ...]:
 def _set_quota_limit(
     quotas: list[Quota], name: str, value: int | str, labels: Mapping[str, str]
 ) -> None:
-    """Set one limit of an existing quota. A quota is never created here, or a misspelled label would make one."""
+    """Set one limit of an existing quota. An unknown quota is refused, so that a misspelled label cannot create a quota."""
     field = f"limits.{name}"
     kind, _, tenant = name.removeprefix(QUOTA_LIMIT_PREFIX).partition(":")
     if kind not in QUOTA_KINDS or not tenant:

@@ -47,7 +47,7 @@ class MembershipHandlers:
         ]
 
     async def serve_founding(self, request: web.Request) -> web.Response:
-        """Respond with whether this node can found a cluster; a POST makes it a founder first."""
+        """Respond with whether this node can found a cluster; a POST first makes the node a founder."""
         parse_query(request, queries.NO_PARAMETERS)
         if self._founder is None:
             raise Problem(Code.CONFLICT, "cannot found a cluster: this node has no data directory")

@@ -1,4 +1,4 @@
-"""Response types of the diagnostic endpoints for locks and sessions, as specified in `openapi.yaml`.
+"""Response types of the diagnostic endpoints for locks and sessions.
 
 Responses omit the keys that the client may not read.
 """
@@ -6,14 +6,16 @@ Responses omit the keys that the client may not read.
 from __future__ import annotations
 
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
-from holdfast.protocol.history.history_views import LateWriteView
+from holdfast import wire
+from holdfast.protocol.history.history_views import LateWrites
 from holdfast.protocol.views import flag_redis_holder
 from holdfast.table.queries.top import find_queued_request_of_holder, resolve_session_owner
 from holdfast.table.table import read_visible_lease, remaining_lease_ms, visible_holds_on
+from holdfast.wire import document
 from holdfast_coordinator.http.auth.visibility import filter_readable_keys
 
 if TYPE_CHECKING:
@@ -31,110 +33,119 @@ ITEMS_PER_SESSION_MAX: Final = 5
 class HolderLease(msgspec.Struct, frozen=True):
     """A lock holder and the state of its lease.
 
-    `ttl_ms - remaining_ms` is the time since the last renewal. Clients renew after about a third of `ttl_ms`.
+    `ttl_ms` minus `remaining_ms` is the time since the last renewal. Clients renew about every third of `ttl_ms`; a much longer
+    time means that the client is paused, partitioned or dead.
     """
 
-    token: int
-    session_ref: str
-    owner: str | None
-    context: str | None
-    mode: str
-    held_ms: int
-    ttl_ms: int
-    remaining_ms: int
-    redis: bool | msgspec.UnsetType = msgspec.UNSET
+    token: wire.Token
+    session_ref: wire.SessionRef
+    owner: wire.Owner | None
+    context: wire.Context | None
+    mode: wire.Mode
+    held_ms: wire.Milliseconds
+    ttl_ms: wire.Milliseconds
+    remaining_ms: wire.Milliseconds
+    redis: wire.OnlyTrue | msgspec.UnsetType = msgspec.UNSET
+    """Present for a key of the Redis port, whose `session_ref` names no session."""
 
 
 class TopLock(msgspec.Struct, frozen=True):
-    """A summary of one lock in a ranking by contention or hold time.
+    """A summary of one lock in a ranking by contention or hold time."""
 
-    `holder` is the oldest holder, and `waits_for` lists the keys for which that holder is waiting. `waited_ms` is the
-    wait of the first request in the queue.
-    """
-
-    key: str
+    key: wire.Key
     holder: HolderLease | None
-    waits_for: list[str]
-    holder_count: int
-    queue_length: int
-    waited_ms: int | None
+    """The oldest holder."""
+    waits_for: list[wire.Key]
+    """The keys that this holder itself waits for."""
+    holder_count: wire.Count
+    queue_length: wire.Count
+    waited_ms: wire.Milliseconds | None
+    """How long the first waiter has waited."""
 
 
 class TopLocks(msgspec.Struct, frozen=True):
     """The response with a ranking of locks and the recently rejected late writes."""
 
     locks: list[TopLock]
-    late_writes: list[LateWriteView]
-    consistency: str | msgspec.UnsetType = msgspec.UNSET
-    age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
+    late_writes: LateWrites
+    """Rejected writes for keys under the prefix."""
+    consistency: wire.Local = msgspec.UNSET
+    age_ms: wire.Age = msgspec.UNSET
 
 
 class WaitChainLink(msgspec.Struct, frozen=True):
     """One step of a wait chain: a lock, its holder, and the keys for which that holder is waiting."""
 
-    key: str
+    key: wire.Key
     holder: HolderLease
-    waits_for: list[str]
+    waits_for: list[wire.Key]
+    """The keys that this holder waits for."""
 
 
 class WaitChain(msgspec.Struct, frozen=True):
     """A chain of lock holders, each waiting for the next; `cycle` marks a probable deadlock."""
 
-    key: str
-    links: list[WaitChainLink]
+    key: wire.Key
+    links: Annotated[
+        list[WaitChainLink], document(maxItems="holdfast.table.queries.top:CHAIN_LINKS_MAX")
+    ]
     cycle: bool
-    consistency: str | msgspec.UnsetType = msgspec.UNSET
-    age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
+    """Whether the last link waits for an earlier link."""
+    consistency: wire.Local = msgspec.UNSET
+    age_ms: wire.Age = msgspec.UNSET
 
 
 class SessionHold(msgspec.Struct, frozen=True):
     """A lock held by a session, as shown in a session listing."""
 
-    token: int
-    keys: list[str]
-    mode: str
-    context: str | None
-    held_ms: int
+    token: wire.Token
+    keys: list[wire.Key]
+    mode: wire.Mode
+    context: wire.Context | None
+    held_ms: wire.Milliseconds
 
 
 class SessionWait(msgspec.Struct, frozen=True):
     """A session's queued acquire request, as shown in a session listing."""
 
-    keys: list[str]
-    mode: str
-    context: str | None
-    waited_ms: int
-    remaining_wait_ms: int
+    keys: list[wire.Key]
+    mode: wire.Mode
+    context: wire.Context | None
+    waited_ms: wire.Milliseconds
+    remaining_wait_ms: wire.Milliseconds
 
 
 class SessionRow(msgspec.Struct, frozen=True):
     """A summary of one session: its lease, its oldest holds and waits, and their total counts."""
 
-    session_ref: str
-    owner: str | None
-    ttl_ms: int
-    remaining_ms: int
-    holds: list[SessionHold]
-    hold_count: int
-    waits: list[SessionWait]
-    wait_count: int
+    session_ref: wire.SessionRef
+    owner: wire.Owner | None
+    ttl_ms: wire.Milliseconds
+    remaining_ms: wire.Milliseconds
+    holds: Annotated[list[SessionHold], document(maxItems=100)]
+    """The oldest holds. `hold_count` is the total."""
+    hold_count: wire.Count
+    waits: Annotated[list[SessionWait], document(maxItems=100)]
+    """The oldest waits. `wait_count` is the total."""
+    wait_count: wire.Count
 
 
 class SessionRows(msgspec.Struct, frozen=True):
     """The response with a list of session summaries."""
 
     sessions: list[SessionRow]
-    consistency: str | msgspec.UnsetType = msgspec.UNSET
-    age_ms: int | msgspec.UnsetType | None = msgspec.UNSET
+    consistency: wire.Local = msgspec.UNSET
+    age_ms: wire.Age = msgspec.UNSET
 
 
 class FindingView(msgspec.Struct, frozen=True):
     """A failed health check, with the affected nodes, the observation and the suggested remedy."""
 
     check: str
-    severity: str
+    severity: Annotated[str, document(enum=("warning", "bad"))]
     nodes: list[str]
     seen: str
+    """The observation. Like `advice`, it is display text that may change."""
     advice: str
 
 
@@ -142,6 +153,7 @@ class HealthFindings(msgspec.Struct, frozen=True):
     """The response with the health problems that one node has detected."""
 
     node: str
+    """The name of the responding node."""
     findings: list[FindingView]
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import get_type_hints
+
 import msgspec
 import pytest
 
@@ -24,7 +26,9 @@ def test_websocket_request_has_the_same_fields_as_the_equivalent_http_body(entry
         del actual["names"], expected["key"], expected["keys"], expected["ttl_ms"]
     assert actual.keys() == expected.keys()
     for name in actual.keys() - {"session", "request_id"}:  # the stream requires these two
-        assert actual[name] == expected[name]
+        # `get_type_hints` drops the annotations that only document a field.
+        plain = msgspec.structs.replace(expected[name], type=get_type_hints(body)[name])
+        assert actual[name] == plain
 
 
 def test_an_invalid_token_is_rejected():

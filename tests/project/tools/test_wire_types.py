@@ -1,0 +1,12 @@
+"""The generator of the schemas in openapi.yaml and of the types in wire.ts."""
+
+import runpy
+from pathlib import Path
+
+GENERATOR = runpy.run_path(str(Path(__file__).parents[3] / "tools" / "wire_types.py"))
+
+
+def test_checked_in_schemas_and_typescript_types_match_the_msgspec_types():
+    files = GENERATOR["render_files"]()
+    stale = [path.name for path, text in files.items() if path.read_text() != text]
+    assert not stale, f"{' and '.join(stale)}: out of date; run `{GENERATOR['COMMAND']}`"
