@@ -1,6 +1,6 @@
 """Grants of the asynchronous API, with checkpoints and completion.
 
-* Both calls can be repeated safely, so an attempt with an unknown outcome is sent again, if necessary to another node.
+* Both calls can be repeated safely, so a request with an unknown outcome is sent again, if necessary to another node.
 * If the cluster refuses with `not_held`, the hold has ended there, and counts as lost here at once.
 * `complete` ends the hold only when the cluster has acknowledged it. Until then, leaving the block releases the lock, and leaving
   it with an exception is an unclean end: the work was done, but no record says so.

@@ -10,7 +10,6 @@ import contextvars
 from typing import TYPE_CHECKING, Final, NoReturn, cast
 
 from holdfast.errors import LossCode, NotEnoughTime
-from holdfast.results.granted import GrantResponse
 from holdfast.runtime.durations import Duration, confirm_seconds
 from holdfast.sessions.hold import ClientHold, Hooks
 from holdfast.sessions.lease import MARGIN_FRACTION, MARGIN_SECONDS, RENEW_FRACTION
@@ -80,9 +79,10 @@ class Grant:
         holder: object,
         hooks: Hooks,
     ) -> None:
-        hold = ClientHold(
-            cast("HoldSession", None), lease, clock, holder
-        )  # it belongs to no client
+        from holdfast.results.granted import GrantResponse  # too slow for `import holdfast`
+
+        # This hold belongs to no client.
+        hold = ClientHold(cast("HoldSession", None), lease, clock, holder)
         hold.response = GrantResponse(
             sent_at=0.0,
             remaining=0.0,
@@ -107,7 +107,8 @@ class Grant:
         It equals `token` for an exclusive lock, and concurrent readers share one. It is None for a semaphore, and for
         shared keys with different `fences`.
         """
-        return common_fence(self.fences)
+        distinct = set(self.fences.values())
+        return distinct.pop() if len(distinct) == 1 else None
 
     @property
     def key(self) -> str:
@@ -194,7 +195,7 @@ class Grant:
 
     @property
     def renewals_failed(self) -> int:
-        """The number of failed renewal attempts since the last successful one."""
+        """The number of failed tries to renew the lease since the last successful renewal."""
         return self._hold.lease.renewals_failed
 
     def safe_for(self, seconds: Duration) -> bool:
@@ -302,13 +303,6 @@ def wrap_hold(grant: Grant, hold: ClientHold) -> None:
 def hold_of(grant: Grant) -> ClientHold:
     """Return the client's internal record of a grant."""
     return grant._hold  # noqa: SLF001 - the one accessor
-
-
-def common_fence(fences: Mapping[str, int]) -> int | None:
-    """Return the fencing token that all keys share, or None."""
-    found = iter(fences.values())
-    first = next(found, None)
-    return first if all(each == first for each in found) else None
 
 
 class Guard:

@@ -14,7 +14,6 @@ from holdfast import errors
 from holdfast.connection import retry
 from holdfast.connection.failures import unreachable_error
 from holdfast.connection.requester import TRY_SECONDS
-from holdfast.connection.retry import FailureKind
 from holdfast.connection.transport import EventTransport, NoResponse, NotSent
 from holdfast.results.records import Record, Restarted
 from holdfast.runtime import forks
@@ -77,14 +76,14 @@ class EventSource:
         self._lasting_failures = self._lasting_failures + 1 if error.is_lasting else 0
         return unreachable_error(error)
 
-    async def back_off(self, failure: FailureKind, tries: int, give_up_at: float) -> bool:
+    async def back_off(self, tries: int, give_up_at: float) -> bool:
         """Back off before the next try; return False if it is time to give up."""
         if self._lasting_failures >= len(self.endpoints) and not self.has_responded:
             return False
         now = self.clock.now()
         delay = retry.next_retry_delay(
             self._policy,
-            failure=failure,
+            failure=retry.FailureKind.UNKNOWN,
             tries=tries,
             endpoints=len(self.endpoints),
             now=now,
@@ -209,7 +208,7 @@ class Watch:
                 return
             source.endpoints.fail_over_from(endpoint)
             self._failures += 1
-            if not await source.back_off(FailureKind.UNKNOWN, self._failures, give_up_at):
+            if not await source.back_off(self._failures, give_up_at):
                 raise problem
 
     async def _try_open_feed(self, endpoint: str) -> errors.HoldfastError | None:

@@ -44,6 +44,10 @@ def test_importing_exceptions_loads_no_network_library() -> None:
     assert "aiohttp" not in loaded("import holdfast\nholdfast.NotAcquired")
 
 
+def test_importing_the_package_loads_no_message_types() -> None:
+    assert "holdfast.protocol.views" not in loaded("import holdfast")
+
+
 def test_client_of_a_cluster_decodes_responses_without_loading_the_lock_table() -> None:
     assert "holdfast.table" not in loaded("import holdfast\nholdfast.connect('127.0.0.1:7601')")
 

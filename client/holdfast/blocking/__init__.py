@@ -1,8 +1,8 @@
 """The blocking API: `connect_sync`, for programs without asyncio.
 
-Each file is the blocking form of the file with the same name one folder above. `loop_thread.py` runs the asynchronous client on a
-thread, so both APIs behave alike. `share_docstring` gives each twin its documentation; write here only its first line and what
-differs.
+The package has the blocking form of each public class, and the threads that serve them. `loop_thread.py` runs the asynchronous
+client on a thread, so both APIs behave alike. `share_docstring` copies the documentation of an asynchronous method to its blocking
+form; write here only the first line and what differs.
 """
 
 from holdfast.blocking.client import Client, connect_sync

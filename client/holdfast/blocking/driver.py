@@ -135,7 +135,7 @@ class BlockingDriver:
         entry = session.build_acquire_entry(hold.request_id, keys, wait, context, options)
         first: GrantResponse | FirstTry | None = None
         if entry is not None and (sent := self._exchange(entry, now)) is not None:
-            first = _decode_acquire(sent, keys, session.id)
+            first = _decode_acquire(sent, keys)
         if isinstance(first, GrantResponse):
             self._acquirer.create_grant(hold, first, options)
             if session.accept_grant(hold, user) and session.is_healthy():
@@ -280,8 +280,8 @@ def _decode(sent: _Sent | None) -> FirstTry | None:
     return decode_outcome(response, None, sent_at, endpoint)
 
 
-def _decode_acquire(sent: _Sent, keys: tuple[str, ...], session: str) -> GrantResponse | FirstTry:
+def _decode_acquire(sent: _Sent, keys: tuple[str, ...]) -> GrantResponse | FirstTry:
     response, sent_at, endpoint = sent
     if response is None:
         return UnansweredTry(endpoint, sent_at)
-    return decode_acquire_outcome(response, keys, session, sent_at, endpoint)
+    return decode_acquire_outcome(response, keys, sent_at, endpoint)

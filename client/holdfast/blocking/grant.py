@@ -12,25 +12,14 @@ from holdfast.runtime.durations import Duration
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Sequence
 
-    from holdfast.sessions.hold import ClientHold
+    from holdfast.blocking.driver import BlockingDriver
     from holdfast.sessions.session import Session
-
-
-class Completer(Protocol):
-    """The part of the blocking driver that a grant uses."""
-
-    def complete(
-        self, hold: ClientHold, result: str, retain_ms: int, keys: list[str] | None
-    ) -> None:
-        """Store a checked result and end the hold."""
 
 
 class CoroutineRunner(Protocol):
     """An interface for running coroutines on the client's event loop from another thread."""
 
-    @property
-    def driver(self) -> Completer:
-        """The driver that makes calls on the calling thread."""
+    driver: BlockingDriver
 
     def run_coroutine(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine on the client's event loop and wait for it to finish."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.requester import TRY_SECONDS
-from holdfast.connection.retry import FailureKind
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import HoldfastError, Refused, Unreachable
 
@@ -50,5 +49,5 @@ async def _open_with_failover(source: EventSource, after: int) -> ByteStream:
             failure = error
         source.endpoints.fail_over_from(endpoint)
         tries += 1
-        if not await source.back_off(FailureKind.UNKNOWN, tries, give_up_at):
+        if not await source.back_off(tries, give_up_at):
             raise failure

@@ -6,10 +6,10 @@ Only the events of the last chunk are buffered. They are delivered before the en
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
-from holdfast.connection.sse import MalformedEventStream, SseParser
 from holdfast.connection.transport import NoResponse
 from holdfast.errors import NoLongerKept
 from holdfast.protocol.decoding import decode_response
@@ -17,9 +17,69 @@ from holdfast.protocol.history.history_views import StreamEndEvent, StreamStartE
 from holdfast.results.parsing import parse_event_record
 
 if TYPE_CHECKING:
-    from holdfast.connection.sse import SseEvent
     from holdfast.connection.transport import ByteStream
     from holdfast.results.records import Record
+
+EVENT_BYTES_MAX: Final = 1024 * 1024
+"""The maximum size of a server-sent event; over four times the largest that a node can produce."""
+
+
+@dataclass(frozen=True, slots=True)
+class SseEvent:
+    """One server-sent event. A heartbeat has an id but no data."""
+
+    id: str | None
+    event: str
+    data: str | None
+
+
+class MalformedEventStream(ValueError):
+    """The server-sent event stream is not UTF-8, or has an oversized event."""
+
+
+class SseParser:
+    """An incremental parser for server-sent events (WHATWG HTML, section 9.2). An event without its blank line is dropped."""
+
+    def __init__(self) -> None:
+        self._partial_line = b""
+        self._lines: list[bytes] = []
+        self._size = 0
+
+    def feed(self, chunk: bytes) -> list[SseEvent]:
+        """Parse a chunk and return the events that it completes, or raise `MalformedEventStream`."""
+        *lines, self._partial_line = (self._partial_line + chunk).split(b"\n")
+        frames: list[SseEvent] = []
+        for line in (each.removesuffix(b"\r") for each in lines):
+            self._size += len(line)
+            if line:
+                self._lines.append(line)
+            elif self._lines:
+                frames.append(_parse_event(self._lines))
+            if not line:
+                self._lines, self._size = [], 0
+            self._check_size(self._size)
+        self._check_size(self._size + len(self._partial_line))
+        return frames
+
+    def _check_size(self, size: int) -> None:
+        if size > EVENT_BYTES_MAX:
+            raise MalformedEventStream(f"an event is longer than {EVENT_BYTES_MAX} bytes")
+
+
+def _parse_event(lines: list[bytes]) -> SseEvent:
+    fields: dict[str, list[str]] = {}
+    for line in lines:
+        try:
+            name, _, value = line.decode().partition(":")
+        except UnicodeDecodeError as error:
+            raise MalformedEventStream("the event stream is not UTF-8") from error
+        fields.setdefault(name, []).append(value.removeprefix(" "))
+    data = fields.get("data")
+    return SseEvent(
+        id=fields["id"][-1] if "id" in fields else None,
+        event=fields.get("event", ["message"])[-1],
+        data=None if data is None else "\n".join(data),
+    )
 
 
 class SseFeed:

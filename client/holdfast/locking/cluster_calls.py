@@ -114,7 +114,6 @@ class ClusterCalls:
         Returns:
             The status or the error of each endpoint.
         """
-        self._check_open()
         return await self._query_all_endpoints(
             StatusBody(), lambda response: parse_cluster_info(response.body)
         )
@@ -125,7 +124,6 @@ class ClusterCalls:
         Returns:
             The report or the error of each endpoint.
         """
-        self._check_open()
 
         def report(response: Response) -> NodeReport:
             return parse_node_report(response.body, response.sent_at, self._ports.clock.now())
@@ -136,6 +134,7 @@ class ClusterCalls:
         self, request: Request, parse: Callable[[Response], T]
     ) -> dict[str, T | HoldfastError]:
         """Send a request to all endpoints concurrently, without retries or failover."""
+        self._check_open()
         seconds = min(self._settings.timeout, TRY_SECONDS)
         transport = self._requester.transport
 

@@ -58,13 +58,13 @@ def build_grant_response(
         (key,) = keys
         (hold,) = grant.previous
         fences = {key: fence}
-        previous = {key: None if hold is None else _convert_previous(hold)}
+        previous = {key: None if hold is None else convert_previous(hold)}
         checkpoints = {key: None}
     else:
         fences = _map_fences(keys, fence)
-        previous = dict(zip(keys, map(_convert_previous, grant.previous), strict=True))
+        previous = dict(zip(keys, map(convert_previous, grant.previous), strict=True))
         stored = grant.checkpoints or (None,) * len(keys)
-        checkpoints = dict(zip(keys, map(_convert_checkpoint, stored), strict=True))
+        checkpoints = dict(zip(keys, map(convert_checkpoint, stored), strict=True))
     return GrantResponse(
         sent_at, grant.remaining_ms / MS_PER_SECOND, grant.token, fences, keys, mode,
         previous, grant.previous_horizon, checkpoints, limit, grant.attempt,
@@ -81,15 +81,17 @@ def _map_fences(
     return {} if fence is None else {key: fence[key] for key in keys}
 
 
-def _convert_checkpoint(
+def convert_checkpoint(
     stored: CheckpointItem | CheckpointView | outcomes.StoredCheckpoint | None,
 ) -> Checkpoint | None:
+    """Convert the checkpoint in a response to the public type, passing None through."""
     return None if stored is None else Checkpoint(stored.token, stored.value)
 
 
-def _convert_previous(
+def convert_previous(
     hold: PreviousItem | PreviousHoldView | outcomes.Previous | None,
 ) -> Previous | None:
+    """Convert the previous hold in a response to the public type, passing None through."""
     if hold is None:
         return None
     return Previous(hold.token, hold.ended, hold.floor, hold.resolved, hold.failed)
@@ -134,11 +136,11 @@ def parse_grant_body(sent_at: float, body: Mapping[str, Any]) -> GrantResponse:
     view, attempt = decode_grant(body)
     keys = tuple(view.keys)
     if isinstance(view, SingleKeyGrantView):
-        previous = {keys[0]: _convert_previous(view.previous)}
-        checkpoints = {keys[0]: _convert_checkpoint(view.checkpoint)}
+        previous = {keys[0]: convert_previous(view.previous)}
+        checkpoints = {keys[0]: convert_checkpoint(view.checkpoint)}
     else:
-        previous = {key: _convert_previous((view.previous or {}).get(key)) for key in keys}
-        checkpoints = {key: _convert_checkpoint((view.checkpoint or {}).get(key)) for key in keys}
+        previous = {key: convert_previous((view.previous or {}).get(key)) for key in keys}
+        checkpoints = {key: convert_checkpoint((view.checkpoint or {}).get(key)) for key in keys}
     limit = None if view.limit is msgspec.UNSET else view.limit
     return GrantResponse(
         sent_at, view.remaining_ms / MS_PER_SECOND, view.token, _map_fences(keys, view.fence), keys,

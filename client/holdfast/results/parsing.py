@@ -12,17 +12,10 @@ from holdfast import wire
 from holdfast.protocol import views
 from holdfast.protocol.decoding import RawItems, decode_response
 from holdfast.protocol.history import history_views
-from holdfast.results.closed import Blocked, Checkpoint, ClosedPage, Closure, Doubt
+from holdfast.results.closed import Blocked, ClosedPage, Closure, Doubt
 from holdfast.results.explanation import Blocker, Durations, Explanation
-from holdfast.results.locks import (
-    ClusterInfo,
-    Holder,
-    LockInfo,
-    LockPage,
-    NodeInfo,
-    Previous,
-    Waiter,
-)
+from holdfast.results.granted import convert_checkpoint, convert_previous
+from holdfast.results.locks import ClusterInfo, Holder, LockInfo, LockPage, NodeInfo, Waiter
 from holdfast.results.records import HistoryGap, HistoryPage, LateWrite, Record, ms_to_seconds
 from holdfast.results.transfer import RecordPage, VerificationPeriod
 from holdfast.wire import MS_PER_SECOND
@@ -111,7 +104,7 @@ def parse_waiters(waiters: Sequence[views.QueuedView]) -> tuple[Waiter, ...]:
 def parse_lock_info(raw: Mapping[str, Any]) -> LockInfo:
     """Parse the response to a read of one key."""
     view = decode_response(raw, views.LockState)
-    waiters, note, last = parse_waiters(view.waiters), view.checkpoint, view.previous
+    waiters = parse_waiters(view.waiters)
     return LockInfo(
         key=view.key,
         holders=parse_holders(view.holders),
@@ -119,10 +112,8 @@ def parse_lock_info(raw: Mapping[str, Any]) -> LockInfo:
         queue_length=view.queue_length or len(waiters),
         raw=raw,
         closed=None if view.closed is None else parse_closed_key(view.closed),
-        checkpoint=None if note is None else Checkpoint(note.token, note.value),
-        previous=None
-        if last is None
-        else Previous(last.token, last.ended, last.floor, last.resolved, last.failed),
+        checkpoint=convert_checkpoint(view.checkpoint),
+        previous=convert_previous(view.previous),
         generation=_unset_to_none(view.generation),
     )
 

@@ -166,14 +166,11 @@ class SessionPool:
         response = final.response
         if response.code is not None:
             raise error_from_response(response)
+        opened = decode_response(response.body, ReceivedLease)
         session = Session(
             self._requester,
             session_id=session_id,
-            lease=Lease.for_new_session(
-                ttl,
-                response.sent_at,
-                decode_response(response.body, ReceivedLease).remaining_ms / MS_PER_SECOND,
-            ),
+            lease=Lease.for_new_session(ttl, response.sent_at, opened.remaining_ms / MS_PER_SECOND),
             request_timeout=self._settings.timeout,
             callbacks=self._background,
             registry=self._holds,

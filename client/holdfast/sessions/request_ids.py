@@ -44,7 +44,6 @@ class RequestIdAllocator:
         settled, unsettled = self._settled_up_to, self.unsettled
         while settled + 1 < request_id and settled + 1 not in unsettled:
             settled += 1
-        self._settled_up_to = (
-            settled  # a concurrent caller may store a lower value, which is true as well
-        )
+        # A concurrent caller may store a lower value, which is true as well.
+        self._settled_up_to = settled
         return settled

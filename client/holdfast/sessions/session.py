@@ -206,7 +206,7 @@ class Session:
                 if wait > 0.0:
                     self._waits.add(sent)
                 try:
-                    first = sent.decode_grant(await sent.future, keys, self.id)
+                    first = sent.decode_grant(await sent.future, keys)
                 except BaseException:
                     sent.abandon()
                     raise
@@ -345,9 +345,8 @@ class Session:
     def forget(self, hold: ClientHold) -> None:
         """Drop a released hold after the acknowledgement. Safe from any thread; a retired session then needs `mark_ended`."""
         self._holds.pop(hold, None)
-        hold.grant = (
-            None  # no callback follows, and a reference cycle would wait for the garbage collector
-        )
+        # No callback follows, and a reference cycle would wait for the garbage collector.
+        hold.grant = None
 
     def clean_up(self, hold: ClientHold) -> None:
         """End a hold without users, and undo in the background whatever is left of it at the cluster. This is safe to repeat."""

@@ -125,7 +125,7 @@ def test_grant_decodes_the_same_from_stream_http_and_database_backend(keys, mode
             assert response.body == http_body
             assert parse_grant_body(1.0, response.body) == expected
         if mode == "exclusive":
-            assert stream_frames.decode_acquire_outcome(entry, keys, "s", 1.0, "a") == expected
+            assert stream_frames.decode_acquire_outcome(entry, keys, 1.0, "a") == expected
 
 
 @pytest.mark.parametrize(
@@ -200,7 +200,7 @@ def test_fields_that_a_newer_node_appends_are_ignored():
 )
 def test_malformed_response_entry_does_not_affect_other_entries_in_the_frame(entry):
     unreadable, released = receive(entry, [5, 6])
-    outcome = stream_frames.decode_acquire_outcome(unreadable, ("k",), "s", 1.0, "a")
+    outcome = stream_frames.decode_acquire_outcome(unreadable, ("k",), 1.0, "a")
     assert unreadable.call == 5
     assert isinstance(outcome, FailedTry)
     assert isinstance(outcome.error, NoResponse)

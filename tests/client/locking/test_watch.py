@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 
 import holdfast
-from holdfast.connection.sse import EVENT_BYTES_MAX, MalformedEventStream, SseParser
+from holdfast.connection.sse_feed import EVENT_BYTES_MAX, MalformedEventStream, SseParser
 from holdfast.watch import IDLE_TIMEOUT_SECONDS
 from kit.waiting import until
 

@@ -82,12 +82,12 @@ class PendingCall(msgspec.Struct, eq=False):
         return FailedTry(self.endpoint, result)
 
     def decode_grant(
-        self, result: CallResult, keys: tuple[str, ...], session: str
+        self, result: CallResult, keys: tuple[str, ...]
     ) -> GrantResponse | Response | FailedTry | PendingCall:
         """Decode the result of an exclusive acquire on the fast path."""
         if type(result) is not GrantEntry:
             return self.decode_outcome(result)
-        return decode_acquire_outcome(result, keys, session, self.sent_at, self.connection.endpoint)
+        return decode_acquire_outcome(result, keys, self.sent_at, self.connection.endpoint)
 
     def fail_with_no_response(self, reason: str) -> None:
         """Wake the waiting caller with `NoResponse`."""

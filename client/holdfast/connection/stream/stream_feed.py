@@ -50,8 +50,8 @@ class StreamFeed:
             raise
 
     async def read(self, seconds: float) -> list[Record]:
-        # Grant credit half a window at a time: the node never runs out while the reader waits, and few messages are needed.
         """Return the next batch of events, and grant the node credit for those already consumed."""
+        # Grant credit half a window at a time: the node never runs out while the reader waits, and few messages are needed.
         if self._consumed >= stream_wire.EVENTS_WINDOW_MAX // 2:
             self._connection.send_watch_message(
                 stream_entries.WatchCreditEntry(self._number, self._consumed)

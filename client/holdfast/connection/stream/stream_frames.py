@@ -212,7 +212,7 @@ def decode_outcome(
 
 
 def decode_acquire_outcome(
-    entry: Entry, keys: tuple[str, ...], session: str, sent_at: float, endpoint: str
+    entry: Entry, keys: tuple[str, ...], sent_at: float, endpoint: str
 ) -> GrantResponse | Response | FailedTry:
     """Convert the response to an exclusive acquire on the fast path."""
     if type(entry) is not GrantEntry:

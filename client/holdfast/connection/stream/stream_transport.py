@@ -175,7 +175,7 @@ class StreamTransport:
             self._opening_since[endpoint] = self._clock.now()
             await self._plain.require_reachable(endpoint, seconds)
             return None
-        # A caller's cancellation or timeout must not cancel the shared connection attempt.
+        # A caller's cancellation or timeout must not cancel the shared handshake.
         await asyncio.wait({opening}, timeout=seconds)
         if not opening.done():
             raise NotSent(f"{endpoint} cannot be reached in {seconds:.3g} s")

@@ -31,8 +31,8 @@ async def _conclude_without_open_tries(
     return FinalResponse(response, tries.state.may_have_acted)
 
 
-def _forget_unanswered_acquire(sent: Any, keys: tuple[str, ...], session: str) -> object:
-    return None if sent[0] is None else _decode_acquire(sent, keys, session)
+def _forget_unanswered_acquire(sent: Any, keys: tuple[str, ...]) -> object:
+    return None if sent[0] is None else _decode_acquire(sent, keys)
 
 
 def _exchange_and_restart_lease(self: driver.BlockingDriver, entry: Entry, now: float) -> object:
