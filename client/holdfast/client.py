@@ -452,7 +452,7 @@ class AsyncClient(ClusterCalls):
     async def settle(
         self, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
     ) -> R | NotDone:
-        """Run `recover` of a `once` function under its locks, and store what it finds. The body never runs.
+        """Run `recover` of a `once` function under its locks, and store the recovered result. The function's body never runs.
 
         For a `payment` handler it runs `find`, even if the key is finished, and `book` gets any advance of the outcome.
 
@@ -480,7 +480,7 @@ class AsyncClient(ClusterCalls):
     async def reconcile(
         self, *functions: Callable[..., Awaitable[object]], **keywords: Unpack[ReconcileKeywords]
     ) -> Reconciliation:
-        """Run `recover` for each key of these `once` functions that is in doubt, or pending and due, and store what it finds.
+        """Run `recover` for each key of these `once` functions that is in doubt, or pending and due, and store the results.
 
         It makes one pass, and several may run at once. The arguments come from `keep`, or from the key. A key that stays open
         rests for a tenth of its age, and at most five times `older_than`. It needs the permission to read the keys.
@@ -526,7 +526,7 @@ class AsyncClient(ClusterCalls):
         return work.finish()
 
     async def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> None:
-        """Run the flow that ends a transaction's attempt. A client that was closed inside the transaction is replaced for it."""
+        """Run the flow that ends a `once` attempt after its transaction. If this client has closed, use a temporary client."""
         with guard:
             if not self._is_closed:
                 await run_flow(flow, self)

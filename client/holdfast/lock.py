@@ -23,7 +23,7 @@ G = TypeVar("G", bound="Grant")
 
 
 class CoreProvider(Protocol):
-    """The asynchronous client, as a lock sees it."""
+    """The part of the asynchronous client that a `Lock` uses."""
 
     def _current_core(self) -> ClientCore: ...
 
@@ -39,7 +39,7 @@ class SingleUserLock(ActsWhenUsed):
         self._refused.add(caller)
 
     def _check_release(self, caller: object, user: object) -> None:
-        """Raise if the `finally` of a failed acquire would release the lock of `user`, who shares the object."""
+        """Raise `RuntimeError` if `caller`, whose acquire failed, would release the hold of `user`, who shares this lock object."""
         if user is not None and caller is not user and caller in (self._refused or ()):
             raise RuntimeError(
                 "the caller's acquire of this lock object failed, so it has nothing to release; make one for each block"

@@ -42,7 +42,7 @@ C = TypeVar("C", bound="Callable[..., object]")
 WAIT_OPTIONS_CACHE_SIZE: Final = 64
 """The number of cached option objects for locks that set only `wait`."""
 WAIT_CACHED_MAX: Final = 1000
-"""The wait from which options are not cached, because it may be in milliseconds, and each caller needs that warning."""
+"""The smallest `wait` whose options are not cached, so that each caller is warned that the value looks like milliseconds."""
 
 
 class HoldKeywords(TypedDict, total=False):
@@ -174,11 +174,11 @@ class AttemptOptions(LockOptions):
     payment: bool = False
     reopen: bool = False
     is_rebuilt: bool = False
-    """Whether `reconcile` has rebuilt the arguments, so that only their own digest confirms them."""
+    """Whether `reconcile` has reconstructed the call's arguments, which are then accepted only if their own digest matches."""
     enters_kept_hold: bool = False
     """Whether the call re-enters the first of `kept_holds`, which already holds the call's key, instead of acquiring that key."""
     kept_holds: tuple[ClientHold, ...] = ()
-    """The holds that the call's transactions keep, whose further keys it borrows even on another task or thread."""
+    """The holds that the call's transactions keep. The call may borrow their extra keys, even from another task or thread."""
 
     def __post_init__(self) -> None:
         """Skip the checks, which ran when the function was decorated."""
@@ -201,7 +201,7 @@ class AttemptOptions(LockOptions):
 
 @hashable_dataclass
 class SkippableOptions(LockOptions):
-    """The options of work that is skipped if its lock is held, which is therefore no error in a trace."""
+    """The options of a call that is skipped if its lock is busy. Tracing does not record such a refusal as an error."""
 
 
 _OPTION_NAMES: Final = tuple(each.name for each in fields(LockOptions))

@@ -45,7 +45,7 @@ ENV_ENDPOINTS: Final = "HOLDFAST_ENDPOINTS"
 
 
 class Omitted(Enum):
-    """The default of `endpoints`. It is not None, which is what a program passes when its own variable is unset."""
+    """The sentinel for an omitted `endpoints` argument. None is an error, because it usually comes from an unset variable."""
 
     FROM_ENVIRONMENT = ENV_ENDPOINTS
 
@@ -68,11 +68,11 @@ class Settings:
     store: StoreAddress | None = None
     """The address of the memory, SQL or Redis store, or None for a cluster."""
     known_cluster: KnownCluster | None = field(default=None, compare=False, repr=False)
-    """The memory of the cluster, or None for a store. It is here so that it outlasts a fork."""
+    """The remembered cluster id, or None for a store. It is part of the settings so that it survives a fork."""
 
     @property
     def shown_owner(self) -> str:
-        """The owner of a session that this process opens, which may be a forked child."""
+        """The owner name for new sessions: the configured `owner`, or else the current process's `hostname:pid`."""
         return process_owner() if self.owner is None else self.owner
 
     def __reduce__(self) -> tuple[Callable[[dict[str, Any]], Settings], tuple[dict[str, Any]]]:

@@ -89,7 +89,7 @@ class SpanRecorder:
     def trace_once(
         self, begin: Callable[[Callable[[str], object]], T], keys: tuple[str, ...]
     ) -> Iterator[T]:
-        """Run a block in the span of a `once` call. Yield the result of `begin`, which gets the function that sets the outcome."""
+        """Run a block in the span of a `once` call. Yield `begin(set_outcome)`, where `set_outcome` records the span's outcome."""
         with self._record_span("holdfast.once", keys) as span:
             yield begin(functools.partial(span.set_attribute, "holdfast.outcome"))
 
@@ -140,7 +140,7 @@ class SpanRecorder:
 
 
 def _expected_outcome(error: type[BaseException], may_skip: bool) -> str | None:
-    """Return the outcome for an exception that reports no fault, or None."""
+    """Return the span outcome for an expected exception, such as `AlreadyDone` or a cancellation, or None for a real error."""
     if issubclass(error, AlreadyDone):
         return "already_done"
     if issubclass(error, Pending):

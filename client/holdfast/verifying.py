@@ -77,7 +77,7 @@ class Verified:
 
 
 class Incomplete(HoldfastError):
-    """The export has gaps, where it says that its node lost events to damage. Export from another node.
+    """The export has gaps, because the exporting node lost events to disk damage. Export from another node.
 
     All its records match their hashes. No hash covers a gap, or ties the records before it to `head`: confirm the gaps with
     `holdfast doctor`.
@@ -192,7 +192,7 @@ def _read_gap(reader: _ExportReader, line: dict[str, Any], revision: int) -> tup
 
 
 def _is_restore(expected: int, first: int) -> bool:
-    """Return whether a block begins a later incarnation. It must still follow the previous hash, so no block can be hidden."""
+    """Return whether a jump in revisions is that of a restore from backup. The hash chain must still continue across the jump."""
     return first > expected and first % REVISIONS_PER_INCARNATION == 1
 
 

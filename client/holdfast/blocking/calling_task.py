@@ -1,4 +1,4 @@
-"""The asyncio task for which a blocking call runs: on the task's own thread, or on one to which the task has handed the call."""
+"""Detection of the asyncio task that made a blocking call, either directly or through a worker thread (`asyncio.to_thread`)."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ def find_running_task() -> asyncio.Task[Any] | None:
 
 
 def find_calling_task() -> asyncio.Task[Any] | None:
-    """Return the running task, or the one for which this thread runs a method with `acts_for_task`, or None."""
+    """Return the running asyncio task, or else the task that handed an `acts_for_task` method to this thread, or None."""
     task, reference = find_running_task(), _delegating.get()
     return reference() if task is None and reference is not None else task
 
 
 def acts_for_task(method: F) -> F:
-    """Decorate a blocking method so that it knows the task that has looked it up, on whichever thread it runs.
+    """Decorate a blocking method to remember the asyncio task that accessed the method, even if another thread runs the call.
 
     In `await asyncio.to_thread(hf.acquire_lock, key)`, the lookup is the only step that the task itself runs. The call runs
     in a copy of its context, which is then thrown away.

@@ -289,7 +289,7 @@ class Client(BlockingClusterCalls):
 
     @share_docstring(AsyncClient.settle)
     def settle(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R | NotDone:
-        """Run `recover` of a `once` function under its locks, and store what it finds. The body never runs."""
+        """Run `recover` of a `once` function under its locks, and store the recovered result. The function's body never runs."""
         once, leading = find_once_function(function, is_async=False)
         with once.begin_call((*leading, *args), kwargs, self, is_settling=True) as flow:
             result: R | NotDone = run_flow(flow, self)
@@ -299,7 +299,7 @@ class Client(BlockingClusterCalls):
     def reconcile(
         self, *functions: Callable[..., object], **keywords: Unpack[ReconcileKeywords]
     ) -> Reconciliation:
-        """Run `recover` for each key of these `once` functions that is in doubt, or pending and due, and store what it finds."""
+        """Run `recover` for each key of these `once` functions that is in doubt, or pending and due, and store the results."""
         work = ReconcilePass(functions, keywords, self, is_async=False)
         thread = self._ensure_loop_thread()
         work.add_keys(thread.run_coroutine(list_open_keys(thread.client, work.prefixes)))
@@ -383,7 +383,7 @@ class Client(BlockingClusterCalls):
         thread.call_soon(thread.core.late_writes.report, stale)
 
     def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> None:
-        """Run the flow that ends a transaction's attempt. A client that was closed inside the transaction is replaced for it."""
+        """Run the flow that ends a `once` attempt after its transaction. If this client has closed, use a temporary client."""
         with guard:
             if not self._is_closed:
                 run_flow(flow, self)

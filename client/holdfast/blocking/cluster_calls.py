@@ -223,7 +223,7 @@ class BlockingClusterCalls(ABC):
     def read_records(
         self, prefix: str = "", *, limit: int = 1000, after: str | None = None
     ) -> RecordPage:
-        """Read one page of the results and doubts, in the form that `import_records` takes. A running attempt is a doubt."""
+        """Export one page of results and in-doubt keys for `import_records`. A running attempt is exported as in doubt."""
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(thread.client.read_records(prefix, limit=limit, after=after))
 
@@ -231,7 +231,7 @@ class BlockingClusterCalls(ABC):
     def import_records(
         self, records: Iterable[PortableRecord], *, floor: int, operator: str, prefix: str = ""
     ) -> ImportResult:
-        """Add one batch of records from another store, and start a verification period. A different record is never replaced."""
+        """Import a batch of records from another store, and start a verification period. A conflict overwrites nothing."""
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(
             thread.client.import_records(

@@ -45,13 +45,13 @@ STREAM_ERRORS: Final = (OSError, WebSocketException, ValueError, LookupError, Ty
 """The errors of a broken connection or a malformed frame."""
 
 _SILENT_LOGGER: Final = logging.Logger("holdfast.websocket", logging.CRITICAL)
-"""The logger for the library, whose debug messages would show the credential."""
+"""A muted logger for `websockets`, whose debug messages would show the credential."""
 
 _pack: Final = msgspec.msgpack.encode
 
 
 class DirectStream:
-    """A second connection to the node that `parent` is connected to. One thread uses it at a time.
+    """A blocking WebSocket connection for one thread, to the same node as the event loop's connection, `parent`.
 
     Raises one of `STREAM_ERRORS` if it cannot be opened; each step may take `seconds`.
     """
@@ -60,7 +60,7 @@ class DirectStream:
         self, parent: StreamConnection, settings: Settings, clock: Clock, seconds: float
     ) -> None:
         self.parent: Final = parent
-        """The event loop's connection. The stream is valid only while the client uses that."""
+        """The event loop's connection. This stream is valid only while the client uses that connection."""
         self.sent_at: float = clock.now()
         """The time at which the last request was sent."""
         self._now = clock.now
@@ -105,7 +105,7 @@ class DirectStream:
             return None
 
     def _parse_frames(self, data: bytes) -> list[Entry]:
-        """Give received bytes to the library, reply to any ping, and return the entries of all complete frames."""
+        """Parse received bytes with `websockets`, reply to any ping, and return the entries of all complete frames."""
         self._feed(data)
         entries: list[Entry] = []
         for event in self._protocol.events_received():

@@ -1,4 +1,4 @@
-"""The blocking driver: acquires, releases, completions and notes on the calling thread, and everything else on the event loop.
+"""The blocking driver, which sends acquires, releases, completions and marks on the calling thread, bypassing the event loop.
 
 It has no rules of its own: it calls the same steps of `Acquirer`, `Session` and `ClientHold` as the asynchronous client.
 It first tries the thread's direct stream. A refusal, a slow response or a session that is not healthy goes to the event loop,
@@ -81,7 +81,7 @@ class BlockingDriver:
     def acquire(
         self, keys: tuple[str, ...], options: LockOptions, holder: object, user: object
     ) -> ClientHold:
-        """Acquire the keys on a thread, and return a hold that `user` has entered. Store it before calling any function."""
+        """Acquire the keys, and return a hold that `user` has entered. Store the hold at once: any call may be interrupted."""
         started_at = self._now()
         session = self._sessions.shared_session_if_usable(started_at)
         hold = begun = None
@@ -125,7 +125,7 @@ class BlockingDriver:
         user: object,
         now: float,
     ) -> BlockingAcquire | None:
-        """Make the first try on the thread's stream. Return None if it was granted, or else what the event loop continues."""
+        """Send an acquire on the calling thread. Return None if granted, or else the state from which the event loop continues."""
         context = self._acquirer.check_request(keys, options, hold.holder)
         if not session.begin_request(hold):
             hold.refuse()
@@ -143,19 +143,19 @@ class BlockingDriver:
         return BlockingAcquire(now, context, session, hold, first)
 
     def give_back(self, hold: ClientHold, user: object) -> None:
-        """Undo, in the background, an acquire under which `user` has done nothing. This is safe to repeat."""
+        """Cancel or release, in the background, a hold under which `user` has done no work. This is safe to repeat."""
         hold.give_back(user)
         self._thread.call_soon(hold.session.clean_up, hold)
 
     def exit_block(self, hold: ClientHold, user: object, error: BaseException | None) -> None:
-        """End a block, and report the loss of its lock. After any exception, call `finish_release`."""
+        """Leave a hold at the end of its `with` block, and report a lost lock. If this method raises, call `finish_release`."""
         loss = hold.find_loss()
         self._release(hold, user, error)
         if loss is not None:
             hold.report_loss_at_exit(loss, error)
 
     def release_innermost(self, hold: ClientHold) -> bool:
-        """End the innermost use of a hold from outside its block, and return the result of `_release`."""
+        """End the innermost use of a hold. Return True if the release was acknowledged, or an outer block still holds the lock."""
         user = hold.innermost_user()
         try:
             return self._release(hold, user, None)
@@ -194,7 +194,7 @@ class BlockingDriver:
     def complete(
         self, hold: ClientHold, result: str, retain_ms: int, keys: list[str] | None
     ) -> None:
-        """Store a checked result and end the hold."""
+        """Store an already validated result for the hold's keys, and end the hold."""
         hold.require_held()
         session = hold.session
         entry, sent = complete_entry(session.id, hold.token, result, retain_ms), None
@@ -216,7 +216,7 @@ class BlockingDriver:
     def mark(
         self, hold: ClientHold, mark: AttemptMark, check_after_ms: int | None, note: str | None
     ) -> None:
-        """Report the progress of an attempt."""
+        """Record a mark at the store, which says how far the running `once` attempt has come."""
         hold.require_held()
         session, sent = hold.session, None
         if note is not None:
@@ -266,7 +266,7 @@ def _is_direct(options: LockOptions) -> bool:
 
 
 def _undo_acquire(hold: ClientHold) -> None:
-    """Give back, on the event loop, a hold whose caller was interrupted before it got it."""
+    """Release, on the event loop, a granted hold that never reached its caller because the caller was interrupted."""
     hold.give_back()
     hold.session.clean_up(hold)
 

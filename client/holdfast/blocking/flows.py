@@ -1,4 +1,4 @@
-"""The driver that runs flows in the blocking client, and the one exit of `locked`, `once` and the Celery tasks."""
+"""Execution of flows in the blocking client, with the lock release that `locked`, `once` and the Celery tasks share."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ R = TypeVar("R")
 
 
 class LockScope:
-    """A call during which a lock may be acquired, and at whose end it is certainly released.
+    """Runs a function that may acquire a lock, and guarantees that the lock is released when the function ends.
 
     A `with` statement cannot promise that, because a signal handler can raise before the first statement of `__exit__`.
     """
@@ -48,7 +48,7 @@ class LockScope:
         self._hold: ClientHold | None = None
 
     def run(self, work: Callable[..., R], *args: Any) -> R:
-        """Call `work`, and leave the lock that it has acquired. Raise `LockLost` if that was lost and `work` has returned."""
+        """Call `work`, and release the lock that `work` acquired. Raise `LockLost` if `work` returned but the lock was lost."""
         try:
             result = work(*args)
             self.leave(None)
@@ -64,7 +64,7 @@ class LockScope:
     def acquire(
         self, client: LockClientProtocol, keys: tuple[str, ...], options: LockOptions
     ) -> ClientHold:
-        """Acquire a lock inside `run`, after leaving any earlier one."""
+        """Acquire a lock during `run`, after releasing any lock that this scope already holds."""
         self.leave(None)
         self._driver, holder = driver_and_holder(client)
         self._hold = hold = self._driver.acquire(keys, options, holder, self)
@@ -80,11 +80,11 @@ class LockScope:
         self._driver.complete(hold_of(self.grant), result, retain_ms, None)
 
     def mark(self, step: Mark) -> None:
-        """Report the progress of an attempt."""
+        """Record a mark at the store, which says how far the running `once` attempt has come."""
         self._driver.mark(hold_of(self.grant), step.mark, step.check_after_ms, step.note)
 
     def leave(self, error: BaseException | None) -> None:
-        """Leave the lock unless it was left already."""
+        """End this scope's use of its lock, if it still holds one. `error` is the exception that ended the work."""
         if (hold := self._hold) is not None:
             try:
                 self._driver.exit_block(hold, self, error)

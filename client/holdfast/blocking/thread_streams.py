@@ -36,7 +36,7 @@ IDLE_SECONDS_MAX: Final = 20.0
 STREAMS_MAX: Final = 32
 """The maximum number of streams of one client. Further threads share the event loop's connection."""
 RETRY_SECONDS_MIN: Final = 0.25
-"""How long no stream is opened after a try has failed. It doubles with each further failure."""
+"""The initial backoff after a failure to open a stream. The backoff doubles with each further failure."""
 RETRY_SECONDS_MAX: Final = 30.0
 
 HAS_ATOMIC_CALLS: Final = not sysconfig.get_config_var("Py_GIL_DISABLED")
@@ -44,13 +44,13 @@ HAS_ATOMIC_CALLS: Final = not sysconfig.get_config_var("Py_GIL_DISABLED")
 
 
 def can_call_directly() -> bool:
-    """Return whether the calling threads of this process may make their own first tries."""
+    """Return whether application threads in this process may send a request directly, bypassing the event loop."""
     return HAS_ATOMIC_CALLS and not is_patched_by_gevent()
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class StreamSlot:
-    """One thread's stream while it is not in use, and the calls that the thread made without one."""
+    """The per-thread state: the thread's idle stream, and a count of the calls that the thread made without a stream."""
 
     stream: DirectStream | None = None
     calls: int = 0
@@ -74,7 +74,7 @@ class ThreadStreams:
         self._retry_seconds = RETRY_SECONDS_MIN
 
     def borrow(self, now: float) -> tuple[StreamSlot, DirectStream] | None:
-        """Take the calling thread's stream out of its slot, or return None. Put it back only after a response."""
+        """Take the calling thread's stream out of its slot, or return None. Put the stream back only after a response."""
         slot: StreamSlot | None = getattr(self._local, "slot", None)
         if slot is None:
             slot = self._local.slot = StreamSlot()
@@ -93,7 +93,7 @@ class ThreadStreams:
         return None if stream is None else (slot, stream)
 
     def close(self) -> None:
-        """Drop all streams, which closes each as soon as no call uses it, and open no more."""
+        """Drop all streams, and open no more. Each stream closes as soon as no call uses it."""
         self._retry_at = math.inf
         self._local = threading.local()
 

@@ -72,7 +72,7 @@ def classify_probe_error(endpoint: str, error: Exception, tls: ssl.SSLContext | 
 
 
 def is_closed_after_handshake(endpoint: str, error: Exception) -> bool:
-    """Return whether a request for a health probe ended as it does when the server refuses the client's certificate."""
+    """Return whether a health probe failed in a way that suggests that the server refused the client's TLS certificate."""
     is_disconnect = isinstance(error, aiohttp.ServerDisconnectedError | ConnectionResetError)
     is_reset = isinstance(error, aiohttp.ClientOSError) and error.errno == errno.ECONNRESET
     return endpoint.startswith("https:") and (
@@ -81,7 +81,7 @@ def is_closed_after_handshake(endpoint: str, error: Exception) -> bool:
 
 
 def _is_refused(error: object) -> bool:
-    """Return whether a connection was refused. On Windows only the class may say so, with the number of another error."""
+    """Return whether a connection was refused. On Windows a `ConnectionRefusedError` may carry another errno."""
     return isinstance(error, ConnectionRefusedError) or (
         isinstance(error, OSError) and error.errno == errno.ECONNREFUSED
     )

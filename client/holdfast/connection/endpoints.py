@@ -57,7 +57,7 @@ class Endpoints:
                 self._failed.clear()
 
     def record_success(self) -> None:
-        """Record a definite response, after which a failover begins with the members again."""
+        """Record a definite response, and clear the set of failed endpoints."""
         self._failed.clear()
 
     def mark_overloaded(self, endpoint: str) -> None:

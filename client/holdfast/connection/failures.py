@@ -17,7 +17,7 @@ BUSY_CODES: Final = frozenset({wire.Code.NO_LEADER, wire.Code.OVERLOADED})
 
 @dataclass(frozen=True, slots=True)
 class RetryableFailure:
-    """A try without a definite response."""
+    """A try of a request that got no definite response, so that the request may be retried."""
 
     endpoint: str
     failure: FailureKind
@@ -38,7 +38,7 @@ class RetryState:
     may_have_acted: bool = False
     last_error: str = "nothing was tried"
     cause: str = ""
-    """The last `no_leader` or `overloaded` message, or an earlier connection error: it explains a later timeout."""
+    """The last `no_leader` or `overloaded` message, or an earlier connection error, to include in a later timeout error."""
     lasting_failures: int = 0
     """The number of consecutive failures that an immediate retry would not fix."""
     unsent: NotSent | None = None

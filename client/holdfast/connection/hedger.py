@@ -1,4 +1,4 @@
-"""Waiting for the open tries of a request until it is time to hedge, and leaving the node that stayed silent.
+"""Request hedging: waiting for a response until a duplicate request is due, and failing over from the silent node.
 
 `hedging.py` has the policy. A request that is to be hedged returns None here, and the requester sends its next try.
 """
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 RECHECK_SECONDS: Final = HEDGE_DELAY_SECONDS / 2
 """The interval at which an overdue request asks again whether it may be hedged."""
 PROBE_INTERVAL_SECONDS: Final = 0.6
-"""The pause between probes. With the hedge delay it stays below the time that the cluster needs to replace its leader twice."""
+"""The pause between probes. The pause plus the hedge delay is shorter than two consecutive leader elections."""
 
 
 @dataclass(slots=True)
@@ -80,7 +80,7 @@ class LivenessMonitor:
 
 
 class Hedger:
-    """Hedges the requests of one client. `get_transport` returns its transport, which changes with the event loop."""
+    """Hedges the requests of one client. `get_transport` returns the client's transport, which changes with the event loop."""
 
     def __init__(
         self, clock: Clock, endpoints: Endpoints, get_transport: Callable[[], HedgingTransport]
@@ -119,7 +119,7 @@ class Hedger:
     async def wait_in_queue(
         self, tries: OpenTries, resend_seconds: float, ended: asyncio.Future[str]
     ) -> Response | RetryableFailure | None:
-        """Return the outcome of a waiting acquire, or None when it is to be hedged or resent, or its session has `ended`."""
+        """Wait for the outcome of a queued acquire. Return None if a hedge or a resend is due, or the session has `ended`."""
         transport, number = self._get_transport(), tries.state.tries
         has_stream = tries.endpoint in (getattr(transport, "connections", None) or ())
         if not has_stream and len(self._endpoints) < FIRST_ROUND_MIN:
@@ -156,11 +156,11 @@ class Hedger:
         return True
 
     def distrust_connection(self, endpoint: str, since: float) -> None:
-        """Use a new connection for further requests to the endpoint, unless one has succeeded there after `since`."""
+        """Use a new connection for further requests to the endpoint, unless a request has succeeded there after `since`."""
         self._get_transport().distrust_connection(endpoint, since)
 
     def record_response(self, request: Request, response: Response) -> None:
-        """Adapt the hedge delay, and leave a node that stays slow. A slow leader is the cluster's to replace."""
+        """Adapt the hedge delay to the latency, and leave a follower that stays slow. The cluster replaces a slow leader."""
         now, endpoint, policy = self._clock.now(), response.endpoint, self.policy
         policy.record_response(now)
         if not is_session_request(request):

@@ -25,13 +25,13 @@ LATENCY_FACTOR: Final = 2.0
 LATENCY_MEMORY_SECONDS: Final = 5.0
 """How long a slow response lengthens the delay. It exceeds the default renewal interval, so an idle client remembers too."""
 SLOW_RESPONSES_MIN: Final = 2
-"""The slow responses in a row that lengthen the delay, and make the client try another node in case only this one is slow."""
+"""The number of consecutive slow responses after which the hedge delay grows and the client tries another node."""
 LEAVE_INTERVAL_SECONDS: Final = 10.0
-"""The minimum time between two such switches, which do not help if the whole cluster is slow."""
+"""The minimum time between two switches away from a slow node. Switching does not help if the whole cluster is slow."""
 REPEAT_SECONDS: Final = 1.0
 """The shortest delay between hedges after a request has tried every endpoint."""
 FIRST_ROUND_MIN: Final = 3
-"""The tries that count as trying every endpoint when there are fewer endpoints, because one may be a proxy."""
+"""The minimum number of tries before hedging slows down, even with fewer endpoints, because an endpoint may be a proxy."""
 HEDGED_TRY_SECONDS: Final = 6.0
 """How long a try stays open beside its hedges: longer than a node takes to report an unknown outcome."""
 
@@ -53,7 +53,7 @@ class HedgePolicy:
         self._responded_at = now
 
     def record_latency(self, sent_at: float, now: float, *, is_renewal: bool) -> None:
-        """Record how long a request took that did not wait for a lock. An overloaded node still serves renewals fast."""
+        """Record the latency of a request that did not wait for a lock. Ignore fast renewals, which do not reveal overload."""
         if (delay := (now - sent_at) * LATENCY_FACTOR) <= HEDGE_DELAY_SECONDS:
             if not is_renewal:
                 self.forget_slow_responses()
@@ -68,7 +68,7 @@ class HedgePolicy:
             self._slow_until = now + LATENCY_MEMORY_SECONDS
 
     def forget_slow_responses(self) -> None:
-        """Return to the delay of a fast cluster."""
+        """Reset the hedge delay to its default, and clear the count of slow responses."""
         self._slow_until, self._slow_responses = -math.inf, 0
 
     def try_leave_slow_node(self, now: float) -> bool:
@@ -91,7 +91,7 @@ class HedgePolicy:
         return self.delay(now) if is_first_round else max(self.delay(now), REPEAT_SECONDS)
 
     def blind_resend_delay(self, tries: int, now: float) -> float:
-        """Return the delay before resending a waiting acquire whose node cannot be probed. It doubles after the second."""
+        """Return the delay before resending a waiting acquire whose node cannot be probed. The delay grows exponentially."""
         return self.delay(now) * 2.0 ** min(max(tries - 2, 0), 8)
 
     def try_hedge(self, hedges: int, sent_at: float, now: float) -> bool:

@@ -61,7 +61,7 @@ CONNECTIONS_MAX: Final = {
     PoolKind.RENEW: 32,
     PoolKind.STREAM: 64,
 }
-"""The size of each connection pool for one endpoint, so that a silent node cannot exhaust it. A waiting acquire occupies one."""
+"""The size of each pool per endpoint, so that a silent node cannot exhaust the pool. A waiting acquire occupies one connection."""
 
 
 _POOL_BY_REQUEST: Final[dict[type[Request], PoolKind]] = {
@@ -175,7 +175,7 @@ class HttpTransport:
         await self._check_health(self._session_for_pool(PoolKind.CONTROL), endpoint, seconds)
 
     def distrust_connection(self, endpoint: str, since: float) -> None:
-        """Do nothing: an unanswered try occupies its HTTP connection, so the next one uses another."""
+        """Do nothing: an unanswered request occupies its HTTP connection, so the next request uses another connection anyway."""
 
     async def _check_health(
         self, session: aiohttp.ClientSession, endpoint: str, seconds: float

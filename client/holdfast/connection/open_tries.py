@@ -36,7 +36,7 @@ class OpenTries:
     def add(
         self, endpoint: str, sent_at: float, work: Coroutine[Any, Any, Response | FailedTry]
     ) -> None:
-        """Start a task for a try, which becomes the latest."""
+        """Run one more try of the request in a new task, and record its endpoint and send time."""
         self.endpoint, self.sent_at = endpoint, sent_at
         self._latest = asyncio.create_task(work, name="holdfast: try")
         self._latest.add_done_callback(self._wake)
@@ -53,7 +53,7 @@ class OpenTries:
             _discard(task)
 
     async def drain(self, until: float) -> Response | None:
-        """Wait until no try is left, at most to `until`, and return the first definite response."""
+        """Return the first definite response of the open tries, or None once all have failed or the time `until` is reached."""
         while self._tasks:
             self._latest = self._tasks[-1]
             outcome = await self.wait(until)
@@ -109,6 +109,6 @@ class OpenTries:
 
 
 def _discard(task: asyncio.Task[Any]) -> None:
-    """Cancel a try, or retrieve the error of one that has ended, which the request no longer needs."""
+    """Cancel the task of an unneeded try. If the task has ended, retrieve its exception so that asyncio does not log it."""
     if not task.cancel() and not task.cancelled():
         task.exception()

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from holdfast.runtime.clock import Clock
 
 TRY_SECONDS: Final = 3.0
-"""The longest wait for one try before the next, unless it waits for a lock. A healthy node responds in milliseconds."""
+"""The longest wait for a response before the next try, except for queued acquires. A healthy node responds in milliseconds."""
 RESEND_INTERVAL_SECONDS: Final = 10.0
 """The interval at which a waiting acquire is resent through the next endpoint.
 
@@ -62,7 +62,7 @@ NODE_LOCAL_CODES: Final = frozenset(
 """The refusals that one node may give to a hedge while another node has accepted the earlier try."""
 
 FirstTry: TypeAlias = Response | FailedTry | PendingCall | UnansweredTry
-"""A try made on a fast path: its outcome, or the call itself if it is still open."""
+"""The first try of a request, made on a fast path: its outcome, or the pending call if no response has arrived yet."""
 
 
 @hashable_dataclass
@@ -271,7 +271,7 @@ class Requester:
         give_up_at: float,
         wait_until: float = math.inf,
     ) -> Response | None:
-        """Fail over and back off after a failed try, or go on at once after an unanswered one; raise if no retry is left.
+        """Fail over and back off if the last try failed, and raise if no retry is left. An unanswered try needs no backoff.
 
         Returns the response of an earlier try if one arrives meanwhile. A node's `retry_after` never extends the
         caller's own wait, which ends at `wait_until`.

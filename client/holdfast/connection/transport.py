@@ -93,10 +93,10 @@ class Transport(Protocol):
 
 
 class DirectExchange(Protocol):
-    """The `direct_calls` of a store's transport, through which a calling thread makes a first try without the event loop."""
+    """The interface through which a blocking caller's thread sends a request directly to a store, bypassing the event loop."""
 
     def exchange(self, entry: Entry, seconds: float) -> tuple[Entry | None, float] | None:
-        """Return the response to a request, or None if it is unknown, with the time of sending. Return None if nothing was done."""
+        """Send a request, and return its response (None if unknown) and its send time. Return plain None if nothing was done."""
 
 
 @runtime_checkable
@@ -130,13 +130,13 @@ class LeaderAwareTransport(Protocol):
 
 @runtime_checkable
 class HedgingTransport(Protocol):
-    """A transport to a cluster, whose nodes may fall silent. The tries of one request may overlap on it."""
+    """A transport to a cluster that supports hedging: several tries of one request may be in flight at once."""
 
     async def probe(self, endpoint: str, *, seconds: float) -> bool:
         """Return whether the endpoint responds within `seconds` to a request that costs the node no log entry."""
 
     def distrust_connection(self, endpoint: str, since: float) -> None:
-        """Use a new connection for further requests to the endpoint, unless one has succeeded there after `since`."""
+        """Use a new connection for further requests to the endpoint, unless a request has succeeded there after `since`."""
 
 
 class ByteStream(Protocol):
@@ -220,7 +220,7 @@ class LazyTransport:
         return await cast("HedgingTransport", self._transport()).probe(endpoint, seconds=seconds)
 
     def distrust_connection(self, endpoint: str, since: float) -> None:
-        """Avoid a connection of the real transport, which must be a `HedgingTransport`."""
+        """Forward `distrust_connection` to the real transport, which must be a `HedgingTransport`."""
         cast("HedgingTransport", self._transport()).distrust_connection(endpoint, since)
 
     def _require_event_transport(self) -> EventTransport:

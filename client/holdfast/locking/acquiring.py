@@ -51,7 +51,7 @@ SESSION_REPLACEMENTS_MAX: Final = 3
 REPLACEMENT_PAUSE_SECONDS: Final = 0.1
 """The base backoff before opening a replacement session; it doubles up to one second."""
 OWN_RELEASE_SECONDS: Final = 0.05
-"""The pause before a waiting acquire is repeated that has overtaken its caller's own release."""
+"""The pause before retrying a waiting acquire that reached the cluster ahead of the same caller's earlier release."""
 STARTUP_RETRY_SECONDS: Final = 0.5
 """The delay between tries to reach a cluster that may still be starting."""
 
@@ -62,7 +62,7 @@ MISSING_VALUE_MESSAGE: Final = (
 
 
 class BlockingAcquire(NamedTuple):
-    """An acquire of a blocking caller, which takes delivery on its own thread, and the try that it has made there."""
+    """The state of an acquire that a blocking caller began on its own thread, from which the event loop continues."""
 
     started_at: float
     context: str | None = None
@@ -97,7 +97,7 @@ class Acquirer:
         self._requester.bind_loop()
 
     def check_request(self, keys: tuple[str, ...], options: LockOptions, holder: object) -> str:
-        """Refuse invalid keys and a holder that would wait for itself, and return its context name. Safe from any thread."""
+        """Raise for an invalid key or a self-deadlock, and return the holder's context name. Safe from any thread."""
         for key in keys:
             if (reason := invalid_key_reason(key)) is not None:
                 raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
@@ -200,7 +200,7 @@ class Acquirer:
         holder: object,
         lenders: dict[str, ClientHold],
     ) -> ClientHold | None:
-        """Return the hold that a reentrant lock enters again, or the one that lends all `keys`, with a new grant for them."""
+        """Return an existing hold that covers `keys`: a reentrant lock's own hold, or a hold kept by the caller's transaction."""
         if len(set(lenders.values())) != 1:
             return (
                 self._holds.find_reenterable(keys, options, holder) if options.reentrant else None
@@ -218,7 +218,7 @@ class Acquirer:
         started_at: float,
         is_replacement: bool,
     ) -> Session:
-        """Return the shared session, or a dedicated one if `ttl` is given. An error says what became of the lock request."""
+        """Return the shared session, or a dedicated one if `ttl` is given. Errors say whether the lock may have been granted."""
         while True:
             self._check_open()
             try:
@@ -294,7 +294,7 @@ def check_replacements(replaced: int, now: float, wait_until: float) -> None:
 
 
 def _refuse_foreign_attempt(session: Session, options: LockOptions) -> None:
-    """Refuse an attempt in place of a cluster that is too old to do so. The next call checks again, with a new session."""
+    """Raise `ClusterReplaced` for a `once` attempt at an unexpected older cluster, and retire the session to force a new check."""
     if session.is_foreign and isinstance(options, AttemptOptions):
         session.stop_accepting_acquires()
         code, detail = wire.Code.CLUSTER_REPLACED, wire.CLUSTER_REPLACED_DETAIL
@@ -303,7 +303,7 @@ def _refuse_foreign_attempt(session: Session, options: LockOptions) -> None:
 
 
 def _may_skip(options: LockOptions, user: object) -> bool:
-    """Return whether the caller goes on without the lock if it is held."""
+    """Return whether the caller treats a busy lock as a normal result, as `acquire_lock` and `on_held="skip"` do."""
     return user is MANUAL or type(options) is SkippableOptions
 
 
@@ -337,7 +337,7 @@ def _is_final_refusal(response: Response) -> bool:
 def _show_borrowed_keys(
     grant: Grant, keys: tuple[str, ...], lenders: Mapping[str, ClientHold]
 ) -> None:
-    """Let a grant stand for the requested keys. Its token is the highest of the transaction, so that no fence refuses it."""
+    """Make a grant list the borrowed keys too, with the transaction's highest token, so that fenced resources accept its writes."""
     uses = [each.kept for each in lenders.values() if each.kept is not None]
     grant.token = max(grant.token, *(each.newest_token for each in uses))
     for each in uses:

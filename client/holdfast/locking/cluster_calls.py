@@ -86,7 +86,7 @@ class ClusterCalls:
     _core: ClientCore
 
     def _current_core(self) -> ClientCore:
-        """Return the core of this process, which is a new one after a fork."""
+        """Return the client's connections, sessions and holds in this process. A forked child gets a new `ClientCore`."""
         count_forks()
         return self._core
 
@@ -577,7 +577,7 @@ class ClusterCalls:
     async def read_records(
         self, prefix: str = "", *, limit: int = 1000, after: str | None = None
     ) -> RecordPage:
-        """Read one page of the results and doubts, in the form that `import_records` takes. A running attempt is a doubt.
+        """Export one page of results and in-doubt keys for `import_records`. A running attempt is exported as in doubt.
 
         Args:
             prefix: The prefix of the keys to read.
@@ -599,7 +599,7 @@ class ClusterCalls:
     async def import_records(
         self, records: Iterable[PortableRecord], *, floor: int, operator: str, prefix: str = ""
     ) -> ImportResult:
-        """Add one batch of records from another store, and start a verification period. A different record is never replaced.
+        """Import a batch of records from another store, and start a verification period. A conflict overwrites nothing.
 
         Args:
             records: At most 500 records, and 60 KiB as JSON.

@@ -1,4 +1,4 @@
-"""The parts of a client in one process, which the asynchronous and the blocking API both drive."""
+"""The per-process state of a client (connections, sessions and holds), used by both the asynchronous and the blocking API."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class ClientCore:
         *,
         is_lazy: bool = False,
     ) -> None:
-        """Create the parts without any I/O. With `is_lazy` the transport is created at its first use."""
+        """Create the client's components without any I/O. With `is_lazy`, the transport is created at its first use."""
         make_transport = partial(create_transport, settings, ports)
         transport = ports.transport or (
             LazyTransport(make_transport) if is_lazy else make_transport()

@@ -25,7 +25,7 @@ OnHeld: TypeAlias = Literal["raise", "skip", "wait"]
 
 
 def warn_if_in_doubt(error: NotAcquired) -> None:
-    """Log a warning if a refusal that the caller will not see concerns a key in doubt."""
+    """Log a warning if an acquire failed because the key is in doubt. Use this where the exception never reaches the caller."""
     if isinstance(error, InDoubt):
         log.warning("the key stays blocked until it is resolved: %s", error)
 
@@ -47,7 +47,7 @@ def locked_options(
 
 
 def call_locked(keys_for: KeyTemplates, options: LockOptions, body: Call) -> Flow:
-    """Return the result of the body under its lock, or None if the call is skipped."""
+    """Yield the steps that run a `locked` function under its lock. Return the function's result, or None if the call is skipped."""
     try:
         yield Acquire(tuple(keys_for(body.args, body.kwargs)), options)
     except NotAcquired as error:

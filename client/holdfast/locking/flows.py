@@ -54,7 +54,7 @@ class Mark(msgspec.Struct):
 
 
 class Release(msgspec.Struct):
-    """The step, outside any lock, that ends a hold which a transaction has kept. Its result is whether the store has agreed."""
+    """The step that ends a hold which a transaction has kept. Its result is whether the store acknowledged the end."""
 
     hold: ClientHold
 
@@ -70,7 +70,7 @@ class Finished(msgspec.Struct):
 
 
 def resume(flow: Flow, result: object) -> Step | Finished:
-    """Give a flow the result of its last step, or None at the start, and return what follows."""
+    """Send the result of the last step (None at the start) into a flow, and return the next step or `Finished`."""
     try:
         return flow.send(result)
     except StopIteration as end:
@@ -78,7 +78,7 @@ def resume(flow: Flow, result: object) -> Step | Finished:
 
 
 def resume_after_error(flow: Flow, error: Exception) -> Step | Finished:
-    """Raise the error of a step in its flow, and return what follows if the flow handles it."""
+    """Throw the error of a step into its flow. If the flow handles the error, return the next step or `Finished`."""
     try:
         return flow.throw(error)
     except StopIteration as end:

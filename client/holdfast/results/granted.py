@@ -51,7 +51,7 @@ def build_grant_response(
     mode: str,
     limit: int | None,
 ) -> GrantResponse:
-    """Convert a grant from the stream or a store. It lists previous holds and checkpoints in the order of `keys`."""
+    """Convert a grant from the stream or a store, whose previous holds and checkpoints are in the order of `keys`."""
     fence = grant.fence
     checkpoints: dict[str, Checkpoint | None]
     if len(keys) == 1 and type(fence) is int and not grant.checkpoints:  # nearly every grant
@@ -99,7 +99,7 @@ def convert_previous(
 
 @dataclass(eq=False)
 class GrantBody(Mapping[str, Any]):
-    """The body of a grant from the stream or a store. The client uses its attributes; as a mapping it is the HTTP body."""
+    """A response body that wraps a typed grant from the stream or a store. Read as a mapping, it equals the HTTP body."""
 
     grant: GrantEntry | outcomes.Granted
     names: tuple[str, ...]

@@ -262,7 +262,7 @@ def parse_periods(body: Mapping[str, Any]) -> list[VerificationPeriod]:
 
 
 def parse_record_page(body: Mapping[str, Any]) -> RecordPage:
-    """Parse one page of an export."""
+    """Parse the response to `read_records`: one page of exported results and doubts."""
     view = decode_response(body, views.RecordPageView)
     return RecordPage(view.records, view.next, view.floor)
 

@@ -16,7 +16,7 @@ FINISHED_OUTCOMES: Final = frozenset({"settled", "declined", "reopened", "change
 
 @dataclass(frozen=True, slots=True)
 class ReconciledKey:
-    """What one pass did with one key.
+    """The outcome of one key in one pass of `reconcile`.
 
     Attributes:
         key: The key that was in doubt or pending.

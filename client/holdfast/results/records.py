@@ -99,7 +99,7 @@ class Restarted:
 
 @dataclass(frozen=True, slots=True)
 class HistoryGap:
-    """Events of any key that the responding node has lost to damage on its disk. Another node may still have them.
+    """A range of events that the responding node has lost to disk damage. Another node may still have these events.
 
     Attributes:
         first_revision: The first lost revision.

@@ -64,7 +64,7 @@ def build_acquire_error(
 
 
 def describe_doubt(keys: tuple[str, ...], closed: Closure | None) -> str:
-    """Return what `InDoubt` reports, without its remedy."""
+    """Return the part of an `InDoubt` message that says why the key is blocked, without the advice on resolving it."""
     if closed is None:
         return f"{describe_keys(keys)} is in doubt"
     if closed.by == "pending":

@@ -11,7 +11,7 @@ from holdfast.wire import VerificationCause
 
 @dataclass(frozen=True, slots=True)
 class VerificationPeriod:
-    """A time in which records may be missing, so that a `once` function with `verify=True` looks before its first attempt.
+    """A period in which a store may lack records, so a `once` function with `verify=True` runs `recover` before a first attempt.
 
     Attributes:
         prefix: The prefix of the keys. For a key below several, the longest decides.

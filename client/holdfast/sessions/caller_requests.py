@@ -51,7 +51,7 @@ class AcquireRecord:
         self.token: int | None = None
         self.is_ended_by_close: bool = False
         self.is_hidden_from_tasks: bool = False
-        """Whether the record says nothing about a task that meets it: it is in a pool thread's context, or notes a release."""
+        """Whether lookups by asyncio tasks ignore this record, which was made on a pool thread or marks a release."""
         self.previous: AcquireRecord | None = previous
         self.count: int = 1 if previous is None else previous.count + 1
         if self.count > RECORDS_PER_CONTEXT_MAX:
@@ -70,7 +70,7 @@ class AcquireRecord:
         last.previous = None
 
     def remember_for_caller(self) -> None:
-        """Remember that the caller has requested these keys, in whichever context it asks later."""
+        """Record the requested keys under the caller's identity, so that they are found from any `contextvars` context."""
         if (caller := self.caller()) is None:
             return
         requested = _requested.setdefault(caller, OrderedDict())
@@ -97,7 +97,7 @@ def record_acquire(client: int, keys: tuple[str, ...], caller: object) -> Acquir
 
 
 def record_release(granted: AcquireRecord, caller: object) -> None:
-    """Record that `caller` releases its own lock, so that its later child tasks may be handed other releases of the key."""
+    """Record that `caller` releases its own lock, so that its later child tasks may release other holds of the key."""
     if granted.caller() is caller:
         record = record_acquire(granted.client, granted.keys, caller)
         record.token, record.is_hidden_from_tasks = granted.token, True
@@ -113,7 +113,7 @@ def find_acquire_record(client: int, key: str, caller: object) -> AcquireRecord 
 
 
 def is_ended_by_close(key: object) -> bool:
-    """Return whether the lock of this context's latest request for `key`, on any client, ended because that client was closed."""
+    """Return whether the latest `acquire_lock` hold on `key` in the current context ended because its client was closed."""
     each = _latest.get()
     while each is not None and key not in each.keys:
         each = each.previous
@@ -121,5 +121,5 @@ def is_ended_by_close(key: object) -> bool:
 
 
 def is_remembered(client: int, key: str, caller: object) -> bool:
-    """Return whether a request of `caller` for `key` is remembered outside its context."""
+    """Return whether `remember_for_caller` has recorded that `caller` requested `key` on this client."""
     return (client, key) in _requested.get(caller, ())

@@ -1,4 +1,4 @@
-"""The requests that undo what an ended hold has left at the cluster, and their retries in the background.
+"""The release and cancel requests that remove a locally ended hold from the cluster, and their background retries.
 
 The state of a hold decides its request. A session keeps the hold until that request is acknowledged, so neither a cancelled
 caller nor the end of the session can skip it.
@@ -31,7 +31,7 @@ HOLD_ENDED_CODES: Final = SESSION_GONE_CODES | {wire.Code.NOT_HELD}
 
 
 def build_cleanup_request(hold: ClientHold) -> Request | None:
-    """Return the request that an ended hold needs, or None. A lost hold that was used is left to expire."""
+    """Return the release or cancel request for an ended hold, or None. A lost hold under which work ran is left to expire."""
     state, session = hold.state, hold.session.id
     if state == "withdrawn" and hold.request_id:
         return bodies.CancelBody(session, hold.request_id)
@@ -43,7 +43,7 @@ def build_cleanup_request(hold: ClientHold) -> Request | None:
 
 
 def build_release(hold: ClientHold) -> bodies.ReleaseBody | bodies.CompleteBody:
-    """Return the release of a hold, or its committed result. A release that may leave a doubt names the class of its error."""
+    """Build the request that ends a hold: a completion if its transaction committed a result, or else a release with any error."""
     if hold.kept is not None and hold.kept.completion is not None:
         return bodies.CompleteBody(hold.session.id, hold.token, *hold.kept.completion, None)
     error = None
@@ -68,7 +68,7 @@ async def send_with_fallback(
     ended: asyncio.Future[str] | None = None,
     first: FirstTry | None = None,
 ) -> Response:
-    """Send a request; if an older cluster rejects the `error` or the `outcome` of a release, release without it.
+    """Send a request. If an older cluster rejects the `error` or `outcome` field of a release, resend without that field.
 
     A hold whose result is refused is released as failed, and the refusal is returned.
     """
@@ -94,7 +94,7 @@ async def send_with_fallback(
 
 
 async def send_until_acknowledged(requester: Requester, request: Request, ttl: float) -> Response:
-    """Retry a release or a cancel until nothing is left of its hold. The end of the session cancels this."""
+    """Retry a release or a cancel until the cluster confirms that the hold is gone. The end of the session stops the retries."""
     while True:
         response = await send_with_fallback(requester, request, math.inf)
         if response.code is None:
@@ -108,7 +108,7 @@ async def send_until_acknowledged(requester: Requester, request: Request, ttl: f
 async def send_best_effort(
     requester: Requester, requests: list[Request], give_up_at: float
 ) -> bool:
-    """Send the last requests of a session, and return whether all succeeded. Otherwise its expiry frees the locks.
+    """Send the last requests of a session, and return whether all succeeded. After a failure, the locks expire with the session.
 
     The first one is sent alone, so that an unreachable cluster is tried and reported once.
     """

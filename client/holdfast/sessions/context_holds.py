@@ -1,4 +1,4 @@
-"""The holds of a blocking client that belong to the running code, which alone may enter them again.
+"""Tracking of a blocking client's holds by `contextvars` context, so that only the code that acquired a lock can re-enter it.
 
 Being on the holder's thread is not enough. An event loop runs all its tasks on one thread, and a thread of a pool serves one
 request after the other:
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from holdfast.sessions.hold import ClientHold
 
 ACQUIRES_BETWEEN_SWEEPS_MIN: Final = 64
-"""The number of acquires after which a context drops its ended holds. It grows with the active ones, to keep sweeps cheap."""
+"""The minimum number of acquires between two sweeps of a context's ended holds. Each active hold adds one, to keep sweeps cheap."""
 
 _HoldList: TypeAlias = "tuple[weakref.ref[ClientHold], _HoldList, int] | None"
-"""A hold, the earlier ones, and the number of holds that may follow before the ended ones are removed."""
+"""A linked list of holds: the newest hold, the rest of the list, and the number of additions left until the next sweep."""
 
 _holds: Final[contextvars.ContextVar[_HoldList]] = contextvars.ContextVar(
     "holdfast holds", default=None
@@ -44,7 +44,7 @@ def add_to_context(hold: ClientHold) -> None:
 
 
 def is_in_context(hold: ClientHold) -> bool:
-    """Return whether the running code may count a hold of its task or thread as its own."""
+    """Return whether a hold was acquired in the current `contextvars` context or an ancestor, or is tied to no context."""
     return not hold.is_tied_to_context or hold in _list_context_holds()
 
 

@@ -22,14 +22,14 @@ from typing import Literal, TypeAlias
 State: TypeAlias = Literal[
     "requested", "refused", "withdrawn", "granted", "given back", "delivered", "released", "lost"
 ]
-"""Strings, because the hash and the lookup of an enum member would cost more than the transition."""
+"""The states of a hand-over. They are strings, because hashing and looking up an enum member costs more than a transition."""
 
 RESPONSE, DELIVERY, END = 2, 3, 4
 """The slots in a hand-over's path for the successors of `requested`, `granted` and `delivered`."""
 
 
 class Handover:
-    """The way of one acquire from its request to its end. Every method is safe from any thread."""
+    """The ownership state machine of one acquire, from its request to the end of its hold. Every method is thread-safe."""
 
     __slots__ = ("_path",)
 
@@ -51,7 +51,7 @@ class Handover:
         return self._path.setdefault(RESPONSE, "granted") == "granted"
 
     def deliver(self) -> bool:
-        """Make the caller the owner of a grant, and return whether it still is."""
+        """Transfer a grant from the session to the caller. Return False if there is no grant, or the hold has already ended."""
         path = self._path
         return (
             path.get(RESPONSE) == "granted"
@@ -65,11 +65,11 @@ class Handover:
         return path.get(DELIVERY) == "delivered" and path.setdefault(END, "released") == "released"
 
     def abandon(self) -> None:
-        """End the hand-over for the caller, in whatever state it is."""
+        """Give up the acquire on behalf of the caller: withdraw the request, give back the grant, or release the hold."""
         self._end("released")
 
     def revoke(self) -> bool:
-        """End the hand-over for the session, in whatever state it is; return whether a caller has lost its lock."""
+        """End the acquire on behalf of the session, in any state. Return True if a caller owned the lock and has now lost it."""
         return self._end("lost")
 
     def _end(self, if_delivered: State) -> bool:

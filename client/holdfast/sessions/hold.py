@@ -35,7 +35,7 @@ Loss: TypeAlias = tuple[LossCode, str]
 LEASE_EXPIRED_MESSAGE: Final = "the lease ran out before a renewal was acknowledged"
 
 MANUAL: Final = object()
-"""The user of a hold that comes from `acquire_lock` instead of a block."""
+"""The sentinel in `ClientHold.users` for a lock that was taken with `acquire_lock` instead of a `with` block."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ NO_HOOKS: Final = Hooks()
 
 @dataclass(eq=False, slots=True)
 class TransactionUse:
-    """The user of an attempt that stands for the application's open transaction.
+    """The claim of an open application transaction on the hold of a `once` attempt, which delays the release of that hold.
 
     The transaction keeps the hold after the call has ended, so the driver of the call leaves without a release. The caller may ask
     for one of the further keys again, and would wait for itself:
@@ -68,14 +68,14 @@ class TransactionUse:
     """
 
     has_ended: Callable[[], bool]
-    """Whether the transaction is over, for an end that the framework does not report. It is called on any thread."""
+    """A thread-safe check of whether the transaction is over, for cases in which the framework does not report the end."""
     newest_token: int
-    """The token of the hold, or of its latest borrower."""
+    """The token of the kept hold, or of the latest hold that has borrowed one of its keys."""
     completion: tuple[str, int] | None = None
     """After the commit, the result and its retention in milliseconds, which the end of the hold stores."""
     was_seen_ended: bool = False
     warn_at: float | None = None
-    """The time from which the open transaction is logged. The first renewal sets it."""
+    """The time at which to warn that the transaction is still open. The first lease renewal sets this time."""
 
 
 class HoldSession(Protocol):
@@ -91,10 +91,10 @@ class HoldSession(Protocol):
         """Return whether the session is open, certainly alive and not at risk."""
 
     def begin_release(self, hold: ClientHold) -> bool:
-        """End a hold locally, and return whether this call did."""
+        """Mark a hold as released locally. Return False if the hold had already ended."""
 
     def keep(self, hold: ClientHold, use: TransactionUse) -> None:
-        """Let a transaction keep a hold after its call has ended."""
+        """Keep the hold of a finished `once` call until the application's transaction ends."""
 
     def leave_in_background(self, hold: ClientHold, user: object) -> None:
         """End a use of a hold without waiting, and release the hold after its last user."""
@@ -106,13 +106,13 @@ class HoldSession(Protocol):
         """End and drop a hold whose release or completion the cluster has acknowledged."""
 
     def clean_up(self, hold: ClientHold) -> None:
-        """End a hold without users, and undo in the background whatever is left of it at the cluster."""
+        """End a hold unless it is still in use, and send its release or cancel in the background. This is safe to repeat."""
 
     async def release(self, hold: ClientHold) -> bool:
-        """Release a hold without users, and return whether the cluster acknowledged it."""
+        """Release a hold that is no longer in use, and return whether the cluster acknowledged the release."""
 
     def prepare_release(self, hold: ClientHold) -> bool:
-        """End a hold without users locally, and return whether `send_release` must follow."""
+        """Locally end a hold that is no longer in use, and return whether the caller must then call `send_release`."""
 
     async def send_release(self, hold: ClientHold, first: FirstTry | None = None) -> bool:
         """Send the release of a hold that has ended locally."""
@@ -128,7 +128,7 @@ class HoldSession(Protocol):
         note: str | None,
         first: FirstTry | None = None,
     ) -> None:
-        """Report the progress of an attempt."""
+        """Record a mark at the store, which says how far the running `once` attempt has come."""
 
     async def complete(
         self,
@@ -142,7 +142,7 @@ class HoldSession(Protocol):
 
 
 class ClientHold(Handover):
-    """One acquire of a task or thread, its `holder`.
+    """The client-side state of one acquire by a task or thread (the `holder`), and of the resulting hold.
 
     A user of the hold is a block that has entered it, `MANUAL`, a `TransactionUse`, or a hold that has borrowed one of its keys.
     The hold ends with its last user.
@@ -192,21 +192,21 @@ class ClientHold(Handover):
         self.holder: Final = holder
         """The task or thread that cannot go on while the acquire waits."""
         self.caller: object = holder
-        """The task or thread whose lock it is. Under asyncio, the tasks of a blocking client share their thread as holder."""
+        """The task or thread that owns the lock. With a blocking client under asyncio, `holder` is this task's thread."""
         self.is_tied_to_context: bool = False
         self.record: AcquireRecord | None = None
         """The `acquire_lock` call that has made the hold."""
         self.client: object = None
-        """The client of that call, which must not be collected while it has the hold."""
+        """A reference that keeps the client of an `acquire_lock` hold from being garbage-collected."""
         self.request_id: int = 0
         self.token: int = 0
         self.grant: object = None
         """The `Grant` that wraps this hold, for the caller and its callbacks."""
         self.users: Final[dict[object, Callable[[], object] | None]] = {}
-        """The users, outermost first, each with the function that stops its body at a loss."""
+        """The users of the hold, outermost first, each with the function that stops its body if the lock is lost."""
         self.kept: TransactionUse | None = None
         self.lenders: tuple[ClientHold, ...] = ()
-        """The kept holds from which this one has borrowed keys."""
+        """The holds, kept by a transaction, from which this hold has borrowed keys."""
         self.hooks: Hooks = NO_HOOKS
         self.time_limit: HoldTimeLimit | None = None
         self.is_attempt: bool = False
@@ -217,7 +217,7 @@ class ClientHold(Handover):
         self.error_type: type[BaseException] | None = None
         """The class of the exception that ended the outermost block."""
         self.error_name: str | None = None
-        """The class name that the release of an attempt reports, where the exception is wrapped or none is raised."""
+        """The error name for an attempt's release instead of `error_type`, if the exception is wrapped or none is raised."""
         self.checkpoint_number: int = 0
         self.on_end: Callable[[ClientHold], None] | None = None
         """The function that ends the span of a traced hold."""
@@ -237,7 +237,7 @@ class ClientHold(Handover):
 
     @property
     def is_only_kept(self) -> bool:
-        """Whether the hold has no other users than transactions, so that no code runs under it."""
+        """Whether only open transactions keep the hold alive, so that no block or function is running under the lock."""
         users = list(self.users)
         return bool(users) and all(
             each is self.kept or (isinstance(each, ClientHold) and each.is_only_kept)
@@ -247,12 +247,12 @@ class ClientHold(Handover):
     # -- the caller's side
 
     def enter(self, user: object, stop_body: Callable[[], object] | None = None) -> bool:
-        """Deliver a granted hold, or re-enter a delivered one. If this returns False, call `give_back`."""
+        """Add a user, such as a `with` block, to a granted hold. False means that the hold is invalid; then call `give_back`."""
         self.users[user] = stop_body
         return self._clock.now() < self.lease.deadline and self.deliver()
 
     def leave(self, user: object, error: BaseException | None = None) -> bool:
-        """Remove a user, and return whether the hold must now be released.
+        """Remove a user, such as a `with` block, from the hold, and return whether the hold must now be released.
 
         Only the error of the outermost block counts, since an outer block may handle that of an inner one.
         """
@@ -265,24 +265,24 @@ class ClientHold(Handover):
         return not users and count_forks() == self._forks
 
     def innermost_user(self) -> object:
-        """Return the user that a release without a block ends."""
+        """Return the user that an explicit release removes: the `acquire_lock` call if any, or else the innermost block."""
         return MANUAL if self.is_manual else next(reversed(list(self.users)), None)
 
     async def release_innermost(self) -> bool:
-        """End the innermost use, on the event loop; return True if an outer block remains or the release is acknowledged."""
+        """End the innermost use of the hold. Return True if an outer block still holds the lock, or the release is acknowledged."""
         if self.leave(self.innermost_user()):
             return await self.session.release(self)
         return self.remaining() > 0.0
 
     def give_back(self, user: object = None) -> None:
-        """Abandon a hold under which `user` has not worked, unless it has other users. `Session.clean_up` must follow."""
+        """Remove a `user` that did no work, and abandon the hold if no user is left. Then call `Session.clean_up`."""
         self._mark_unused(user)
         self.users.pop(user, None)
         if not self.users:
             self.abandon()
 
     def begin_work(self, user: object) -> None:
-        """Raise `LockLost` if the hold is lost. The user's code must be the very next call."""
+        """Record that work begins, or raise `LockLost` if the hold is lost. Call this immediately before the application's code."""
         is_first, self._has_worked = not self._has_worked, True
         if (loss := self.find_loss()) is not None:
             if is_first:
@@ -290,7 +290,7 @@ class ClientHold(Handover):
             raise self.build_loss_error(loss)
 
     def _mark_unused(self, user: object) -> None:
-        """Record that no work has begun, if the hold has had no other user. Its keys are then freed even after a loss."""
+        """Mark the hold as unused, unless it was re-entered. The keys of an unused hold are released even after a loss."""
         if user in self.users and not self.is_reentered:
             self.outcome = "unused"
 
@@ -301,7 +301,7 @@ class ClientHold(Handover):
     # -- validity
 
     def lose(self, code: LossCode, reason: str) -> bool:
-        """Revoke the hold on the event loop, and return whether a caller has lost its lock by this call."""
+        """Revoke the hold, on the event loop. Return True if a caller owned the lock until now."""
         if self.state == "lost":
             return False
         self._loss = code, reason
@@ -340,7 +340,7 @@ class ClientHold(Handover):
         return self._loss if self.state == "lost" else None
 
     def find_exceeded_limit(self, now: float) -> Loss | None:
-        """Return the loss if the hold has exceeded a time limit at `now`."""
+        """Return the loss code and message if the hold has exceeded `max_hold` or `progress_within` at `now`, or else None."""
         limit = self.time_limit
         if limit is None or now < limit.ends_at():
             return None

@@ -72,7 +72,7 @@ UNCLEAR_RELEASE_MESSAGE: Final = (
 
 _client_ids: Final = itertools.count(1)
 _registries: Final[set[weakref.ref[HoldRegistry]]] = set()
-"""The registries of all clients. It is no `WeakSet`, which cannot be copied atomically."""
+"""The hold registries of all clients. This is a plain set, because a `WeakSet` cannot be copied atomically."""
 
 
 _finished_holders: Final[
@@ -134,7 +134,7 @@ class HoldRegistry:
     def finish_manual_acquire(
         self, hold: ClientHold, record: AcquireRecord, client: object
     ) -> None:
-        """Give a new `acquire_lock` hold to its caller, keep its client alive, and warn if its task ends with it."""
+        """Link a new `acquire_lock` hold to its record and its client, and arrange a warning if the task ends without a release."""
         hold.record, record.token, hold.client = record, hold.token, client
         if self._lost:
             self._lost.pop(hold.response.keys[0], None)
@@ -153,7 +153,7 @@ class HoldRegistry:
                 log.debug("a lock was acquired for a task whose event loop has closed")
 
     def note_refusal(self, record: AcquireRecord) -> None:
-        """Note an `acquire_lock` call that has got no lock, because its caller may release the key all the same."""
+        """Record a failed `acquire_lock` call, so that a later `release_lock` by the refused caller can be recognised."""
         for key in record.keys:
             self._refused_keys.append(key)
             for hold in self.manual_holds_on(key):
@@ -161,7 +161,7 @@ class HoldRegistry:
                     self.warn_once(REPEATED_ACQUIRE_MESSAGE, key)
 
     def warn_once(self, message: str, key: str) -> None:
-        """Log a likely mistake with a key, unless this client has logged one of its kind. A correct program may look the same."""
+        """Warn of a likely misuse of a key, once per client and message, because a correct program may trigger the warning too."""
         if message not in self._warnings:
             self._warnings.add(message)
             log.warning("%s. This is logged once", message % (key,))
@@ -227,7 +227,7 @@ class HoldRegistry:
         return REFUSED_CALLER_MESSAGE if is_refused and reason == NOT_HELD_MESSAGE else reason
 
     def _may_take_over(self, key: str, hold: ClientHold) -> bool:
-        """Return whether a caller without a known request may release a hold, and warn if that is uncertain.
+        """Return whether a caller with no recorded `acquire_lock` call may release a hold. Log a warning if the case is ambiguous.
 
         It was either handed the release, or was refused in a context that is gone, as in `to_thread(lambda: ...)`. The only
         trace of such a request is the very string that it has passed as the key.
@@ -305,7 +305,7 @@ class HoldRegistry:
     def find_lenders(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
     ) -> dict[str, ClientHold]:
-        """Return, by key, the holds that a transaction of the caller keeps, and that have one of `keys` as a further key.
+        """Map each of `keys` that the caller's open transaction already holds as an extra lock to the hold that can lend the key.
 
         An attempt borrows its own key only with `enters_kept_hold`.
         """

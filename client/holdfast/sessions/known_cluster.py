@@ -1,4 +1,4 @@
-"""A client's memory of its cluster, which it names whenever it opens a session. `table/once/succession.py` has the other half.
+"""Detection of a replaced cluster by the cluster id that a client sends with each new session. See `table/once/succession.py`.
 
 Every acquire needs a session, and a new cluster has none of the old one's. So no other request needs a check.
 """
@@ -14,20 +14,20 @@ from typing import Final
 log: Final = logging.getLogger("holdfast")
 
 SHARED_MEMORIES_MAX: Final = 256
-"""The combinations of endpoints and bearer token for which a process remembers a cluster."""
+"""The maximum number of combinations of endpoints and bearer token for which a process remembers a cluster id."""
 
 _LOCAL_PLAINTEXT: Final = re.compile(r"http://(localhost|127[.\d]+|\[::1\])([:/]|$)", re.IGNORECASE)
 
 
 @dataclass(eq=False, slots=True)
 class KnownCluster:
-    """The cluster that has the records of a client's earlier work. A forked or spawned child gets a copy."""
+    """The id of the cluster that has the records of a client's earlier work. A forked or spawned child gets a copy."""
 
     id: str | None = None
     _reported_id: str | None = None
 
     def learn(self, named: str | None, told: str | None) -> None:
-        """Remember the id that a cluster has `told` to a session, if that session has `named` the known one to it."""
+        """Adopt the id that the cluster reported (`told`), provided that the session was opened with the known id (`named`)."""
         if told is not None and told != named == self.id:
             self.id = told
             if named is not None:
@@ -48,7 +48,7 @@ class KnownCluster:
 
 
 def recall_cluster(endpoints: tuple[str, ...], token: str | None) -> KnownCluster:
-    """Return the memory for a new client. The clients of a process share it, because a program may make one for each message.
+    """Return the `KnownCluster` for a new client. Clients of a process share it, as a program may create a client per message.
 
     An unprotected cluster on this machine is the exception: test suites start one after another on the same ports.
     """
@@ -59,5 +59,5 @@ def recall_cluster(endpoints: tuple[str, ...], token: str | None) -> KnownCluste
 
 @functools.lru_cache(SHARED_MEMORIES_MAX)
 def get_shared_memory(_endpoints: frozenset[str], _token: str | None) -> KnownCluster:
-    """Return the same memory for the same arguments."""
+    """Return the process-wide `KnownCluster` for these endpoints and this bearer token."""
     return KnownCluster()

@@ -36,7 +36,7 @@ RENEW_TRY_SECONDS_MAX: Final = 5.0
 RETRY_FRACTION: Final = 1 / 20
 """The backoff after a temporary refusal, as a fraction of the TTL."""
 LONG_TRANSACTION_SECONDS: Final = 30.0
-"""The time for which a transaction keeps a key before a forgotten commit is suspected. Duplicates wait for this long."""
+"""How long a transaction may keep a key before the client warns of a forgotten commit. Duplicate calls wait equally long."""
 
 
 class SessionProtocol(Protocol):

@@ -114,7 +114,7 @@ class SessionPool:
             self._opening = None
 
     async def _open_session(self, ttl: float) -> Session:
-        """Open a session, and make sure that every cluster which has it was told of the known cluster."""
+        """Open a session that names the known cluster id, so that a replaced cluster is detected."""
         if (known := self._settings.known_cluster) is None:
             return (await self._request_session(ttl, None))[0]
         named = known.id
@@ -136,7 +136,7 @@ class SessionPool:
         return session
 
     async def _open_at_older_cluster(self, ttl: float, known: KnownCluster) -> Session:
-        """Open a session after a node has refused the known id. A period on all keys shows a restore or an operator's consent."""
+        """Open a session at a cluster too old to check cluster ids. Trust the cluster if a verification period covers all keys."""
         listing = (await self._send(ListPeriodsBody())).response
         periods = [] if listing.code else decode_response(listing.body, PeriodsView).periods
         session, final = await self._request_session(ttl, None)
@@ -205,7 +205,7 @@ class SessionPool:
         self._background.spawn(work, name)
 
     async def release_kept_hold(self, hold: ClientHold) -> bool:
-        """End a transaction's use of a hold. Return whether the store has acknowledged its end, or a borrower will send that.
+        """End a transaction's use of a hold. Return True if the store acknowledged the end, or another call still uses the hold.
 
         A hold that was lost, or whose client has closed, may still exist at the store. No code runs under it, so it is ended too.
         """
@@ -250,7 +250,7 @@ class SessionPool:
         await session.close(CLOSE_SECONDS, self._select_holds_to_keep)
 
     def _select_holds_to_keep(self, lost: list[ClientHold]) -> list[ClientHold]:
-        """Return the holds that a close must leave to expire, and mark the unfinished work of the others as failed.
+        """Return the holds that a closing client must leave to expire, and mark the unfinished work of the other holds as failed.
 
         Releasing the lock of a thread that still runs would be unsafe:
 
@@ -289,7 +289,7 @@ class SessionPool:
         return kept + in_transactions
 
     def _is_at_work(self, hold: ClientHold, running: set[threading.Thread]) -> bool:
-        """Return whether code may run under a hold of a blocking client after the close."""
+        """Return whether a task or thread may still be working under a hold after its blocking client has closed."""
         if self.closing_thread is None:
             return False
         task = hold.caller

@@ -40,7 +40,7 @@ class RequestIdAllocator:
         self.unsettled.pop(request_id, None)
 
     def settled_before(self, request_id: int) -> int:
-        """Return the highest id up to which all ids are settled. `request_id` is any unsettled one."""
+        """Return the highest id up to which all request ids are settled. `request_id` is any id that is still unsettled."""
         settled, unsettled = self._settled_up_to, self.unsettled
         while settled + 1 < request_id and settled + 1 not in unsettled:
             settled += 1

@@ -113,7 +113,7 @@ class Session:
         self.is_open: bool = True
         """Whether the session accepts new acquires while its lease lasts."""
         self.is_foreign: bool = False
-        """Whether the session is at another cluster than the known one, which is too old to refuse attempts itself."""
+        """Whether the session is at an unexpected cluster that is too old to refuse `once` attempts, so the client does so."""
         self.on_cluster_id: Callable[[str | None], None] = lambda _: None
         """A callback for the cluster's id in each renewal. A cluster may get its id during a session, in an upgrade."""
         self._waits: set[PendingCall] = set()
@@ -158,7 +158,7 @@ class Session:
     # -- acquiring
 
     def begin_request(self, hold: ClientHold) -> bool:
-        """Take over a new hold and number its request; return whether it may be sent. Safe from any thread.
+        """Register a new hold and allocate its request id; return whether the acquire may be sent. Safe from any thread.
 
         `end` closes the session and then lists its holds. This does the reverse, so at least one of the two sees the other.
         """
@@ -194,7 +194,7 @@ class Session:
         options: LockOptions,
         first: GrantResponse | FirstTry | None = None,
     ) -> GrantResponse | Response | None:
-        """Send the request of a hold, and return the grant or the refusal, or None if the session ended first.
+        """Send the acquire request of a hold, and return the grant or the refusal, or None if the session ended first.
 
         `first` is a try that the blocking driver made. May raise `Unreachable` or `UnknownOutcome`.
         """
@@ -320,11 +320,11 @@ class Session:
     # -- releasing
 
     def begin_release(self, hold: ClientHold) -> bool:
-        """End a hold locally, and return whether this call did. Safe from any thread."""
+        """Mark a hold as released locally. Return False if the hold had already ended. Safe from any thread."""
         return hold.release() and self._registry.unregister(hold)
 
     def keep(self, hold: ClientHold, use: TransactionUse) -> None:
-        """Let a transaction keep a hold after its call has ended. Safe from any thread."""
+        """Keep the hold of a finished `once` call until the application's transaction ends. Safe from any thread."""
         hold.kept = use
         hold.users[use] = None
         self._registry.index_by_key(hold)
@@ -349,7 +349,7 @@ class Session:
         hold.grant = None
 
     def clean_up(self, hold: ClientHold) -> None:
-        """End a hold without users, and undo in the background whatever is left of it at the cluster. This is safe to repeat."""
+        """End a hold unless it is still in use, and send its release or cancel in the background. This is safe to repeat."""
         if hold.users:
             return
         hold.abandon()
@@ -381,14 +381,14 @@ class Session:
             self.end_if_retired_and_idle()
 
     async def release(self, hold: ClientHold) -> bool:
-        """Release a hold without users, and return whether the cluster acknowledged it.
+        """Release a hold that is no longer in use, and return whether the cluster acknowledged the release.
 
         An unacknowledged or cancelled release is retried in the background.
         """
         return self.prepare_release(hold) and await self.send_release(hold)
 
     def prepare_release(self, hold: ClientHold) -> bool:
-        """End a hold without users locally, and return whether `send_release` must follow."""
+        """Locally end a hold that is no longer in use, and return whether the caller must then call `send_release`."""
         if hold.time_limit is not None or self._now() >= self.lease.deadline:
             self._end_if_overdue(hold)
         if self.begin_release(hold):
@@ -466,7 +466,7 @@ class Session:
         note: str | None,
         first: FirstTry | None = None,
     ) -> None:
-        """Report the progress of an attempt. It is safe to repeat. `first` is a try of the blocking driver."""
+        """Record how far a `once` attempt has come. This is safe to repeat. `first` is a try that the blocking driver made."""
         hold.require_held()
         self._requester.bind_loop()
         request = bodies.MarkBody(self.id, hold.token, mark, check_after_ms, note)
@@ -480,7 +480,7 @@ class Session:
         keys: list[str] | None = None,
         first: FirstTry | None = None,
     ) -> None:
-        """Store a result, and end the hold once the cluster has acknowledged it. `first` is a try of the blocking driver."""
+        """Store a result, and end the hold after the acknowledgement. `first` is a try that the blocking driver already made."""
         hold.require_held()
         self._requester.bind_loop()
         is_stored = False
@@ -515,7 +515,7 @@ class Session:
             await self._raise_refusal(hold, final.response)
 
     async def _raise_refusal(self, hold: ClientHold, response: Response) -> NoReturn:
-        """Raise the refusal of a request about a hold. After `not_held` the hold counts as lost here at once."""
+        """Raise the exception for a refused request about a hold. A `not_held` refusal also marks the hold as lost locally."""
         self.end_if_cluster_ended_it(response)
         if response.code == wire.Code.NOT_HELD:
             ended = decode_problem(response.body).ended or "over"
@@ -563,7 +563,7 @@ class Session:
         self._finish(hold)
 
     def _revoke(self, hold: ClientHold, code: LossCode, reason: str) -> bool:
-        """Revoke a hold; if a caller owned it, stop its body, call its callbacks and return True.
+        """Revoke a hold. If a caller owned the lock, stop the caller's block, run the `on_lost` callbacks and return True.
 
         The hold is unregistered at once, because its holder may reacquire the key and then release the new hold by key.
         """
@@ -602,7 +602,7 @@ class Session:
         await self._clean_up_at_cluster(requests, seconds, may_close=not kept)
 
     def _end_locally(self, reason: str, code: LossCode) -> tuple[list[ClientHold], list[Request]]:
-        """Revoke every hold, and return those that callers have lost, and the requests that the others need."""
+        """End the session locally. Return the holds that callers have lost, and the cleanup requests for the other holds."""
         self.is_open = False
         self.ended.set_result(reason)
         for sent in self._waits:
@@ -620,7 +620,7 @@ class Session:
     async def _clean_up_at_cluster(
         self, requests: list[Request], seconds: float, *, may_close: bool
     ) -> None:
-        """Send the last requests, and then close the session. A close before them would record their holds as finished work."""
+        """Send the cleanup requests, then close the session if `may_close`. Closing first would record the holds as finished."""
         give_up_at = self._now() + seconds
         if may_close:
             requests = [each for each in requests if not cleanup.is_clean_release(each)]
@@ -633,7 +633,7 @@ class Session:
         self.end_if_retired_and_idle()
 
     def end_if_retired_and_idle(self) -> None:
-        """End a retired session that has no holds."""
+        """End the session if it no longer accepts acquires and has no holds."""
         if not self.is_open and not self._holds:
             self.end("the session was replaced")
 

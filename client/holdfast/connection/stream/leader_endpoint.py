@@ -25,7 +25,7 @@ log: logging.Logger = logging.getLogger("holdfast")
 SWITCH_INTERVAL_SECONDS: Final = 10.0
 """The minimum time between tries to switch to the leader, also after leaving an overloaded one."""
 EARLY_SWITCH_INTERVAL_SECONDS: Final = 60.0
-"""How often a switch may come sooner because the leader has changed again. The former one may have a slow disk."""
+"""The minimum time between two switches that skip `SWITCH_INTERVAL_SECONDS` because the leader has changed again."""
 SWITCH_JITTER_SECONDS: Final = 0.5
 """The maximum random delay before connecting to a new leader."""
 

@@ -223,7 +223,7 @@ class StreamConnection:
     # -- liveness
 
     async def probe(self, seconds: float) -> bool:
-        """Return whether the node sends anything within `seconds`. It is asked to cancel a watch that never existed."""
+        """Return whether the node sends anything within `seconds`. The probe is a request to cancel a nonexistent watch."""
         if self._next_frame is None:
             self._next_frame = self.loop.create_future()
         next_frame = self._next_frame
@@ -438,7 +438,7 @@ class StreamConnection:
         )
 
     def _expire_overdue_calls(self) -> None:
-        """Report slow calls, time out overdue ones, and close the connection if the node has been silent since one was sent.
+        """Report slow calls, time out overdue calls, and close the connection if the node was silent throughout an overdue call.
 
         A waiting acquire is no evidence of a dead node.
         """

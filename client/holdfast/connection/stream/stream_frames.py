@@ -79,7 +79,7 @@ def acquire_entry(
     context: str | None,
     terms: dict[str, Any] | None,
 ) -> Entry | None:
-    """Build the entry of an acquire for the fast path, or return None if `terms`, its further fields, need the general path."""
+    """Build the stream entry of an acquire for the fast path, or return None if the options in `terms` need the general path."""
     names = keys[0] if len(keys) == 1 else list(keys)
     if not terms:
         return ShortAcquireEntry(
@@ -105,7 +105,7 @@ def complete_entry(session: str, token: int, result: str, retain_ms: int) -> Ent
 def mark_entry(
     session: str, token: int, mark: AttemptMark, check_after_ms: int | None, note: str
 ) -> Entry:
-    """Build the entry of a mark with a note, for the fast path."""
+    """Build the stream entry that records the progress of a `once` attempt together with a note, for the fast path."""
     return entries.MarkEntry(0, session, token, mark, check_after_ms, note)
 
 

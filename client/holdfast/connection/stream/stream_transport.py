@@ -97,7 +97,7 @@ class StreamTransport:
         return await connection.probe(seconds)
 
     def distrust_connection(self, endpoint: str, since: float) -> None:
-        """Stop using the endpoint's stream if nothing has succeeded on it after `since`, until something does."""
+        """Suspend the endpoint's stream if no request has succeeded on it after `since`. A later success reinstates the stream."""
         connection = self.connections.get(endpoint)
         if connection is not None and not connection.has_succeeded_since(since):
             del self.connections[endpoint]
@@ -105,7 +105,7 @@ class StreamTransport:
             connection.retire_unless_it_recovers(lambda: self._reinstate(endpoint, connection))
 
     def _reinstate(self, endpoint: str, connection: StreamConnection) -> bool:
-        """Take a distrusted stream back into use unless it has a successor, and return whether that happened."""
+        """Put a suspended stream back into use and return True, unless a newer stream to the endpoint is open or opening."""
         if endpoint in self.connections or endpoint in self._opening:
             return False
         self._retired.discard(connection)
