@@ -83,7 +83,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "nodes[].name": SettingDoc(
         "name",
         "as `cluster`",
-        "Identifies the node and cannot change. Names must differ in more than case, because each is a folder.",
+        "Identifies the node and cannot change. Names must differ in more than case, because each names a folder.",
     ),
     "nodes[].http": SettingDoc(
         "host:port",
@@ -93,7 +93,7 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "nodes[].raft": SettingDoc(
         "host:port",
         "as `http`, and an address of this machine that the others reach",
-        "Address for the other nodes. Close it to all other machines.",
+        "Address for the other nodes. Only the cluster's nodes should be able to reach this port.",
     ),
     "nodes[].redis": SettingDoc(
         "host:port",
@@ -103,12 +103,12 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "secret": SettingDoc(
         "text",
         _SECRET_LENGTH,
-        "The nodes authenticate each other with it. Prefer `secret_file` or the environment, because more people read this file.",
+        "Shared secret that authenticates the nodes. Prefer `secret_file` or the environment, which fewer people can read.",
     ),
     "secret_file": SettingDoc(
         "file",
         f"{_SECRET_LENGTH}; relative to this file",
-        "File with the secret. Spaces and line ends around it do not count. The node warns if all users can read the file.",
+        "File with the secret. Whitespace around the secret is ignored. The node warns if all users can read the file.",
     ),
     "secondary_secret": SettingDoc(
         "text", _SECRET_LENGTH, "A second valid secret, for a [rotation](../operations/security.md#rotate-the-cluster-secret)."
@@ -117,7 +117,8 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "raft_tls": SettingDoc(
         "section",
         None,
-        "TLS 1.3 between the nodes, with certificates on both sides. Set it on all nodes or on none. New files need no restart.",
+        "TLS 1.3 between the nodes, with mutual authentication. Set it on all nodes or on none. "
+        "Renewed certificates are loaded without a restart.",
     ),
     "raft_tls.ca": SettingDoc(
         "file",
@@ -127,30 +128,34 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "raft_tls.certificate": SettingDoc(
         "file",
         "PEM, its chain included",
-        "For serverAuth and clientAuth, with DNS:<name of the node> as subjectAltName. `{node}` in the file name is that name.",
+        "The node's certificate, valid for serverAuth and clientAuth, with `DNS:<name of the node>` as subjectAltName. "
+        "`{node}` in the file name is replaced by the node's name.",
     ),
-    "raft_tls.key": SettingDoc("file", "PEM, no passphrase", "Only the node's user should be able to read it."),
+    "raft_tls.key": SettingDoc("file", "PEM, no passphrase", "Private key. Only the node's user should be able to read it."),
     "timing": SettingDoc("section", None, "How soon the nodes detect a dead leader."),
     "timing.heartbeat_ms": SettingDoc(
-        "ms", _TIMING_RANGE, "Interval of the leader's heartbeats. Below a third of `election_ms_min`."
+        "ms", _TIMING_RANGE, "Interval of the leader's heartbeats. It must be below a third of `election_ms_min`."
     ),
     "timing.election_ms_min": SettingDoc(
         "ms",
         _TIMING_RANGE,
-        "A node without a heartbeat for a random time between this and `election_ms_max` starts an election. Above three "
-        "heartbeats, so that one lost heartbeat has no effect, and above the longest pause of a machine or disk.",
+        "A node without a heartbeat for a random time between this value and `election_ms_max` starts an election. "
+        "The value must exceed three "
+        "heartbeats, so that one lost heartbeat has no effect, and should exceed the longest pause of a machine or disk.",
     ),
     "timing.election_ms_max": SettingDoc(
-        "ms", _TIMING_RANGE, "Well above `election_ms_min`, because nodes that start elections at the same time split the vote."
+        "ms", _TIMING_RANGE, "Upper bound of the random election timeout. Keep it well above `election_ms_min`, "
+        "because nodes that start elections at the same time split the vote."
     ),
     "snapshots": SettingDoc(
-        "section", None, "When a node replaces its journal by a snapshot. Nodes can differ."
+        "section", None, "When a node replaces its journal by a snapshot. May differ by node."
     ),
     "snapshots.after_entries": SettingDoc(
         "entries", _SNAPSHOTS_RANGE, "Log entries between snapshots. A restart replays them; 100,000 take some seconds."
     ),
-    "snapshots.after_mib": SettingDoc("MiB", _SNAPSHOTS_RANGE, "Size of the journal between snapshots, if it is reached first. "
-        "The leader's may grow to four times both while a node catches up, and to four times their defaults while one joins."),
+    "snapshots.after_mib": SettingDoc("MiB", _SNAPSHOTS_RANGE, "Journal growth that triggers a snapshot before `after_entries`. "
+        "While a follower catches up, the leader's journal may grow to four times `after_entries` and `after_mib`. "
+        "While a new node joins, it may grow to four times the defaults of these settings."),
     "snapshots.keep_entries": SettingDoc(
         "entries",
         _SNAPSHOTS_RANGE,
@@ -159,10 +164,11 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "snapshots.scrub_seconds": SettingDoc(
         "s",
         ValueRange(1, bounds.SCRUB_SECONDS_MAX),
-        "Time between two [scrubs](../internals/storage.md#damage) of the store. Each reads it whole, within half of that time.",
+        "Time between two [scrubs](../internals/storage.md#damage) of the node's record store. "
+        "A scrub verifies every file, and finishes within half of this interval.",
     ),
     "history": SettingDoc(
-        "section", None, "How much [history](../guide/watch-and-history.md) a node keeps on disk. Nodes can differ."
+        "section", None, "How much [history](../guide/watch-and-history.md) a node keeps on disk. May differ by node."
     ),
     "history.retention_days": SettingDoc(
         "days",
@@ -170,16 +176,17 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
         "Older events are deleted. Fractions are allowed: 0.5 is twelve hours.",
     ),
     "history.size_mib_max": SettingDoc(
-        "MiB", ValueRange(1, bounds.HISTORY_MIB_MAX), "Disk budget, in uncompressed size; at most half of the file system counts. "
-"Beyond it, the oldest events are deleted before their time."
+        "MiB", ValueRange(1, bounds.HISTORY_MIB_MAX), "Disk budget of the history, as uncompressed size. "
+        "The budget is capped at half of the file system. "
+        "Over budget, the oldest events are deleted before `retention_days` have passed."
     ),
-    "log": SettingDoc("section", None, "What a node logs. Nodes can differ."),
+    "log": SettingDoc("section", None, "What a node logs. May differ by node."),
     "limits": SettingDoc("section", None, "Limits for callers; see below."),
     "quotas[]": SettingDoc(
         "list",
         f"at most {QUOTAS_MAX}",
-        "Limits for one tenant. A refusal names the first one that is exhausted. "
-        "[Replicated](#replicated-limits), except for rates.",
+        "Each quota limits one tenant. A refusal names the first quota that is exhausted. "
+        "Quotas are [replicated](#replicated-limits), except for `acquires_per_second`.",
     ),
     "quotas[].prefix": SettingDoc(
         "text",
@@ -192,18 +199,18 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "quotas[].name": SettingDoc(
         "name",
         "as `cluster`",
-        "Name in metrics. Default: its place in this list, from 1. Metrics do not contain prefixes and owners.",
+        "The quota's label in metrics, which never show prefixes or owners. Default: the quota's position in the list, from 1.",
     ),
-    "quotas[].sessions": SettingDoc("sessions", POSITIVE_RANGE, "Open sessions. Only with `owner`."),
-    "quotas[].holds": SettingDoc("keys", POSITIVE_RANGE, "Held keys. A hold of three keys counts as three."),
-    "quotas[].waiters": SettingDoc("keys", POSITIVE_RANGE, "Keys that requests wait for."),
+    "quotas[].sessions": SettingDoc("sessions", POSITIVE_RANGE, "Maximum open sessions. Allowed only in a quota with `owner`."),
+    "quotas[].holds": SettingDoc("keys", POSITIVE_RANGE, "Maximum held keys. A hold of three keys counts as three."),
+    "quotas[].waiters": SettingDoc("keys", POSITIVE_RANGE, "Maximum keys that the tenant's requests wait for."),
     "quotas[].acquires_per_second": SettingDoc(
-        "per second", POSITIVE_RANGE, "Counted by each node, so a cluster of three accepts up to three times as many."
+        "per second", POSITIVE_RANGE, "Maximum acquires per second at each node, so three nodes accept up to three times as many."
     ),
     "incarnation": SettingDoc(
         "number",
         ValueRange(0, INCARNATION_MAX),
-        f"Raise it by one for each [restore](../operations/backup-and-restore.md). {_SAME_ON_ALL_NODES}",
+        f"Generation of the cluster. Raise it by one for each [restore](../operations/backup-and-restore.md). {_SAME_ON_ALL_NODES}",
     ),
     "epoch": SettingDoc(
         "number",
@@ -213,44 +220,46 @@ SETTINGS: Final[dict[str, SettingDoc]] = {
     "format_level_max": SettingDoc(
         "level",
         ValueRange(LOWEST_LEVEL, HIGHEST_LEVEL),
-        "Highest format level during an [upgrade](../operations/upgrading.md), so that you can go back.",
+        "Caps the format level during an [upgrade](../operations/upgrading.md), so that you can still downgrade the nodes.",
     ),
-    "console": SettingDoc("true or false", None, "Serves the [console](../operations/console.md) at `/ui/`. Nodes can differ."),
+    "console": SettingDoc("true or false", None, "Serves the [console](../operations/console.md) at `/ui/`. May differ by node."),
     "redis_databases": SettingDoc(
         "word",
         "`separate`, `shared`",
         "Whether each [Redis database number](../guide/redis-port.md#databases) has its own locks. "
-        "Without it the cluster keeps its mode, which is `shared` at first.",
+        "If this setting is omitted, the cluster keeps its current mode; a new cluster starts as `shared`.",
     ),
     "insecure": SettingDoc(
         "sentence",
         f"`{INSECURE}`",
-        "Allows addresses that other machines can reach without a secret and without `access`.",
+        "Lets the nodes listen beyond loopback even though the cluster has no secret or no `access` section.",
     ),
-    "http_tls": SettingDoc("section", None, "HTTPS for callers. New files need no restart."),
+    "http_tls": SettingDoc("section", None, "HTTPS for callers. Renewed certificates are loaded without a restart."),
     "http_tls.certificate": SettingDoc(
         "file",
         "PEM, its chain included",
-        "For serverAuth and the host names that callers use. `{node}` in the file name is the node's name.",
+        "The node's certificate, valid for serverAuth and for the host names that callers use. "
+        "`{node}` in the file name is replaced by the node's name.",
     ),
-    "http_tls.key": SettingDoc("file", "PEM, no passphrase", "Only the node's user should be able to read it."),
-    "http_tls.ca": SettingDoc("file", "PEM", "Authority of client certificates. Without it the node asks for none."),
+    "http_tls.key": SettingDoc("file", "PEM, no passphrase", "Private key. Only the node's user should be able to read it."),
+    "http_tls.ca": SettingDoc("file", "PEM", "Authority that signs client certificates. If unset, the node requests none."),
     "http_tls.require_client_certificate": SettingDoc(
         "true or false", None, "Refuses connections without a client certificate. Needs `ca`."
     ),
     "access": SettingDoc("section", None, "[Identities and rights](../operations/security.md). Default: no access control."),
     "access.identities[]": SettingDoc("list", None, "Callers and their rights."),
     "access.metrics_open": SettingDoc("true or false", None, "Serves `/metrics` without an identity."),
-    "access.identities[].name": SettingDoc("name", None, "Name in the audit log, and owner of the sessions."),
+    "access.identities[].name": SettingDoc("name", None, "The identity's name in the audit log. Its sessions belong to this name."),
     "access.identities[].bearer_sha256[]": SettingDoc(
-        "list", "64 hexadecimal digits each", "SHA-256 digests of its bearer tokens. `holdfast credential new` makes both."
+        "list", "64 hexadecimal digits each", "SHA-256 digests of the identity's bearer tokens. "
+        "`holdfast credential new` generates a token and its digest."
     ),
     "access.identities[].certificate_names[]": SettingDoc(
-        "list", None, "DNS names or URIs in its client certificate. Needs `http_tls.ca`."
+        "list", None, "DNS names or URIs in the identity's client certificate. Needs `http_tls.ca`."
     ),
-    "access.identities[].may[]": SettingDoc("list", None, "Its rights."),
+    "access.identities[].may[]": SettingDoc("list", None, "The rights that the identity is granted."),
     "access.identities[].may[].rights[]": SettingDoc("list", "`acquire`, `read`, `force`, `admin`", "What the identity may do."),
-    "access.identities[].may[].prefixes[]": SettingDoc("list", None, "For keys with these prefixes. Default: all keys."),
+    "access.identities[].may[].prefixes[]": SettingDoc("list", None, "Limits the rights to these key prefixes. Default: all keys."),
 }  # fmt: skip
 """The documentation of each setting, keyed by its path in cluster.yml."""
 

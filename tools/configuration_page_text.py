@@ -14,15 +14,15 @@ All nodes read the same YAML file, `cluster.yml` (`--config`, or `HOLDFAST_CONFI
 * Unknown settings and duplicate keys are refused. The message suggests the nearest name.
 * A setting that is [present but empty](#empty-settings) never widens access or switches off protection.
 * Variables and templates are not expanded. A new cluster refuses a [placeholder](#placeholders-and-warnings) as its secret.
-* Numbers are in the unit at the end of the name (`heartbeat_ms: 150`), and whole except for `retention_days`. Numbers that
+* Numbers are in the unit at the end of the name (`heartbeat_ms: 150`), and are integers, except `retention_days`. Numbers that
   begin with a zero are refused, because YAML reads them in another base.
 
 `holdfast config check [FILE]` checks the file without starting a node, and exits with 2 if a node cannot start with it.
 
 ## Number of nodes
 
-Three nodes tolerate the loss of one, five of two, and seven of three. A single node is for development.
-An even number tolerates no more losses than the odd number below it, and each grant waits for one disk more.
+Three nodes tolerate the loss of one node, five tolerate two, and seven tolerate three. A single node is for development.
+An even number of nodes tolerates no more losses than the odd number below it, and each grant must reach one more disk.
 
 ## Environment variables
 
@@ -34,13 +34,13 @@ An even number tolerates no more losses than the odd number below it, and each g
 | `HOLDFAST_CONFIG` | `--config` of `up`, `serve` and `config check` |
 | `HOLDFAST_LOG_FORMAT` | `log.format` |
 
-Keys of certificates are always files. Secrets never appear in output, logs or errors.
+TLS private keys can only be given as files. Secrets never appear in output, logs or errors.
 
 ## Empty settings
 
-Commenting out the last entry of `prefixes:` leaves the setting empty. The file is then refused with the line and the setting,
-at the start, on reload and by `config check`. So is every other setting without a value or entries, blank text, an empty
-secret or PEM file, and the digest of an empty token. These settings may be left without a value:
+Commenting out the last entry of `prefixes:` leaves the setting empty. Such a file is refused at start-up, on reload and by
+`config check`, and the error names the line and the setting. The same applies to any other setting without a value, to blank
+text, to an empty secret file or PEM file, and to the digest of an empty token. Only these settings may be left empty:
 
 | setting | meaning if empty |
 |---|---|
@@ -54,7 +54,7 @@ secret or PEM file, and the digest of an empty token. These settings may be left
 
 A secret such as `${SECRET}`, `{{ secret }}`, `<secret>` or `CHANGE_ME` is a placeholder, in this file, in a secret file and in the
 environment. For tokens the file has only digests, so a node recognizes only common placeholders; `holdfast credential digest`
-refuses the others. A `data_dir` with a variable or a template is refused, unless that folder exists.
+refuses every placeholder. A `data_dir` with a variable or a template is refused, unless that folder exists.
 
 | situation | effect of a placeholder |
 |---|---|
@@ -65,7 +65,7 @@ refuses the others. A `data_dir` with a variable or a template is refused, unles
 
 `config check`, the log (`config_warning`) and `holdfast doctor` also warn of
 
-* a wildcard or a variable in a prefix or in a quota's owner. They are compared literally: write `payments/`, not `payments/*`;
+* a wildcard or a variable in a prefix or in a quota's owner. Both are compared literally: write `payments/`, not `payments/*`;
 * a Raft address beyond loopback without `raft_tls`.
 
 ## Changing a setting
@@ -76,13 +76,13 @@ refuses the others. A `data_dir` with a variable or a template is refused, unles
 | [replicated limits](#replicated-limits) and the rest of `quotas` | with `holdfast limits` |
 | all others | when the node restarts |
 
-`holdfast reload` reloads all nodes, and SIGHUP one. A node applies all reloadable settings or none. If it refuses the file,
-the previous settings stay in force, and the command, the log (`config_reload_refused`) and `holdfast doctor` say why.
-It refuses a file that
+`holdfast reload` reloads all nodes, and SIGHUP reloads one node. A node applies all reloadable settings or none.
+If it refuses the file, the previous settings stay in force, and the command, the log (`config_reload_refused`) and
+`holdfast doctor` say why. A node refuses a file that
 
 * is invalid, or changes `cluster`, `incarnation`, `data_dir` or the node's own `http` or `raft` address;
 * removes `access`, or adds or removes the cluster secret;
-* shares no secret with those in force (see [rotation](../operations/security.md#rotate-the-cluster-secret));
+* keeps neither the current secret nor the current secondary secret (see [rotation](../operations/security.md#rotate-the-cluster-secret));
 * has `certificate_names` although the node started without `http_tls.ca`;
 * breaks the rules for a [change of an address](../operations/replacing-a-node.md).
 
@@ -97,11 +97,11 @@ n1: incomplete: restart the node to apply console, timing.heartbeat_ms; the othe
 """
 
 SECTION_INTROS: Final = {
-    "nodes[]": "Their order does not matter.",
+    "nodes[]": "The order of the nodes does not matter.",
     "raft_tls": "`holdfast config check` checks the files on its machine, and warns of certificates that expire soon.",
     "timing": """\
-Raise all three together if the nodes are far apart or their machines pause. Lower values shorten the pause after a
-leader has died, but cause needless elections when it was only slow.""",
+Raise all three settings together if the nodes are far apart or their machines pause. Lower values shorten the pause after a
+leader has died, but cause needless elections when the leader is only slow.""",
     "snapshots": "A second process makes the snapshot. For a short time it needs as much memory as the node.",
     "quotas[]": "See the [examples of quotas](../operations/operators.md#quotas).",
     "log": "See the [list of log events](../operations/operators.md#the-log).",
@@ -116,17 +116,17 @@ These limits and the quotas are part of the cluster's state. The file sets them 
 each other unless their values are equal. After that, [`holdfast limits`](../operations/operators.md#change-a-limit) changes them
 while the cluster serves.
 
-* A node whose file differs starts with the cluster's values, and logs `limits_differ_from_file`. So does a node that joins
-  or has a new disk.
+* A node whose file has other values starts with the cluster's values, and logs `limits_differ_from_file`. This also applies to
+  a node that joins or has a new disk.
 * Below [format level](../operations/upgrading.md#format-levels) 7 the limits cannot change, and the defaults of `done_max` and
   `done_bytes_max` are 100,000 and 64 MiB. At level 7 the leader raises these two values to those of its file, or to the
   defaults below.
-* A data directory that only an older version has opened must start once with unchanged limits.
+* If only an older version has opened a node's data directory, start the node once before you change the limits in its file.
 """,
     "limits.http": """\
 ### Limits of the HTTP server
 
-These can differ between nodes. They change with the next start of a node.
+These limits can differ between nodes. A change takes effect when the node restarts.
 """,
 }
 
@@ -134,6 +134,6 @@ PAGE_FOOTER: Final = """
 ## What is not a setting
 
 The [guarantees](../../ARCHITECTURE.md#guarantees-and-the-tests-that-stand-for-them) depend on these values, so they are
-constants in the code: the format of journal and snapshots, the time that one entry may advance (500 ms), and how long a node waits
-for a leader before it refuses a request (2 s).
+constants in the code: the format of journal and snapshots, how far one log entry may advance cluster time (500 ms), and how long
+a node waits for a leader before it refuses a request (2 s).
 """

@@ -86,7 +86,7 @@ class Identity:
         return right in self.rights
 
     def can_access(self, right: Right, key: str) -> bool:
-        """Return whether this identity has the permission for `key`, or for its name if it is a key of a Redis database."""
+        """Return whether this identity has `right` for `key`. A Redis key also matches without its database prefix."""
         prefixes = self.rights.get(right, ())
         if not has_database_prefix(key):
             return key.startswith(prefixes)
@@ -105,7 +105,7 @@ class Identity:
         )
 
     def permitted_prefixes(self, right: Right, prefix: str) -> tuple[str, ...]:
-        """Return the sorted prefixes of the permitted keys under `prefix`, apart from those of Redis databases."""
+        """Return the sorted key prefixes under `prefix` for which this identity has `right`, ignoring Redis databases."""
         granted = self.rights.get(right, ())
         if prefix.startswith(granted):
             return (prefix,)
@@ -162,7 +162,7 @@ class AccessRules:
         self._listeners.append(listener)
 
     def replace(self, registry: IdentityRegistry) -> None:
-        """Put other identities in force. Access control cannot be turned off this way."""
+        """Replace the identities in force and notify the listeners. Access control cannot be turned off this way."""
         if registry != self.registry:
             self.registry = registry
             for listener in self._listeners:
@@ -175,7 +175,7 @@ def hash_token(token: bytes) -> bytes:
 
 
 _BLANK_TOKEN_DIGESTS: Final = frozenset(map(hash_token, (b"", b"\n", b"\r\n", b" ", b" \n")))
-"""The digests that `echo $TOKEN | sha256sum` gives for an empty variable. With one, a blank Redis password would be valid."""
+"""The digests that `echo $TOKEN | sha256sum` gives for an empty variable. Accepting one would make a blank Redis password valid."""
 
 
 class PermissionSettings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -39,7 +39,7 @@ class LocalCluster:
     """A cluster of local node processes, started and stopped as an async context manager."""
 
     starts_new_sessions = True
-    """Whether each node gets a session of its own, rather than a process group. Linux may share the CPU by session."""
+    """Whether each node runs in its own POSIX session, rather than only its own process group. Linux may share CPU by session."""
 
     def __init__(
         self,

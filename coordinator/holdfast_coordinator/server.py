@@ -335,7 +335,7 @@ def _reveal_secrets(config: ClusterConfig) -> tuple[bytes, bytes | None]:
 
 
 def _derive_session_ref_key(config: ClusterConfig) -> bytes:
-    """Return the key of session references. It follows the primary secret, so that restarted nodes agree with the others."""
+    """Return the key that hashes session ids for display, derived from the primary secret so that all nodes agree on the key."""
     return config.cluster.encode() + config.secret.reveal()
 
 

@@ -28,10 +28,10 @@ class Books(Protocol):
     def book(
         self, grant: Grant, entry: Entry, before_write: Callable[[], object], *, exist_ok: bool
     ) -> None:
-        """Book a charge or refund. `before_write` is called at the last moment before the transaction."""
+        """Book a charge or refund, calling `before_write` just before the database transaction."""
 
     def reverse(self, grant: Grant, action: str, **booking: Any) -> None:
-        """Undo a charge or refund. `booking` has the keywords of the ledger's call."""
+        """Undo a charge or refund. `booking` has the keyword arguments of `Ledger.reverse_capture` or `reverse_refund`."""
 
     def charges_and_refunds(self) -> list[Entry]:
         """Return every booked charge, and every refund that was not reversed."""

@@ -69,16 +69,16 @@ LOOKUP_FAILURES_MAX: Final = 3
 
 WORK_SECONDS: Final = 6.0
 PROVIDER_SECONDS_MAX: Final = 0.15
-"""The provider's latency: enough to watch the sample, and about `WORK_SECONDS` in total for a larger file."""
+"""The provider's maximum latency. For a large file the latency is lower, so that all calls take about `WORK_SECONDS`."""
 
 PROVIDER_GRACE_SECONDS: Final = 0.7
 """A provider call times out this long after its response was due."""
 
 FREEZE_PROGRESS_RANGE: Final = (0.05, 0.15)
-"""A worker is frozen when this share of the payments is captured, at random in the range: early, as it takes a few seconds."""
+"""The range from which to draw the share of charges booked before a worker is frozen. It is low, because a freeze takes seconds."""
 
 LEADER_KILL_PROGRESS_RANGE: Final = (0.2, 0.55)
-"""The leader is killed when this share of the messages is settled, at random in the range."""
+"""The range from which to draw the share of messages that are settled before the leader is killed."""
 
 LEADER_DOWN_SECONDS: Final = 3.0
 POLL_INTERVAL_SECONDS: Final = 0.25
@@ -88,7 +88,7 @@ STALL_SECONDS_MAX: Final = 60.0
 """Time without a settled message after which the demo fails instead of hanging."""
 
 FOLLOW_UP_SECONDS_MAX: Final = 45.0
-"""Time without progress after the last message, after which the keys that are still open fail the verdict."""
+"""How long the demo waits for progress after the last message. Keys that are then in doubt or pending fail the run."""
 
 WORKER_DEATHS_MAX: Final = 10
 """Maximum unexpected worker exits before the demo stops restarting workers and fails."""
@@ -176,7 +176,7 @@ class DemoDirector:
         self._waiting_refunds: set[Order] = set()
         self._workers: dict[str, WorkerProcess] = {}
         self._deliveries: dict[str, Delivery] = {}
-        """What each worker is processing, even if the queue has handed it to another one since."""
+        """The delivery that each worker is processing, even if the queue has since redelivered its message to another worker."""
         self._written: set[Order] = set()
         self._done: dict[str, set[Order]] = {"collect": set(), "refund": set()}
         self._lookup_failures: Counter[Order] = Counter()
@@ -343,7 +343,7 @@ class DemoDirector:
             )
 
     def _is_permanent_failure(self, order: Order, outcome: DeliveryOutcome) -> bool:
-        """Return whether it is useless to deliver a failed message again. A real queue would give up after some days."""
+        """Return whether redelivering a failed message cannot succeed, so that the message should be dead-lettered."""
         if outcome is DeliveryOutcome.NOT_COLLECTED:
             collect = Order(order.payment, "collect")
             may_be_booked = (
@@ -512,7 +512,7 @@ class DemoDirector:
             frozen.late_write = "stale" if report.stale else "failed"
 
     def _is_leader_kill_due(self) -> bool:
-        """Return whether the leader kill is due; with `--ui` it waits for the frozen worker's late write."""
+        """Return whether it is time to kill the leader. With `--ui`, the kill waits for the frozen worker's late write."""
         frozen = self.state.frozen
         is_written = frozen is not None and frozen.late_write is not None
         may_be_killed = is_written or self._queue.is_done or not self._plan.has_ui

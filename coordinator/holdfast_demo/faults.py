@@ -1,4 +1,4 @@
-"""The steps of a handler, the faults that interrupt it, the schedule that pairs them, and what the queue loses."""
+"""The demo's fault schedules: which fault interrupts a handler at which step, and which messages and webhooks are lost."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ if TYPE_CHECKING:
     from holdfast_demo.provider.provider_rules import Webhook
 
 LAST_DUE_SHARE: Final = 0.5
-"""Fraction of the orders by which every fault is due, leaving the remaining orders to trigger it."""
+"""Every fault becomes due before this fraction of the orders is done, so that enough orders remain to trigger the fault."""
 
 LOST_ORDERS_MAX: Final = 4
 LOST_ORDERS_SHARE: Final = 0.25
-"""The messages of this many orders of each action are lost, but of no more than this share, rounded up."""
+"""The largest fraction of an action's orders, rounded up, whose messages are lost. `LOST_ORDERS_MAX` caps their number."""
 
 WEBHOOK_COPIES: Final = (0, 2, 1)
-"""How often consecutive webhooks of one type are delivered."""
+"""The number of deliveries of successive webhooks of one type, as a cycle: lost, duplicated, delivered once."""
 
 
 class Step(StrEnum):
-    """A point between two effects of a handler. The value is shown to the user."""
+    """A point in a payment handler at which a fault can be injected. The value is shown to the user."""
 
     BEFORE_PROVIDER = "before the provider call"
     AFTER_PROVIDER = "after the provider call"
@@ -53,12 +53,12 @@ class Fault(StrEnum):
 
 
 class FaultSchedule:
-    """Schedules each fault once at each step of each action, but no more faults than the action has orders."""
+    """A schedule that injects each fault once at each handler step of charges and of refunds, if there are enough orders."""
 
     def __init__(
         self, orders: Mapping[str, int], steps: Sequence[Step], rng: random.Random
     ) -> None:
-        """Draw the schedule. `orders` has the number of orders of each action."""
+        """Choose at random when each fault is due. `orders` maps each action (collect, refund) to its number of orders."""
         pairs = list(product(steps, Fault))
         self._due = {
             (action, step, fault): int(rng.uniform(0, LAST_DUE_SHARE) * count)
@@ -77,13 +77,13 @@ class FaultSchedule:
 
 
 class LossSchedule:
-    """Chooses the webhooks that are lost or repeated, and the orders whose message never returns after a crash.
+    """A schedule of the webhooks that are lost or duplicated, and of the orders whose message is not redelivered after a crash.
 
     Such an order gets neither duplicates nor webhooks, so that only `reconcile` can finish it, whatever the timing.
     """
 
     def __init__(self, orders: Collection[Order], rng: random.Random) -> None:
-        """Draw the lost orders from `orders`."""
+        """Choose at random which of `orders` lose their messages."""
         self.crash_steps: dict[Order, Step] = {}
         """The step at which the handler of each lost order crashes."""
         for action in ("collect", "refund"):
@@ -95,11 +95,11 @@ class LossSchedule:
         self._webhooks: Counter[str] = Counter()
 
     def is_lost_duplicate(self, order: Order, index: int) -> bool:
-        """Return whether the message at `index` belongs to a lost order, and is not the first one that was delivered."""
+        """Return whether to drop the message at `index`, because it is a duplicate for an order that loses its messages."""
         return order in self.crash_steps and self._first_indexes.setdefault(order, index) != index
 
     def draw_webhook_copies(self, webhook: Webhook) -> int:
-        """Return how often a webhook is delivered."""
+        """Return how many copies of a webhook to deliver; 0 means that the webhook is lost."""
         if webhook.charge.order in self.crash_steps:
             return 0
         number = self._webhooks[webhook.type]

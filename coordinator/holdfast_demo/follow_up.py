@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 RECONCILE_PAUSE_SECONDS: Final = 0.5
 OLDER_THAN_SECONDS: Final = 1.0
-"""The pause between passes of `reconcile`, and its `older_than`, above the provider's timeout. Production needs far more."""
+"""The `older_than` argument of `reconcile`. It just exceeds the provider's timeout; production needs a far higher value."""
 
 
 async def list_open_keys(client: AsyncClient) -> set[str]:
-    """Return the keys that are pending or in doubt. In this order, one that becomes overdue meanwhile is not missed."""
+    """Return the keys that are pending or in doubt. Pending keys are listed first, so a key that becomes overdue is not missed."""
     return {each.key for by in ("pending", "in_doubt") async for each in client.all_closures(by=by)}
 
 
@@ -42,7 +42,7 @@ class FollowUpScheduler:
         losses: LossSchedule,
         counts: WebhookCounts,
     ) -> None:
-        """Use `queue`; `running` is a live view of the deliveries that workers are processing."""
+        """Create a scheduler that feeds `queue`; `running` is a live view of the deliveries that workers are processing."""
         self._queue = queue
         self._running = running
         self._losses = losses
@@ -56,7 +56,7 @@ class FollowUpScheduler:
 
     @property
     def may_book_more(self) -> bool:
-        """Whether a charge may still be booked without a message."""
+        """Whether a webhook or the reconcile job may still book a charge, even if no message asks for the charge again."""
         return self._has_reconciler or self._is_provider_busy or self._queue.has_webhooks
 
     def start_reconciler(self, timeout_factor: int) -> None:
@@ -65,7 +65,7 @@ class FollowUpScheduler:
         self._queue.add(ReconcileJob(OLDER_THAN_SECONDS * timeout_factor))
 
     async def relay_webhooks(self, provider: ProviderClient, client: AsyncClient) -> bool:
-        """Wait briefly for webhooks and queue them. Return True once nothing is left that could change either set of books."""
+        """Wait briefly for webhooks and queue them. Return True once neither the provider's books nor the ledger can change."""
         # Read before the provider is asked, so that its answer covers every call of a message.
         was_drained = self._is_queue_drained()
         page = await provider.fetch_webhooks(after=self._counts.sent)
@@ -80,7 +80,7 @@ class FollowUpScheduler:
     def ack_or_repeat(
         self, task: Webhook | ReconcileJob, report: DeliveryReport, now: float
     ) -> bool:
-        """Acknowledge or requeue a task, and return whether it was acknowledged. The reconcile job always returns."""
+        """Acknowledge a finished webhook and return True, or requeue a failed webhook or the reconcile job and return False."""
         has_ended = report.outcome in (DeliveryOutcome.DONE, DeliveryOutcome.ALREADY_DONE)
         if isinstance(task, ReconcileJob):
             if has_ended:
@@ -108,7 +108,7 @@ class FollowUpScheduler:
         return self._queue.is_done and not (self._queue.has_webhooks or is_working)
 
     async def _is_reconciled(self, client: AsyncClient) -> bool:
-        """Return whether a pass has seen the provider's last news, and no key is left for another one."""
+        """Return whether `reconcile` has run since the provider's last webhook, and no key is held, pending or in doubt."""
         if self._last_complete_pass <= self._last_delivery_before_quiet:
             return False
         try:

@@ -18,7 +18,7 @@ from holdfast_demo.provider.provider_client import ProviderClient, Transfer, Web
 from holdfast_ledger import REFUND, AsyncLedger, RefundRefused
 
 RESEND_FOR: Final = timedelta(hours=23)
-"""Suits a provider that keeps idempotency keys for a day. The demo's forgets them at once, so only the lookup protects it."""
+"""How long a request may be resent: just under the day for which a typical provider keeps idempotency keys (the demo's does not)."""
 
 
 class PaymentNotYetCollected(Exception):
@@ -26,7 +26,7 @@ class PaymentNotYetCollected(Exception):
 
 
 class Handlers(NamedTuple):
-    """The handlers of a worker."""
+    """A worker's handlers for charge messages, refund messages and webhooks, and its periodic reconcile job."""
 
     collect: Callable[[str, str, int, str], Awaitable[Outcome]]
     refund: Callable[[str, str, str, int, str], Awaitable[Outcome]]
@@ -35,7 +35,7 @@ class Handlers(NamedTuple):
 
 
 def read_outcome(transfer: Transfer) -> Outcome:
-    """Return the outcome of a charge or refund."""
+    """Convert the provider's status of a charge or refund into a Holdfast `Outcome`."""
     match transfer.status:
         case "pending":
             return Processing(check_after=transfer.decided_within_seconds)

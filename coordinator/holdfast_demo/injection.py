@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Position(NamedTuple):
-    """A delivery, and the order that its handler is working on. A reconcile pass works on several."""
+    """A delivery's number, and the order that its handler is working on. One reconcile delivery works on several orders."""
 
     delivery: int
     order: Order
@@ -43,14 +43,14 @@ class DeliveryTrace:
 
 
 class FaultInjector:
-    """Injects faults into the delivery that `trace` describes."""
+    """A worker's fault injector, which asks the director at each handler step whether the current delivery should fail."""
 
     def __init__(self, gate: Gate) -> None:
         self.gate = gate
         self.trace = DeliveryTrace()
 
     async def reach_step(self, order: Order, step: Step) -> None:
-        """Report `step`, and fail if a fault is due there."""
+        """Tell the director that the handler has reached `step`, and inject the fault that the director orders, if any."""
         self.trace.steps.append(step)
         fault = await asyncio.to_thread(self.gate, Position(self.trace.delivery, order), step)
         if fault is None:
@@ -64,7 +64,7 @@ class FaultInjector:
 
 
 class FaultInjectingProviderClient(ProviderClient):
-    """A provider client with a step before and after each call."""
+    """A provider client that can inject a fault before and after each charge, refund or lookup."""
 
     def __init__(self, url: str, timeout_seconds: float, injector: FaultInjector) -> None:
         super().__init__(url, timeout_seconds)
@@ -84,7 +84,7 @@ class FaultInjectingProviderClient(ProviderClient):
 
 
 class FaultInjectingLedger:
-    """The calls of `AsyncLedger` that the handlers use, with a step inside and after each booking."""
+    """A stand-in for `AsyncLedger` that can inject a fault during and after each booking."""
 
     def __init__(self, books: Books, injector: FaultInjector) -> None:
         self._books = books

@@ -36,7 +36,7 @@ class Status(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ReconciledOrder:
-    """One order, with its entries in both sets of books."""
+    """One order with its reconciliation status, and its entries in the provider's books and in the ledger."""
 
     message: Message
     status: Status
@@ -50,7 +50,7 @@ def reconcile(
     booked: Iterable[Entry],
     keys_in_doubt: Collection[str],
 ) -> list[ReconciledOrder]:
-    """Return a finding for each order that appears in the messages or in either set of books."""
+    """Compare the provider's books with the ledger, and return the result for each order in them or in the messages."""
     ordered = {each.order: replace(each, refund_id=each.order.refund_id) for each in messages}
     at_provider, in_ledger = _group_by_order(statement.movements), _group_by_order(booked)
     declined = {each.order for each in statement.declined}
@@ -128,7 +128,7 @@ class ProviderAndLedgerTotals:
 
 
 def compute_totals(findings: Iterable[ReconciledOrder]) -> list[ProviderAndLedgerTotals]:
-    """Sum both sets of books by action and currency."""
+    """Sum the provider's entries and the ledger's entries by action and currency."""
     totals: dict[tuple[str, str], ProviderAndLedgerTotals] = {}
 
     def totals_of(entry: Entry) -> Iterator[ProviderAndLedgerTotals]:

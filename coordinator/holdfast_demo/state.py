@@ -50,7 +50,7 @@ class GrantGapTracker:
 
 @dataclass
 class NodeRow:
-    """A node as the view shows it. `state`: leader, follower, candidate, killed, starting, no answer."""
+    """A node's row in the live display. `state` is leader, follower, killed, starting or no answer."""
 
     state: str = "starting"
     term: int = 0
@@ -59,7 +59,7 @@ class NodeRow:
 
 @dataclass
 class WorkerRow:
-    """A worker as the view shows it. `state`: idle, working, frozen, starting, dead."""
+    """A worker's row in the live display. `state` is idle, working, frozen, starting or dead."""
 
     state: str = "idle"
     activity: str = ""
@@ -81,7 +81,7 @@ class FrozenWorker:
 
 @dataclass
 class WebhookCounts:
-    """What became of the provider's webhooks. `raced` counts those that arrived during a call for the same payment."""
+    """Counts of the provider's webhooks. `raced` counts the webhooks sent while a worker was handling the same charge."""
 
     sent: int = 0
     raced: int = 0

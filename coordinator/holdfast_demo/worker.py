@@ -91,7 +91,7 @@ class Worker:
 def _classify_outcome(
     task: asyncio.Task[holdfast.Outcome | None], trace: injection.DeliveryTrace
 ) -> tuple[DeliveryOutcome, str]:
-    """Classify the end of a handler. An unexpected exception passes, and ends the worker."""
+    """Return the delivery outcome and detail of a finished handler. An unexpected exception propagates and ends the worker."""
     try:
         outcome = task.result()
     except handler.PaymentNotYetCollected as error:

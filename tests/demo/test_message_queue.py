@@ -29,7 +29,7 @@ def test_messages_are_delivered_in_order_and_not_redelivered_after_an_ack(
     for number in (1, 2):
         delivery = queue.take_next_delivery("w", 0.0)
         assert delivery is not None
-        assert (delivery.message.payment, delivery.attempt) == (f"p-{number}", 1)
+        assert (delivery.message.payment, delivery.delivery_count) == (f"p-{number}", 1)
         assert queue.ack(delivery.number, 1.0)
     assert queue.take_next_delivery("w", 1.0) is None
     assert queue.is_done
@@ -43,7 +43,7 @@ def test_unacked_message_is_redelivered_first_after_visibility_timeout(queue: Me
     assert queue.next_timer_expiry() == 5.0
     again = queue.take_next_delivery("other", 5.0)
     assert again is not None
-    assert (again.index, again.attempt) == (old.index, 2)
+    assert (again.index, again.delivery_count) == (old.index, 2)
     assert not queue.ack(old.number, 5.1)
     assert not queue.is_done
     assert queue.ack(again.number, 5.2)

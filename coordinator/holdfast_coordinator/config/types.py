@@ -224,7 +224,7 @@ class SnapshotThresholds(msgspec.Struct, forbid_unknown_fields=True, frozen=True
     keep_entries: int = 10_000
     """Entries kept after a snapshot, so that a briefly disconnected follower can catch up from the log."""
     scrub_seconds: int = 21_600
-    """Time between the starts of two scrubs, each of which verifies every file of the store."""
+    """Time between the starts of two scrubs, each of which verifies every file of the node's record store."""
 
 
 class HistorySettings(msgspec.Struct, forbid_unknown_fields=True, frozen=True):

@@ -57,7 +57,7 @@ WAITING_MAX: Final = 50_000
 QUEUE_MS_MAX: Final = 500
 """The latency from admission to apply above which the node counts as overloaded.
 
-It is well below a client's timeout per attempt (3 s), so that clients do not retry completed requests.
+It is well below a client's timeout per try (3 s), so that clients do not retry completed requests.
 """
 
 LIMIT_GROWTH_FACTOR: Final = 1.25
@@ -89,7 +89,7 @@ RETRY_AFTER_MS_MIN: Final = 100
 """The shortest retry-after delay: the duration of a few batches, in which the queue can drain."""
 
 RETRY_AFTER_MS_MAX: Final = 7_500
-"""The longest retry-after delay: half of a client's 15 s retry period, to allow several attempts.
+"""The longest retry-after delay: half of a client's 15 s retry period, to allow several tries.
 
 A shorter delay adds rejections without serving any caller sooner.
 """

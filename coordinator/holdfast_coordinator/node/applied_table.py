@@ -6,8 +6,8 @@ election. Entries are therefore applied in slices of a few milliseconds.
 The table may be read only between entries. Readers await `readable_table`, and the next entry starts after all waiting
 readers have run.
 
-While the node's store is damaged the table is suspended: readers wait until a snapshot replaces it, and diagnostics see an
-empty one.
+While the node's record store is damaged, the table is suspended: readers wait until a snapshot replaces the table, and
+diagnostics see an empty table.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class LockTableReplica:
         return self._machine
 
     async def table_for_diagnostics(self) -> Machine:
-        """Return the lock table as `readable_table` does, or an empty one while it is suspended."""
+        """Return the lock table once no entry is partly applied, or an empty table while the record store is damaged."""
         while not (self._is_readable or self.is_suspended):
             await self._wait_for_change()
         return self._machine
@@ -107,7 +107,7 @@ class LockTableReplica:
 
     @property
     def machine_in_any_state(self) -> Machine:
-        """The lock table, even while an entry is partly applied; only for its store, which may change at any step."""
+        """The lock table, even while an entry is partly applied; only for uses that need no consistent state."""
         return self._machine
 
     # -- entries ---------------------------------------------------------------------------------------
@@ -183,7 +183,7 @@ class LockTableReplica:
 
 
 def _prepare_for_store(machine: Machine) -> Machine:
-    """Make a table keep its deletions and events in memory until a snapshot has stored them."""
+    """Make a lock table keep its deletions and events in memory until a snapshot has written them to the record store."""
     machine.state.records.expects_store = True
     if machine.level >= STORED_RECORDS_LEVEL:
         machine.event_log.keep_unarchived()

@@ -88,23 +88,23 @@ class LockTableReplayer:
         self._generation: StoreGeneration | None = None
 
     def open_attachments(self, directory: Path) -> None:
-        """Open the copy of the previous snapshot's store."""
+        """Open `directory`, a writable copy of the previous snapshot's record store, and attach it to the lock table."""
         with _reporting_damage():
             self._generation = StoreGeneration(directory, writable=True)
             self._generation.attach_to(self.machine)
 
     @property
     def needs_attachments(self) -> bool:
-        """Whether the table has reached the format level that has a store."""
+        """Whether the lock table has reached the format level at which snapshots include a record store."""
         return self.machine.level >= STORED_RECORDS_LEVEL
 
     @property
     def unstored_bytes(self) -> int:
-        """The memory of the replayed records and events."""
+        """The estimated memory use of the replayed records and events that are not yet in the record store."""
         return self.machine.unstored_bytes
 
     def write_attachments(self, directory: Path, index: int) -> None:
-        """Write the replayed records and events to the store, and close it."""
+        """Write the replayed records and events to the record store, and close the record store."""
         with _reporting_damage():
             generation = self._generation or StoreGeneration(directory, writable=True)
             generation.write(self.machine, index, self._parameters)
@@ -128,7 +128,7 @@ class LockTableReplayer:
             raise AttachmentsDamaged.because(damage) from damage
 
     def snapshot(self) -> bytes:
-        """Serialize the lock table, without what is in its store."""
+        """Serialize the lock table, except for the records and events that are in the record store."""
         return self.machine.snapshot_beside_store()
 
 

@@ -187,6 +187,6 @@ class OperationForwarder:
         self._request_round_unless_collecting()
 
     def _request_round_unless_collecting(self) -> None:
-        """Request a round, unless the batch delay would leave it empty; the delay's timer then requests one."""
+        """Wake the Raft engine to append an entry, unless the batch delay is running; the delay's timer then wakes the engine."""
         if not self._batcher.is_collecting(len(self._submissions.admitted)):
             self._engine.request_round()

@@ -1,4 +1,4 @@
-"""The founding of a cluster from running, empty nodes, which `holdfast found` asks each of them for.
+"""The node's side of `holdfast found`, which forms a new cluster from running nodes with empty data directories.
 
 Empty nodes cannot tell a first deployment from one that has lost all its data:
 
@@ -47,13 +47,13 @@ FIRST_OPERATION: Final = SetVerification(
 
 
 class FoundableNode(Node):
-    """A node that tells its callers when it has no cluster, and begins a founded cluster with a verification period."""
+    """A node that supports `holdfast found`: it refuses requests until it has a cluster, which starts with a verification period."""
 
     engine: Engine
     _founding_term = 0
 
     def next_entry_payload(self, term: int) -> bytes | None:
-        """Return the founding entry if the log may lack it, and otherwise the next entry that is due."""
+        """Return the leader's next log entry, starting with the entry that opens a founded cluster's verification period."""
         if term != self._founding_term:
             self._founding_term = term
             if (
@@ -72,7 +72,7 @@ class FoundableNode(Node):
 
 @dataclass(frozen=True, slots=True)
 class Founder:
-    """One node's part in a founding."""
+    """The handler of `holdfast found` on one node, which checks that the node may form a new cluster and starts doing so."""
 
     node: FoundableNode
     config: ClusterConfig
@@ -90,7 +90,7 @@ class Founder:
         )
 
     def begin(self) -> None:
-        """Make this node a founder unless it is one already, or raise `AdminRefused`."""
+        """Start forming a new cluster with the peers, unless this node has already started, or raise `AdminRefused`."""
         if self.node.engine.registry.is_founded_by_command:
             return
         if (obstacle := self._find_obstacle()) is not None:

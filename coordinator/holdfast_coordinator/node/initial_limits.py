@@ -46,5 +46,5 @@ class InitialLimitsHost:
             return None
 
     def use(self, encoded: bytes) -> None:
-        """Replay the log with these limits."""
+        """Decode the cluster's initial limits and pass them to `on_chosen`, so that the node replays its log with them."""
         self.on_chosen(msgspec.json.decode(encoded, type=Limits))

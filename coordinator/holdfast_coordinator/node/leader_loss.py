@@ -14,14 +14,14 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.ports import EnginePort
 
 FORMER_LEADER_FRACTION: Final = 0.25
-"""The fraction of the minimum election timeout for which a leader that has lost its quorum still waits.
+"""How long a leader that lost its quorum waits before it counts as cut off, as a fraction of the minimum election timeout.
 
 Its quorum check has already taken an election timeout. This is enough to be elected again after a stall.
 """
 
 
 class LeaderLoss:
-    """The deadline by which a node must know a leader again."""
+    """The tracker of the deadline after which a node without a leader counts as cut off from the cluster."""
 
     def __init__(self, name: str, engine: EnginePort) -> None:
         self._name = name

@@ -1,4 +1,4 @@
-"""Supervision of the replicated limits: their changes, their difference from cluster.yml, and the lift of former defaults.
+"""Supervision of the replicated limits: logs their changes, compares them with cluster.yml, and raises older versions' defaults.
 
 A cluster starts its log with the defaults of the versions that kept done records in memory, so that those versions agree with
 it. At format level 7 the leader lifts them once. After that, only an operator changes the limits.
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("holdfast.node")
 
 RETRY_SECONDS: Final = 0.25
-"""The pause before a failed lift is repeated, and between two checks whether the node has caught up."""
+"""The pause before retrying a failed raise of the limits, and between two checks whether the node has caught up."""
 
 
 def find_outdated_limits(config: ClusterConfig, machine: Machine) -> list[str]:
@@ -38,7 +38,7 @@ def find_outdated_limits(config: ClusterConfig, machine: Machine) -> list[str]:
 
 
 def lift_former_defaults(limits: Limits, configured: Limits) -> Limits:
-    """Return `limits` with each former default raised to its `configured` value."""
+    """Return `limits` with each limit that still has an older version's default raised to its `configured` value."""
     lifted: dict[str, Any] = {
         name: max(former, getattr(configured, name))
         for name, former in FORMER_DEFAULTS.items()
@@ -52,7 +52,7 @@ def _find_differences(one: Limits, other: Limits) -> list[str]:
 
 
 class LimitsKeeper:
-    """The background task that logs changed limits, warns of an outdated cluster.yml, and lifts the former defaults."""
+    """The background task that logs changed limits, warns of an outdated cluster.yml, and raises older versions' default limits."""
 
     def __init__(self, node: Node, config: ClusterConfig) -> None:
         """Start the task; the node must have started, and its lock table must be readable."""
@@ -73,7 +73,7 @@ class LimitsKeeper:
         self._is_due.set()
 
     async def stop(self) -> None:
-        """End the task."""
+        """Cancel the background task and wait for it to end."""
         self._unsubscribe()
         self._task.cancel()
         await asyncio.wait([self._task])
@@ -114,7 +114,7 @@ class LimitsKeeper:
             warned_of = names
 
     async def _lift_if_due(self) -> bool:
-        """Lift the former defaults if this node leads a cluster that still has them; return False to try again."""
+        """On the leader, raise the limits that still have an older version's defaults; return False if a retry is needed."""
         node = self._node
         machine = await node.readable_table()
         if (

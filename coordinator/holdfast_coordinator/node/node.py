@@ -6,7 +6,7 @@ A caller's response always comes from this node's own apply, never from a peer's
 table, and everything runs on one event loop.
 
 The parts are `admission` and `throttle` (load limits), `submissions` (pending requests), `forwarding` (to the leader), `batcher`
-and `batch_delay` (log entries), `applied_table` (applying them), `orphans` (cleanup after disconnected callers), `lag`,
+and `batch_delay` (log entries), `applied_table` (applying them), `orphans` (cleanup after disconnected callers), `diagnostics`,
 `leader_loss`, `members`, `peer_levels` and `node_store` (records on disk). None depends on HTTP or pysyncobj.
 """
 
@@ -165,7 +165,7 @@ class Node:
         self.initial_limits_observer: Callable[[str, bytes | None], None] | None = None
         """A callback that receives a peer's name and the initial limits in its version report."""
         self.damage_observer: Callable[[], None] | None = None
-        """A callback that runs when the store is found damaged, once the waiting callers have been answered."""
+        """A callback that runs when the record store is found damaged, once the waiting callers have been answered."""
         self._store = NodeStore(lambda error: self.engine.report_damage(str(error)))
         self.engine = engine = engine_factory(self)
         self._batcher = LogEntryBatcher(
@@ -503,7 +503,7 @@ class Node:
             callback()
 
     def use_attachments(self, directory: Path) -> None:
-        """Read done records and history from the newest snapshot's store."""
+        """Switch to the newest snapshot's record store, in `directory`, for reading done records and history."""
         try:
             self._store.switch(self._table.machine_in_any_state, directory)
         except AttachmentsDamaged as damage:
@@ -518,7 +518,7 @@ class Node:
 
     @property
     def store_refusal(self) -> Refused:
-        """What clients are told while `is_damaged`."""
+        """The refusal that clients get while this node's record store is damaged or removed."""
         return STORE_REMOVED if self.engine.storage_status.is_store_removed else DAMAGED
 
     def _end_service_if_damaged(self) -> None:
@@ -529,12 +529,12 @@ class Node:
                 self.damage_observer()
 
     def can_repair_from(self, peer: str) -> bool:
-        """Return whether a peer has reported that it sends its snapshot to a damaged node."""
+        """Return whether a peer's version supports sending its snapshot to repair a damaged node."""
         report = self._levels.get_report(peer)
         return report is not None and report.can_repair
 
     def on_attachment_damaged(self, path: str, reason: str) -> None:
-        """Start a repair, or a salvage of the history, because the scrub has found the store's file `path` damaged."""
+        """Start a repair, or a salvage of the history, because a scrub has found the record store's file `path` damaged."""
         if is_expendable(path):
             self._store.report_history_damage(reason)
         else:
@@ -542,19 +542,19 @@ class Node:
 
     @property
     def wants_snapshot(self) -> bool:
-        """Whether the lock table holds so many changed records that they should move to the store, or the history is damaged."""
+        """Whether a snapshot is needed early, to move many changed records to the record store or to salvage damaged history."""
         records = self._table.machine_in_any_state.state.records
         return records.change_count >= CHANGES_BEFORE_SNAPSHOT or self._store.is_salvage_due
 
     @property
     def unstored_bytes(self) -> int:
-        """An estimate of the memory of the records and events that are not yet in the store."""
+        """The estimated memory use of the records and events that are not yet in the record store."""
         return self._table.machine_in_any_state.unstored_bytes
 
     def load_snapshot(
         self, index: int, term: int, payload: bytes, attachments: Path | None = None
     ) -> Generator[None, None, None]:
-        """Replace the lock table, in steps, with the snapshot taken at entry `index`, whose store is in `attachments`.
+        """Replace the lock table, in steps, with the snapshot taken at entry `index`, whose record store is in `attachments`.
 
         Callers whose operations the snapshot covers get an unknown outcome, because this node never applied them. A
         retry with the same request id returns the real outcome.
@@ -586,7 +586,7 @@ class Node:
         return machine
 
     def _take_over(self, machine: Machine) -> int:
-        """Serve from another lock table, and return the number of callers whose outcomes are unknown as a result."""
+        """Replace the lock table with `machine`, and return the number of waiting callers whose outcomes become unknown."""
         self._table.replace_table(machine)
         boot = self.engine.boot_number
         skipped, orphans = self._submissions.reconcile_with_snapshot(
@@ -666,7 +666,7 @@ class Node:
         self._watch_for_leader(leader, term)
 
     def _watch_for_leader(self, leader: str | None, term: int) -> None:
-        """Schedule the responses to all callers for the time at which this node would count as cut off."""
+        """Restart the timer that fails all pending requests if this node stays without a leader for too long."""
         now_ns, loss = self._clock_ns(), self._leader_loss
         loss.on_leader_change(leader, term, now_ns)
         self._is_cut_off = False
@@ -715,7 +715,7 @@ class Node:
         self._forwarding.forward_soon()
 
     def _update_throttle(self) -> None:
-        """Decide how to treat new work, and tell the engine who has paused and the peers of a changed backlog."""
+        """Update the throttle from the snapshot backlogs, tell the engine which nodes are paused, and send peers any changes."""
         engine, throttle = self.engine, self._throttle
         backlog, peers = engine.backlog, self._levels.list_backlogs(engine.connected_peers)
         throttle.update(
@@ -793,7 +793,7 @@ class Node:
             self._orphans.reset_disconnect_times()
 
     def _time_out_requests(self) -> None:
-        """Time out overdue requests, or all if this node applies no entries: it is cut off, damaged, paused or removed."""
+        """Time out overdue requests, or every request if this node is cut off, damaged, paused or removed."""
         self._members.refresh(self.engine)
         now_ns, pending = self._clock_ns(), self._submissions
         self._is_cut_off = self._leader_loss.is_overdue(now_ns)

@@ -1,6 +1,6 @@
-"""A node's open store: the done records, unclean ends and history on disk that its lock table reads.
+"""A node's open record store: the done records, unclean ends and history on disk that its lock table reads.
 
-Each snapshot has its own unchanging copy of the store, called a generation (docs/internals/storage.md). Damaged history is not
+Each snapshot has an immutable copy of the record store, called a generation (docs/internals/storage.md). Damaged history is not
 fetched from a peer but salvaged: the next snapshot rebuilds it from the readable events (record_store/history_salvage.py).
 """
 
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 log = structlog.get_logger("holdfast.node")
 
 CHANGES_BEFORE_SNAPSHOT: Final = 50_000
-"""The number of changed records in memory (about 30 MiB) at which a snapshot moves them to the store."""
+"""The number of changed records in memory (about 30 MiB) at which a snapshot moves them to the record store."""
 
 
 class NodeStore:
-    """The holder of a node's open store generation. `on_damage` receives the error of every failed read of the records.
+    """The owner of a node's open record store. `on_damage` receives the error of every failed read of the records.
 
     Damage in the history is instead marked in the generation's directory, and the next snapshot salvages the history.
     """
@@ -44,7 +44,7 @@ class NodeStore:
         """Whether the history is marked as damaged, so that a snapshot would salvage it."""
 
     def switch(self, machine: Machine, directory: Path | None) -> None:
-        """Make `machine` read the generation in `directory`, if any, and close the previous generation.
+        """Make `machine` read the record store in `directory`, if one is given, and close the previous record store.
 
         Raises:
             AttachmentsDamaged: The records are damaged, or do not belong to the machine's state.
@@ -77,7 +77,7 @@ class NodeStore:
             self.mark_history_damage()
 
     def mark_history_damage(self) -> None:
-        """Log damage that a read has met in the history, and leave a marker file for the next snapshot; called periodically."""
+        """Log any damage that a read has found in the history, and leave a marker file so that the next snapshot salvages it."""
         generation = self._generation
         if generation is None or generation.archive.damage is None or self.is_salvage_due:
             return
@@ -93,7 +93,7 @@ class NodeStore:
             log.error("history_damaged", reason=generation.archive.damage, **delay)
 
     def needs_entry_for_salvage(self, applied_index: int) -> bool:
-        """Return whether a due salvage waits for a new log entry, because a snapshot is taken only after one."""
+        """Return whether a log entry must be appended before the next snapshot, which salvages the damaged history, can start."""
         generation = self._generation
         return (
             self.is_salvage_due
@@ -102,7 +102,7 @@ class NodeStore:
         )
 
     def close(self) -> None:
-        """Close the open generation."""
+        """Close the open record store, if there is one."""
         generation, self._generation = self._generation, None
         self._machine = None
         self.is_salvage_due = self._is_damage_logged = False
@@ -114,14 +114,14 @@ class NodeStore:
 
 
 def _check_history_files(directory: Path) -> str | None:
-    """Return what is wrong with the sizes of the history's files or with the small ones, which RocksDB may not notice."""
+    """Check the sizes of the history's files and the contents of the small files, and describe any damage; RocksDB may miss it."""
     files = [each for each in snapshots.read_manifest_beside(directory) if each.is_expendable]
     damage = attachments.find_damage(directory, files, thoroughly=False)
     return f"{directory}: {describe_damage(damage)}" if damage else None
 
 
 def _review_history(generation: StoreGeneration, base: StoreGeneration | None) -> None:
-    """Log a new generation's salvage and gaps, and carry over the damage of its predecessor `base` unless it was salvaged."""
+    """Log the salvage and new gaps of a record store's history, and inherit unsalvaged damage from the previous generation `base`."""
     archive = generation.archive
     if base is None:
         if archive.damage is None and (generation.directory / attachments.DAMAGE_FILE).exists():

@@ -101,7 +101,7 @@ class FormatLevelTracker:
         return self._reports.get(peer)
 
     def list_backlogs(self, connected: Collection[str]) -> dict[str, BacklogReport]:
-        """Return the backlog of each connected peer that has reported; an older version counts as having none."""
+        """Return the snapshot backlog of each connected peer that has reported; an older peer counts as having no backlog."""
         reports = sorted(self._reports.items())
         return {peer: each.backlog or NO_BACKLOG for peer, each in reports if peer in connected}
 

@@ -85,7 +85,7 @@ class SubmissionTracker:
     outstanding: dict[int, Submission] = field(default_factory=dict)
     waiting: dict[int, Submission] = field(default_factory=dict)
     taken_over: set[int] = field(default_factory=set)
-    """The sequence numbers of the acquires in `waiting` that took the waiter of another attempt."""
+    """The sequence numbers of the acquires in `waiting` that took over the waiter of another try with the same request id."""
     last_sequence: int = 0
     forwarded: int = 0
 
@@ -157,7 +157,7 @@ class SubmissionTracker:
         """Record the outcome of operation `sequence`, and deliver it to the caller if it is final.
 
         Return the grant or waiter to undo if the caller has disconnected. `is_takeover` marks a queued acquire that
-        took the waiter of another attempt with the same request id.
+        took the waiter of another try with the same request id.
         """
         submission = self.outstanding.pop(sequence, None)
         if isinstance(outcome, Queued):
@@ -238,7 +238,7 @@ class SubmissionTracker:
         return orphans
 
     def give_up_all(self, *, refusal: Refused = NO_LEADER) -> list[OrphanedAcquire]:
-        """Respond to every caller, because this node is cut off or has no store, and return the waiters that it must withdraw."""
+        """Fail every pending request, because this node can apply no entries, and return the waiters that it must withdraw."""
         while self.admitted:
             self.admitted.popleft().respond_if_pending(refusal)
         reason = "this node has lost contact with the leader or the quorum"
@@ -260,7 +260,7 @@ def _operation_to_send(submission: Submission) -> Operation:
     """Return an abandoned submission's operation, or a no-op in place of an acquire with a request id.
 
     The caller may have repeated the acquire at another node. Sent late, it would take the waiter away from that
-    attempt, or acquire a lock that is no longer wanted. The no-op uses up the sequence number.
+    try, or acquire a lock that is no longer wanted. The no-op uses up the sequence number.
     """
     operation = submission.operation
     if type(operation) is Acquire and operation.request_id is not None:

@@ -3,7 +3,7 @@
 A node's backlog (raft/snapshot/steps.py) is given in percent of the size at which a snapshot is due. Each node reports it to its
 peers, because work that enters at one node fills all of them. The rules, which each node applies to its own callers:
 
-* New work is delayed while any node that keeps up is above `SLOW_PERCENT`, the more the higher its backlog.
+* New work is delayed while any healthy node's backlog is above `SLOW_PERCENT`. The delay grows with the backlog.
 * New work is refused while this node, or a node in every quorum, is at `FULL_PERCENT`.
 * A node that the others can do without does not hold them back. Past its bound it *pauses*: it hands over its leadership, sends
   its callers to other nodes, and accepts no entries. It resumes when its snapshots have caught up, or as soon as a quorum needs it.
@@ -80,7 +80,7 @@ def decide_throttle(
     voters: Collection[str],
     leader: str | None,
 ) -> ThrottleStatus:
-    """Return how node `name` treats new work, given the reports of its connected peers.
+    """Return whether node `name` accepts, delays or refuses new work, or pauses, given its own and its peers' snapshot backlogs.
 
     `own.condition` is "paused" if the node has been paused until now.
     """
@@ -134,7 +134,7 @@ def _is_new_redis_value(write: RedisWrite, machine: Machine) -> bool:
 
 
 class Throttle:
-    """A node's current throttle, and the queue of the submissions that it delays.
+    """The limiter that delays or refuses a node's new work while snapshots lag, with the queue of the delayed submissions.
 
     Args:
         name: This node's name.
@@ -149,9 +149,9 @@ class Throttle:
         self.report = NO_BACKLOG
         self.is_active = False
         self.refusal: Overloaded | None = None
-        """The response to new work, while it is refused."""
+        """The refusal to return for new work, or None while new work is accepted."""
         self.delayed: deque[Submission] = deque()
-        """Bounded by admission control, which counts them as in flight."""
+        """The submissions being delayed. Admission control bounds their number by counting them as in flight."""
         self.counts: Counter[str] = Counter(delayed=0, refused=0)
         self._name = name
         self._clock_ns = clock_ns
@@ -168,7 +168,7 @@ class Throttle:
         voters: Collection[str],
         leader: str | None,
     ) -> None:
-        """Decide anew from this node's backlog and the reports of its connected peers."""
+        """Recompute the throttle's state from this node's snapshot backlog and the reports of its connected peers."""
         percent = percent if percent > SLOW_PERCENT else 0
         condition: Condition = "failing" if is_failing else "ok"
         if not (is_ready or is_failing) and (percent or any(p.percent for p in peers.values())):
@@ -230,7 +230,7 @@ def paused_node_refusal(name: str) -> Overloaded:
 
 
 def _log_change(before: ThrottleStatus, after: ThrottleStatus) -> None:
-    """Log the beginning and the end of a refusal or a pause. Delays come and go with every snapshot under full load."""
+    """Log when the node starts or stops refusing work or pausing. Delays are not logged, because they are routine under load."""
     if after.state == before.state:
         return
     if after.state in ("refusing", "paused"):

@@ -185,15 +185,15 @@ class NodePort(Protocol):
         """
 
     async def table_for_diagnostics(self) -> Machine:
-        """Return the lock table as `readable_table` does, or an empty one, without waiting, while `is_damaged`."""
+        """Return the lock table once no entry is partly applied, or an empty table while the record store is damaged."""
 
     @property
     def is_damaged(self) -> bool:
-        """Whether this node serves no clients until a peer's snapshot has replaced its damaged or removed store."""
+        """Whether this node's record store is damaged or removed, so that the node serves no clients until it is repaired."""
 
     @property
     def store_refusal(self) -> Refused:
-        """What clients are told while `is_damaged`."""
+        """The refusal that clients get while this node's record store is damaged or removed."""
 
     @property
     def leader(self) -> str | None:
@@ -214,7 +214,7 @@ class NodePort(Protocol):
     async def submit(self, operation: Operation, tenant: str = "") -> Outcome | Unknown:
         """Replicate an operation on behalf of `tenant` and return its final outcome.
 
-        A `no_leader` or `overload_refusal` refusal is definite; `Unknown` is not. Cancelling the call signals that the caller
+        A `no_leader` or `overloaded` refusal is definite; `Unknown` is not. Cancelling the call signals that the caller
         has disconnected: the node withdraws its waiter, and releases a grant without a request id.
         """
 

@@ -97,7 +97,7 @@ def read_messages(path: Path, progress: Callable[[float], None] | None = None) -
     `progress` is called with the fraction of the file that has been read.
 
     Raises:
-        MessagesError: The file is unreadable, has more than `MESSAGES_MAX` messages, or contains corrupted data.
+        MessageFileError: The file is unreadable, has more than `MESSAGES_MAX` messages, or contains corrupted data.
     """
     try:
         with record_reader.open_records(path, FIELDS, optional="refund_id") as table:

@@ -24,7 +24,7 @@ RETRY_DELAY_SECONDS: Final = 0.3
 
 @dataclass(frozen=True)
 class ReconcileJob:
-    """The periodic job that asks a worker for one pass of `reconcile`, with its option in seconds."""
+    """The periodic job that asks a worker to run `reconcile` once; `older_than` is in seconds."""
 
     older_than: float
 
@@ -34,12 +34,12 @@ Task: TypeAlias = Message | Webhook | ReconcileJob
 
 @dataclass(frozen=True)
 class Delivery:
-    """One delivery of a message to a worker; `attempt` counts from 1."""
+    """One delivery of a message to a worker; `delivery_count` is 1 for the message's first delivery."""
 
     number: int
     index: int
     message: Task
-    attempt: int
+    delivery_count: int
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,7 @@ class MessageQueue:
         self._ready = deque(range(len(self._messages)))
         self._delayed: list[tuple[float, int, bool]] = []
         self._leases: dict[int, _InFlightDelivery] = {}
-        self._attempts: Counter[int] = Counter()
+        self._delivery_counts: Counter[int] = Counter()
         self.deliveries = 0
         """The number of the latest delivery."""
         self._unsettled_by_key = Counter(message.lock_key for message in self._messages)
@@ -94,12 +94,12 @@ class MessageQueue:
         if not self._ready:
             return None
         index = self._ready.popleft()
-        self._attempts[index] += 1
+        self._delivery_counts[index] += 1
         self.deliveries += 1
-        attempt = self._attempts[index]
+        delivery_count = self._delivery_counts[index]
         task = self._added.get(index) or self._messages[index]
-        self.redelivered += attempt > 1 and isinstance(task, Message)
-        delivery = Delivery(self.deliveries, index, task, attempt)
+        self.redelivered += delivery_count > 1 and isinstance(task, Message)
+        delivery = Delivery(self.deliveries, index, task, delivery_count)
         self._leases[delivery.number] = _InFlightDelivery(
             delivery, worker, now + self._visibility_seconds
         )
@@ -162,7 +162,7 @@ class MessageQueue:
         return len(self._messages) - self.settled > self._unsettled_by_key[lock_key or ""]
 
     def _requeue_expired(self, now: float) -> None:
-        """Move messages whose delay or visibility timeout has expired to the front of the queue, unless sent to its back."""
+        """Requeue the messages whose delay or visibility timeout has expired: at the front, unless `to_back` was requested."""
         for number, lease in list(self._leases.items()):
             if lease.expires_at <= now:
                 del self._leases[number]

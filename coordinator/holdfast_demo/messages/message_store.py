@@ -23,7 +23,7 @@ _FIELD_SEPARATOR: Final = "\0"
 
 
 DEFAULT_REFUND_ID: Final = "default"
-"""The id of a refund whose message has none."""
+"""The refund id that is used when a refund message has no `refund_id`."""
 
 
 class Order(NamedTuple):

@@ -170,7 +170,7 @@ class RecordReader:
         return [members.get(column) for column in (*self._columns, self._optional)]
 
     def _with_optional_json_field(self, cells: Sequence[object], members: dict[str, Any]) -> Cells:
-        """Append the optional member, under any spelling of its name, to the required cells."""
+        """Append the value of the optional JSON field, under any spelling of its name, to the values of the required fields."""
         if len(members) == len(cells):
             return (*cells, None)
         values = [
@@ -262,7 +262,7 @@ class _CsvHeader:
         self.width = len(names)
         self.indexes = [names.index(column) for column in columns if column in names]
         self.absent = (None,) * (len(columns) - len(self.indexes))
-        """The cell of the optional column, if the file does not have that column."""
+        """The padding for each record: `(None,)` if the file lacks the optional column, and otherwise empty."""
 
 
 @contextmanager

@@ -39,7 +39,7 @@ class Summary:
 
     @property
     def lost_messages(self) -> dict[str, int]:
-        """The number of orders whose message never returned, by the moment of the crash."""
+        """The number of orders whose message was lost in a crash, by whether the crash came before or after the provider call."""
         counts = Counter(self.state.lost.values())
         return {
             each.name.lower(): counts[each] for each in (Step.BEFORE_PROVIDER, Step.AFTER_PROVIDER)
@@ -47,7 +47,7 @@ class Summary:
 
     @property
     def early_refunds_paid(self) -> int:
-        """The number of refunds that overtook their charge, and were paid later."""
+        """The number of refunds that arrived before their charge was booked, and were paid later."""
         return sum(
             each.status is Status.ONCE and each.message.order in self.state.early_refunds
             for each in self.findings
@@ -77,7 +77,7 @@ class Summary:
         return all(self.checks.values())
 
     def as_json(self) -> dict[str, Any]:
-        """Return the result as one object for scripts."""
+        """Return the demo's results as the object that `--json` prints."""
         state, frozen = self.state, self.state.frozen
         counts = Counter(each.status for each in self.findings)
         happened = (Status.ONCE, Status.BOUNCED)

@@ -61,7 +61,7 @@ class ProviderClient:
         return msgspec.json.decode(await self._request("GET", "/bounces"), type=list[Webhook])
 
     async def fetch_webhooks(self, after: int) -> WebhookPage:
-        """Fetch the webhooks that follow the first `after`, waiting briefly if there are none."""
+        """Fetch the provider's webhooks, skipping the first `after` of them, and wait briefly if there are no new ones."""
         body = await self._request("GET", f"/webhooks?after={after}")
         return msgspec.json.decode(body, type=WebhookPage)
 

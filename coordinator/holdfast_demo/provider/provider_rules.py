@@ -24,13 +24,13 @@ TIMEOUTS_MAX: Final = 100
 PENDING_EVERY: Final = 9
 EARLY_WEBHOOK_EVERY: Final = 7
 WEBHOOK_CHARGES_MAX: Final = 1000
-"""Among this many first charges, every nth is pending before it succeeds, and every nth sends a webhook before its response."""
+"""The number of initial charges to which `PENDING_EVERY` and `EARLY_WEBHOOK_EVERY` (a webhook before the response) apply."""
 
 DECISION_SECONDS: Final = 1.5
-"""The time after which a pending charge is decided, or a charge bounces. It stands for days."""
+"""The time after which a pending charge is decided, or a charge bounces. A real provider takes days."""
 
 OUTAGE_LOOKUPS: Final = 5
-"""Failed lookups of a payment of `IN_DOUBT_CUSTOMER`: more than the queue tolerates, so that only `reconcile` finishes it."""
+"""How many lookups fail per payment of `IN_DOUBT_CUSTOMER`. The queue gives up sooner, so `reconcile` must finish the payment."""
 
 DECLINED_CUSTOMER: Final = "test-declined"
 """Like a test card: every charge of this customer is declined."""
@@ -67,7 +67,7 @@ class Transfer:
 
 @dataclass(frozen=True, slots=True)
 class Webhook:
-    """The provider's news about a charge."""
+    """A notification from the provider that a charge was created, succeeded, failed or bounced."""
 
     type: Literal["created", "succeeded", "failed", "bounced"]
     charge: Message
@@ -76,7 +76,7 @@ class Webhook:
 
 @dataclass(frozen=True)
 class WebhookPage:
-    """New webhooks, and the number of charges that will cause further ones."""
+    """The provider's new webhooks, and the number of undecided charges, which will cause further webhooks."""
 
     webhooks: list[Webhook]
     undecided: int
@@ -97,7 +97,7 @@ class Provider:
     """Executes charges and refunds, and records them in `statement`."""
 
     def __init__(self, *, has_webhooks: bool = True) -> None:
-        """Without webhooks, the provider decides every charge at once and for good."""
+        """Create a provider. If `has_webhooks` is false, no charge is ever pending or bounces."""
         self.statement = ProviderStatement()
         self.webhooks: list[Webhook] = []
         self._has_webhooks = has_webhooks

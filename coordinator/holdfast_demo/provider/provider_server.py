@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 WEBHOOK_WAIT_SECONDS: Final = 0.2
-"""How long a request for webhooks waits for news. Each one also advances the provider's time."""
+"""How long `GET /webhooks` waits for a new webhook. Each such request also makes the provider decide the charges that are due."""
 
 
 def open_loopback_listener() -> tuple[socket.socket, str]:

@@ -1,1 +1,1 @@
-"""The WebSocket stream that carries batches of operations."""
+"""The server side of the WebSocket protocol: the endpoint, its connections, their frames, and event watches."""

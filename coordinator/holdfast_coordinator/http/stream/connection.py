@@ -152,7 +152,7 @@ class StreamConnection:
             for kind, call in frames.ENTRY_ROUTES.items()
             if not is_always_authorized(self._identity, call)
         }
-        """The routes of the entry types that this client's rights could forbid."""
+        """The equivalent HTTP route of each entry type that needs an authorization check for this client."""
         self._watches: dict[int, tuple[EventWatch, asyncio.Task[None]]] = {}
         self._drain_task: asyncio.Task[None] | None = None
         """The shared, never cancelled task that finishes when the send buffer drains or the connection closes."""

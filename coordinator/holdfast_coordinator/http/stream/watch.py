@@ -32,7 +32,7 @@ EVENTS_PER_ENTRY_MAX: Final = 32
 """Maximum events sent between two checks for backpressure on the connection."""
 
 RESULT_CHARACTERS_PER_ENTRY: Final = 16 * 1024
-"""Size of the results in events at which they are sent at once, in a frame of their own.
+"""The total size of the results in queued events at which a watch sends the events at once, in a separate frame.
 
 Backpressure counts only written bytes. A whole window of events with two results each would make one frame of 8 MiB.
 """

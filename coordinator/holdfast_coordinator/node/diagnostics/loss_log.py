@@ -1,4 +1,4 @@
-"""The log lines about lost records: verification periods, and the incarnation that the next restore needs.
+"""Logging of verification periods, in which done records may be missing, and of the `incarnation` that the next restore needs.
 
 The lock table is polled, so applying an entry costs nothing extra, and a node that replays its journal logs no past periods.
 """
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 log = structlog.get_logger("holdfast.records")
 
 POLL_INTERVAL_SECONDS: Final = 0.5
-"""The interval between checks. A shorter period may appear only in the audit log."""
+"""The interval between polls of the lock table. A verification period shorter than this may appear only in the audit log."""
 
 _REPLACED_EFFECT: Final = f"once and payment are refused: {CLUSTER_REPLACED_DETAIL}"
 _PERIOD_EFFECT: Final = (
@@ -32,7 +32,7 @@ _PERIOD_EFFECT: Final = (
 
 
 class LossLog:
-    """A poller that logs each start and end of a verification period, and tokens above the configured `incarnation`."""
+    """A poller that logs when a verification period starts or ends, and when fencing tokens outgrow the configured `incarnation`."""
 
     def __init__(self, incarnation: int) -> None:
         self._configured = self._logged_incarnation = incarnation
@@ -48,7 +48,7 @@ class LossLog:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     def log_changes(self, machine: Machine) -> None:
-        """Log what has changed since the last call. At the first call, every running period is new."""
+        """Log the verification periods that started or ended since the last call, and any rise in the tokens' incarnation."""
         self._log_periods(machine.state.periods, machine.cluster_time_ms)
         if (reached := incarnation_of(machine)) > self._logged_incarnation:
             self._logged_incarnation = reached
@@ -85,5 +85,5 @@ class LossLog:
 
 
 def _identify(period: VerificationPeriod | None) -> object:
-    """Return what stays the same while a period is shortened, or extended by an import."""
+    """Return the fields that identify a verification period, which stay the same when its deadline changes."""
     return period and (period.number, period.started_ms, period.cause, period.reason)

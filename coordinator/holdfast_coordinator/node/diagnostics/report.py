@@ -27,7 +27,7 @@ ThrottleState = Literal["none", "delaying", "refusing", "paused"]
 class ProcessHealth:
     """The health data of a node's process: disk latency, certificates, settings, free space and stalls.
 
-    `settings` holds those that should match on all nodes, as text or digests. Disk figures are None if unknown.
+    `settings` holds the settings that should match on all nodes, as text or digests. Disk figures are None if unknown.
     """
 
     syncs: DiskSyncTimes = field(default_factory=DiskSyncTimes)
@@ -37,7 +37,7 @@ class ProcessHealth:
     stalls: int = 0
     """The number of times the event loop was blocked for over half of the minimum election timeout."""
     shared_redis_databases: tuple[int, ...] = ()
-    """The database numbers that the Redis port has recently served while they were shared."""
+    """The database numbers that Redis clients have recently used while all databases shared one set of locks."""
     disk_used_bytes: int | None = None
     """The bytes in use on the file system of the data directory, by this node or anything else."""
     history: HistorySettings = field(default_factory=HistorySettings)

@@ -24,7 +24,7 @@ QUOTA_LIMIT_PREFIX: Final = "quota."
 """Prefix of the limit names that denote tenant quotas, as in `quota.<kind>:<tenant>`."""
 
 QUOTA_ORDER: Final = "order of quotas"
-"""The name of the difference between limits that have the same values; the order decides which quota a refusal names."""
+"""The difference reported when two sets of limits differ only in the order of quotas, which decides the quota a refusal names."""
 
 QUOTA_KINDS: Final = ("sessions", "holds", "waiters")
 """The fields of a replicated quota that set a limit."""
@@ -51,14 +51,14 @@ def list_limit_values(limits: Limits) -> dict[str, int]:
 
 
 def list_differing_limits(one: Limits, other: Limits) -> list[str]:
-    """Return the names of the limits that have different values, or that only one side sets, or `QUOTA_ORDER`."""
+    """Return the names of the limits that differ between `one` and `other`, or `QUOTA_ORDER` if only the quotas' order differs."""
     first, second = list_limit_values(one), list_limit_values(other)
     names = [name for name in first | second if first.get(name) != second.get(name)]
     return names if names or one == other else [QUOTA_ORDER]
 
 
 def label_quotas(quotas: Iterable[Quota], configured: Mapping[str, str]) -> dict[str, str]:
-    """Return the label of each tenant: the one from cluster.yml, or `@` and its position if the file lacks it."""
+    """Return each tenant's label for metrics: its label in cluster.yml, or `@` and its quota's position if the file has none."""
     return {each.name: f"@{number}" for number, each in enumerate(quotas, 1)} | dict(configured)
 
 
@@ -71,7 +71,7 @@ def hide_tenant(limit: str, labels: Mapping[str, str]) -> str:
 
 
 def measure_table_usage(machine: Machine) -> dict[str, int]:
-    """Return the usage of the replicated limits, and of all three kinds of each quota, by name.
+    """Return the usage of each replicated limit, and each quota's sessions, holds and waiters, by limit name.
 
     Bounds on a single request, such as `ttl_ms_max`, have no usage. `in_doubt_max` also bounds the bytes of kept arguments, and
     its usage is the fuller of the two, in keys.
