@@ -82,7 +82,7 @@ If it refuses the file, the previous settings stay in force, and the command, th
 
 * is invalid, or changes `cluster`, `incarnation`, `data_dir` or the node's own `http` or `raft` address;
 * removes `access`, or adds or removes the cluster secret;
-* keeps neither the current secret nor the current secondary secret (see [rotation](../operations/security.md#rotate-the-cluster-secret));
+* keeps none of the secrets that are in force (see [rotation](../operations/security.md#rotate-the-cluster-secret));
 * has `certificate_names` although the node started without `http_tls.ca`;
 * breaks the rules for a [change of an address](../operations/replacing-a-node.md).
 

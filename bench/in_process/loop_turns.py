@@ -17,7 +17,7 @@ from typing import Any
 
 from holdfast.table import Acquire, Entry, Limits, OpenSession, Origin, Terms
 from holdfast_coordinator.http import start_http
-from holdfast_coordinator.node import Node
+from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.server import boot_time_ns
 from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 

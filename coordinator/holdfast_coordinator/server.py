@@ -23,14 +23,14 @@ from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.config.certificates import CertificateError
 from holdfast_coordinator.http import HttpListenError, HttpServer, Metrics, start_http
 from holdfast_coordinator.http.server.connections import ConnectionListener
-from holdfast_coordinator.node import Node, compaction
+from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.diagnostics.loss_log import LossLog
 from holdfast_coordinator.node.diagnostics.readiness import ReadinessLog, format_status_line
 from holdfast_coordinator.node.diagnostics.vitals import HealthCollector
 from holdfast_coordinator.node.founding import FoundableNode, Founder
 from holdfast_coordinator.node.initial_limits import InitialLimitsHost
 from holdfast_coordinator.node.limits_keeper import LimitsKeeper, find_outdated_limits
-from holdfast_coordinator.node.node import explain_unsupported_entry
+from holdfast_coordinator.node.node import Node, explain_unsupported_entry
 from holdfast_coordinator.offline.bootstrap_check import explain_ignored_bootstrap
 from holdfast_coordinator.process import descriptors, logs
 from holdfast_coordinator.process.addresses import AddressBook
@@ -40,8 +40,10 @@ from holdfast_coordinator.process.reachability import find_loopback_hostnames
 from holdfast_coordinator.process.reloading import ConfigReloader, log_config_warnings
 from holdfast_coordinator.process.server_certificates import ReloadingServerTlsContext
 from holdfast_coordinator.process.service_manager import SystemdNotifier
-from holdfast_coordinator.raft import CompactionConfig, Engine, EngineConfig, EngineFailure
-from holdfast_coordinator.raft.ports import EnginePort
+from holdfast_coordinator.raft.engine import Engine
+from holdfast_coordinator.raft.engine_config import EngineConfig
+from holdfast_coordinator.raft.errors import EngineFailure
+from holdfast_coordinator.raft.snapshot.compaction import CompactionConfig
 from holdfast_coordinator.redis import RedisListenError, RedisServer, start_redis
 from holdfast_coordinator.stalls import StallWatchdog
 
@@ -213,7 +215,7 @@ def choose_start_exit_code(failure: Exception) -> int:
 
     At boot, an address may not be assigned or resolvable yet, and the previous process may still hold the port.
     """
-    # The store's errors have only a text, and so has the summary of several damaged files.
+    # The record store's errors have only a text, and so has the summary of several damaged files.
     if any(os.strerror(number) in str(failure) for number in PASSING_DISK_ERRNOS):
         return EXIT_TEMPORARY
     cause = failure.__cause__
@@ -300,15 +302,10 @@ def build_node(
         ),
         why_not_readable=lambda payload: explain_unsupported_entry(payload, levels),
     )
-    engines: list[Engine] = []
-
-    def factory(node: Node) -> EnginePort:
-        engines.append(Engine(engine_config, node))
-        return engines[0]
 
     node = FoundableNode(
         name,
-        factory,
+        lambda host: Engine(engine_config, host),
         clock_ns=boot_time_ns,
         wall_ms=wall_time_ms,
         limits=config.initial_limits,
@@ -320,8 +317,8 @@ def build_node(
         addresses=addresses,
         levels=levels,
     )
-    node.initial_limits_observer = engines[0].on_peer_limits
-    return node, engines[0]
+    node.initial_limits_observer = node.engine.on_peer_limits
+    return node, node.engine
 
 
 def _apply_secrets(config: ClusterConfig, node: Node, engine: Engine) -> None:

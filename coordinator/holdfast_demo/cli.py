@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -52,16 +51,7 @@ DEMO_WORKERS_MAX: Final = 64
 )
 @json_option
 @explain_missing_extras("server,ledger")
-def demo(
-    messages: Path | None,
-    workers: int,
-    without_once: bool,
-    without_fence: bool,
-    without_reconciler: bool,
-    seed: int | None,
-    ui: bool,
-    as_json: bool,
-) -> None:
+def demo(as_json: bool, **options: Any) -> None:
     """Process payments and refunds under injected faults, and compare the provider's records with the ledger.
 
     Starts three nodes, a simulated payment provider and workers in a temporary folder. The provider times out after
@@ -76,17 +66,6 @@ def demo(
       2  invalid arguments
     """
     import holdfast_ledger  # noqa: F401 - report a missing extra before any process starts
-    from holdfast_demo import run_demo
+    from holdfast_demo.runner import run_demo
 
-    raise click.exceptions.Exit(
-        run_demo(
-            messages=messages,
-            workers=workers,
-            without_fence=without_fence,
-            json_output=as_json,
-            seed=seed,
-            ui=ui,
-            without_once=without_once,
-            without_reconciler=without_reconciler,
-        )
-    )
+    raise click.exceptions.Exit(run_demo(json_output=as_json, **options))

@@ -18,7 +18,7 @@ from holdfast_demo.provider.provider_client import ProviderClient, Transfer, Web
 from holdfast_ledger import REFUND, AsyncLedger, RefundRefused
 
 RESEND_FOR: Final = timedelta(hours=23)
-"""How long a request may be resent: just under the day for which a typical provider keeps idempotency keys (the demo's does not)."""
+"""How long a request may be resent: just under the day for which a real provider keeps idempotency keys (the demo's does not)."""
 
 
 class PaymentNotYetCollected(Exception):

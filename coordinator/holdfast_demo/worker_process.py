@@ -32,9 +32,7 @@ class WorkerProcess:
     _process: asyncio.subprocess.Process
     _tasks: tuple[asyncio.StreamReader, asyncio.StreamWriter]
     _gate: tuple[asyncio.StreamReader, asyncio.StreamWriter]
-
-    def __post_init__(self) -> None:
-        self.terminated = False
+    terminated: bool = False
 
     @classmethod
     async def start(cls, settings: link.WorkerSettings, log: Path) -> Self:

@@ -13,7 +13,6 @@ import pytest
 from click.testing import CliRunner
 
 import holdfast
-import holdfast_demo
 from holdfast.cli import connection
 from holdfast.cli.app import command
 
@@ -292,7 +291,7 @@ def test_demo_forwards_options_and_returns_exit_code(
         asked.update(options)
         return 1
 
-    monkeypatch.setattr(holdfast_demo, "run_demo", demo)
+    monkeypatch.setattr("holdfast_demo.runner.run_demo", demo)
     messages = tmp_path / "messages.csv"
     messages.write_text("")
     words = ["--messages", str(messages), "--workers", "3", "--without-fence", "--seed", "7"]

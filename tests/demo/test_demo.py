@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from holdfast_demo import run_demo, runner
+from holdfast_demo import runner
 from holdfast_demo.faults import BODY_STEPS, RECOVERY_STEPS
+from holdfast_demo.runner import run_demo
 from kit.waiting import block_until
 
 pytestmark = pytest.mark.timeout(300)

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from demo.sample import sample_as_json_lines
 from holdfast_demo.messages import message_file as module
 from holdfast_demo.messages.message_file import (
     MalformedLine,
@@ -17,7 +18,7 @@ from holdfast_demo.messages.message_file import (
     MessageFileError,
     read_messages,
 )
-from holdfast_demo.sample import SAMPLE_FILE, sample_as_json_lines
+from holdfast_demo.runner import SAMPLE_FILE
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -46,7 +47,7 @@ def test_json_lines_become_messages(tmp_path: Path) -> None:
     intake = read_messages(
         write(tmp_path / "m.jsonl", GOOD, b"", GOOD | {"note": "x", "action": "refund"})
     )
-    assert intake.messages == (
+    assert tuple(intake.messages) == (
         Message("p-1", "1234", "collect", 1999, "EUR"),
         Message("p-1", "1234", "refund", 1999, "EUR"),
     )
@@ -80,7 +81,7 @@ def test_csv_rows_are_parsed_by_header_names(tmp_path: Path) -> None:
         b",,,,,\r\n"
     )
     intake = read_messages(path)
-    assert intake.messages == (
+    assert tuple(intake.messages) == (
         Message("p,1", "1234", "collect", 1999, "EUR"),
         Message("p-3", "1234", "collect", 5, "EUR"),
         Message("p-5", "77", "refund", 5, "EUR"),
@@ -124,14 +125,14 @@ def test_file_format_and_encoding_are_detected_from_content(
     path = tmp_path / name
     path.write_bytes(data)
     intake = read_messages(path)
-    assert (intake.messages, intake.malformed) == (IN_TABLE, ())
+    assert (tuple(intake.messages), intake.malformed) == (IN_TABLE, ())
 
 
 def test_unused_csv_columns_may_use_any_encoding(tmp_path: Path) -> None:
     """A spreadsheet on Windows saves CSV in the code page of its country."""
     path = tmp_path / "m.csv"
     path.write_bytes(f"{HEADER},Größe\np2,Ben,collect,500,EUR,groß\n".encode("cp1252"))
-    assert read_messages(path).messages == IN_TABLE[1:]
+    assert tuple(read_messages(path).messages) == IN_TABLE[1:]
 
 
 def test_a_line_break_inside_quotes_belongs_to_its_cell(tmp_path: Path) -> None:

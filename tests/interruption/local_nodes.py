@@ -13,7 +13,7 @@ from holdfast.table import Limits
 from holdfast.table.operations import Acquire, OpenSession, Release
 from holdfast.table.outcomes import Granted
 from holdfast_coordinator.http import start_http
-from holdfast_coordinator.node import Node
+from holdfast_coordinator.node.node import Node
 from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog
 
 if TYPE_CHECKING:

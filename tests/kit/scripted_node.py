@@ -7,8 +7,8 @@ from typing import Any
 from holdfast.protocol.cluster.node_report import CertificateReport, Heartbeat, ReconcilerSummary
 from holdfast.table import Limits
 from holdfast_coordinator.http.server.metrics import Metrics
-from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.diagnostics.report import ProcessHealth
+from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.raft.ports import StorageStatus
 from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog
 

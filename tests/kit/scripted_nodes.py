@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from holdfast.table import Limits
-from holdfast_coordinator.node import Node
+from holdfast_coordinator.node.node import Node
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

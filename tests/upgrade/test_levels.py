@@ -26,14 +26,14 @@ from holdfast.table import (
 )
 from holdfast.table.formats import levels
 from holdfast.table.formats.levels import HIGHEST_LEVEL
-from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.batcher import LogEntryBatcher
+from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.peer_levels import (
     FormatLevelTracker,
     InvalidVersionReport,
     decode_version_report,
 )
-from holdfast_coordinator.raft import EngineFailure
+from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog
 
 OLD = FormatLevelRange(highest=1)

@@ -11,7 +11,7 @@ import pytest
 
 from holdfast.errors import HoldfastError
 from holdfast.table import FormatLevelRange, check_invariants
-from holdfast_coordinator.node import Node
+from holdfast_coordinator.node.node import Node
 from holdfast_jepsen.checker import linearizability, ordering
 from holdfast_jepsen.rng import Rng
 from holdfast_jepsen.sim.client import SimClient

@@ -25,14 +25,7 @@ from holdfast.table.formats.levels import HIGHEST_LEVEL
 from holdfast.table.limits.definitions import FORMER_DEFAULTS, with_former_defaults
 from holdfast_coordinator import access
 from holdfast_coordinator.access import AccessConfigError, AccessSettings, IdentityRegistry
-from holdfast_coordinator.config import (
-    bounds,
-    concerns,
-    empty_settings,
-    exposure,
-    http_settings,
-    setting_paths,
-)
+from holdfast_coordinator.config import bounds, concerns, empty_settings, exposure, setting_paths
 from holdfast_coordinator.config import file as config_file
 from holdfast_coordinator.config import nodes as config_nodes
 from holdfast_coordinator.config import quotas as config_quotas
@@ -270,11 +263,20 @@ def _validate_raft_tls(path: Path, raw: RaftTlsSection | None) -> TlsSettings | 
     """Validate the TLS file names without reading the files, which may be on another machine."""
     if raw is None:
         return None
-    files = {f"$.raft_tls.{name}": value for name, value in msgspec.structs.asdict(raw).items()}
-    for where, value in files.items():
-        if not value or "\0" in value:
-            raise ConfigError(path, where, f"{value!r} is not a file name")
-    return TlsSettings(path.parent, *(_expand_path(path, *each) for each in files.items()))
+    return TlsSettings(path.parent, **_expand_file_names(path, "$.raft_tls", raw))
+
+
+def _expand_file_names(
+    path: Path, where: str, raw: RaftTlsSection | HttpTlsSection
+) -> dict[str, str]:
+    """Validate the file names of a TLS section, and return them by setting with `~` expanded."""
+    files = {}
+    for name, value in msgspec.structs.asdict(raw).items():
+        if isinstance(value, str):
+            if not value or "\0" in value:
+                raise ConfigError(path, f"{where}.{name}", f"{value!r} is not a file name")
+            files[name] = _expand_path(path, f"{where}.{name}", value)
+    return files
 
 
 def _resolve_log_settings(path: Path, raw: LogSettings, environ: Mapping[str, str]) -> LogSettings:
@@ -300,7 +302,8 @@ def _validate_http_tls(path: Path, raw: HttpTlsSection | None) -> HttpTls | None
     """Validate the `http_tls` section without reading its files."""
     if raw is None:
         return None
-    try:
-        return http_settings.validate_http_tls(path.parent, raw)
-    except http_settings.HttpSettingError as error:
-        raise ConfigError(path, f"$.http_tls.{error.name}", str(error)) from None
+    files = _expand_file_names(path, "$.http_tls", raw)
+    if raw.require_client_certificate and raw.ca is None:
+        detail = "needs ca, the file of the CA that signs client certificates"
+        raise ConfigError(path, "$.http_tls.require_client_certificate", detail)
+    return HttpTls(path.parent, msgspec.structs.replace(raw, **files))

@@ -1,4 +1,4 @@
-"""Validation of the `http_tls` section of cluster.yml.
+"""The `http_tls` section of cluster.yml, and the certificate files that it gives each node.
 
 This module does no I/O; `server_certificates` reads the files.
 """
@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from holdfast.reading import small_files
 from holdfast_coordinator.config.certificates import HttpsCertificateFiles
 
 if TYPE_CHECKING:
@@ -18,14 +17,6 @@ if TYPE_CHECKING:
 
 NODE_PLACEHOLDER: Final = "{node}"
 """Placeholder for the node name in a certificate path, so that all nodes can share one cluster.yml."""
-
-
-class HttpSettingError(ValueError):
-    """The `http_tls` setting `name` is invalid."""
-
-    def __init__(self, name: str, detail: str) -> None:
-        super().__init__(detail)
-        self.name = name
 
 
 class HttpTlsSection(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -55,20 +46,3 @@ class HttpTls:
 
     def _path_of(self, name: str, node: str) -> Path:
         return self.directory / name.replace(NODE_PLACEHOLDER, node)
-
-
-def validate_http_tls(directory: Path, section: HttpTlsSection) -> HttpTls:
-    """Validate the `http_tls` section and expand its paths, or raise `HttpSettingError`."""
-    files: dict[str, str | None] = {}
-    for name in ("certificate", "key", "ca"):
-        value: str | None = getattr(section, name)
-        if value is not None and (not value or "\0" in value):
-            raise HttpSettingError(name, f"{value!r} is not a file name")
-        try:
-            files[name] = None if value is None else str(small_files.expand_path(value))
-        except ValueError as error:
-            raise HttpSettingError(name, str(error)) from None
-    if section.require_client_certificate and section.ca is None:
-        detail = "needs ca, the file of the CA that signs client certificates"
-        raise HttpSettingError("require_client_certificate", detail)
-    return HttpTls(directory, msgspec.structs.replace(section, **files))

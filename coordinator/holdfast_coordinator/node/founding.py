@@ -30,7 +30,7 @@ from holdfast_coordinator.raft.membership.peers import NEW_DIRECTORY, explain_re
 
 if TYPE_CHECKING:
     from holdfast_coordinator.config import ClusterConfig
-    from holdfast_coordinator.raft import Engine
+    from holdfast_coordinator.raft.engine import Engine
 
 log = structlog.get_logger("holdfast.node")
 
@@ -47,7 +47,7 @@ FIRST_OPERATION: Final = SetVerification(
 
 
 class FoundableNode(Node):
-    """A node that supports `holdfast found`: it refuses requests until it has a cluster, which starts with a verification period."""
+    """A node for `holdfast found`: it refuses requests until it has a cluster, which starts with a verification period."""
 
     engine: Engine
     _founding_term = 0

@@ -45,10 +45,8 @@ class LeaderLoss:
         return self.deadline_ns is not None and now_ns >= self.deadline_ns
 
     def _patience_ms(self, term: int) -> float:
-        if self._term is None:
-            return (
-                submissions.NO_LEADER_AFTER_MS
-            )  # the node has just started, and must connect first
+        if self._term is None:  # the node has just started, and must connect first
+            return submissions.NO_LEADER_AFTER_MS
         timing = self._engine.timing
         if term != self._term:
             return timing.election_ms_max + timing.election_ms_min / 2  # outlasts one split vote

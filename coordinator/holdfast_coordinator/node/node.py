@@ -61,8 +61,7 @@ from holdfast_coordinator.node.types import (
     overload_refusal,
     removed_node_refusal,
 )
-from holdfast_coordinator.raft import EngineFailure
-from holdfast_coordinator.raft.errors import AttachmentsDamaged
+from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.ports import (
     UNFINISHED,

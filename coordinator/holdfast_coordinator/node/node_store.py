@@ -121,7 +121,7 @@ def _check_history_files(directory: Path) -> str | None:
 
 
 def _review_history(generation: StoreGeneration, base: StoreGeneration | None) -> None:
-    """Log the salvage and new gaps of a record store's history, and inherit unsalvaged damage from the previous generation `base`."""
+    """Log the salvage and new gaps of a record store's history, and inherit unsalvaged damage from its predecessor `base`."""
     archive = generation.archive
     if base is None:
         if archive.damage is None and (generation.directory / attachments.DAMAGE_FILE).exists():

@@ -33,18 +33,11 @@ class GcTuner:
     def __init__(self, collections_per_sweep: int = COLLECTIONS_PER_SWEEP) -> None:
         self._per_sweep = collections_per_sweep
         self._since_sweep = 0
-        self._thresholds = gc.get_threshold()
 
     def install(self) -> None:
         """Apply the garbage collector tuning; call once per process."""
         gc.set_threshold(*GC_THRESHOLDS)
         gc.callbacks.append(self._freeze_or_unfreeze_on_full_gc)
-
-    def uninstall(self) -> None:
-        """Restore the previous garbage collector settings, for use in tests."""
-        gc.callbacks.remove(self._freeze_or_unfreeze_on_full_gc)
-        gc.set_threshold(*self._thresholds)
-        gc.unfreeze()
 
     def _freeze_or_unfreeze_on_full_gc(self, phase: str, info: dict[str, Any]) -> None:
         if info["generation"] != 2:

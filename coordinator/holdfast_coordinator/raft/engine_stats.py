@@ -25,11 +25,6 @@ class EngineStats:
         self._journal = journal
 
     @property
-    def fsync_count(self) -> int:
-        """The number of times the journal was synced to disk."""
-        return int(self._journal.sync_count)
-
-    @property
     def fsync_observer(self) -> Callable[[float], None] | None:
         """The callback that receives the duration of each journal sync, in seconds."""
         observer: Callable[[float], None] | None = self._journal.sync_observer
@@ -38,11 +33,6 @@ class EngineStats:
     @fsync_observer.setter
     def fsync_observer(self, observer: Callable[[float], None] | None) -> None:
         self._journal.sync_observer = observer
-
-    @property
-    def leader_changes(self) -> int:
-        """The number of leader changes that this node has seen."""
-        return self.kernel.leader_changes
 
     @property
     def frames_rejected(self) -> Counter[str]:

@@ -100,7 +100,8 @@ def read_messages(path: Path, progress: Callable[[float], None] | None = None) -
         MessageFileError: The file is unreadable, has more than `MESSAGES_MAX` messages, or contains corrupted data.
     """
     try:
-        with record_reader.open_records(path, FIELDS, optional="refund_id") as table:
+        with path.open("rb") as file:
+            table = record_reader.RecordReader(file, path, FIELDS, optional="refund_id")
             if table.has_more_lines_than(MESSAGES_MAX):
                 raise _TooManyMessages
             return _MessageValidator(table, progress).validate_file()

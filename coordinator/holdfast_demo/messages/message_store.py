@@ -119,16 +119,6 @@ class PackedMessages(Sequence[Message]):
     def __iter__(self) -> Iterator[Message]:
         return map(self.__getitem__, range(len(self)))
 
-    def __eq__(self, other: object) -> bool:
-        """Compare element by element with any sequence of messages."""
-        if isinstance(other, PackedMessages):
-            return self._bytes == other._bytes and self._ends == other._ends
-        if not isinstance(other, Sequence):
-            return NotImplemented
-        return len(self) == len(other) and all(map(Message.__eq__, self, other))
-
-    __hash__ = None  # type: ignore[assignment]  # mutable
-
     def __repr__(self) -> str:
         return f"<{len(self)} messages>"
 

@@ -10,7 +10,6 @@ import csv
 import io
 import json
 import re
-from contextlib import contextmanager
 from functools import lru_cache
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeAlias
@@ -263,13 +262,6 @@ class _CsvHeader:
         self.indexes = [names.index(column) for column in columns if column in names]
         self.absent = (None,) * (len(columns) - len(self.indexes))
         """The padding for each record: `(None,)` if the file lacks the optional column, and otherwise empty."""
-
-
-@contextmanager
-def open_records(path: Path, columns: Sequence[str], optional: str) -> Iterator[RecordReader]:
-    """Open a CSV or JSON file for reading records, or raise `FileFormatError` or `OSError`."""
-    with path.open("rb") as file:
-        yield RecordReader(file, path, columns, optional)
 
 
 def _detect_encoding(head: bytes) -> str:

@@ -8,8 +8,8 @@ import pytest
 
 from holdfast.table import Acquire, CloseSession, OpenSession, Operation, RenewSession
 from holdfast.table.outcomes import Closed, Granted, Renewed
-from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.applied_table import TURN_NS_MAX, HalfAppliedError
+from holdfast_coordinator.node.node import Node
 from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 from kit.scripted_nodes import scripted_node
 

@@ -15,7 +15,7 @@ from holdfast_coordinator.node.batcher import (
     TICK_INTERVAL_MS,
     LogEntryBatcher,
 )
-from holdfast_coordinator.raft import EngineConfig
+from holdfast_coordinator.raft.engine_config import EngineConfig
 
 ENGINE_CONFIG = EngineConfig("n1", "c", b"", {}, Path())
 

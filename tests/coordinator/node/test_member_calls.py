@@ -8,7 +8,7 @@ import pytest
 
 from holdfast.table import Limits
 from holdfast.table.formats.levels import HIGHEST_LEVEL, MEMBERSHIP_CHANGES_LEVEL
-from holdfast_coordinator.node import Node
+from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.types import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.ports import Host

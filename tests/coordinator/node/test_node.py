@@ -25,13 +25,14 @@ from holdfast.table.outcomes import (
     SessionOpened,
     Withdrawn,
 )
-from holdfast_coordinator.node import Node, batcher, node
+from holdfast_coordinator.node import batcher, node
 from holdfast_coordinator.node.admission import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.batcher import ENTRY_BYTES_MAX
+from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.orphans import PEER_DISCONNECTED_MS
 from holdfast_coordinator.node.submissions import NO_LEADER_AFTER_MS, UNKNOWN_AFTER_MS
 from holdfast_coordinator.node.types import AdminRefused, MovedMember, Unknown
-from holdfast_coordinator.raft import EngineFailure
+from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 

@@ -19,10 +19,9 @@ from holdfast.table.operations import (
     RenewSession,
 )
 from holdfast.table.outcomes import Granted, Passed, Refused, Released, Renewed, SessionOpened
-from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.admission import IN_FLIGHT_INITIAL
 from holdfast_coordinator.node.forwarding import RENEWAL_BATCH_DELAY_MS
-from holdfast_coordinator.node.node import HOUSEKEEPING_LATE_SECONDS_MAX
+from holdfast_coordinator.node.node import HOUSEKEEPING_LATE_SECONDS_MAX, Node
 from holdfast_coordinator.node.types import Submission, Unknown
 from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 from kit.scripted_nodes import scripted_node

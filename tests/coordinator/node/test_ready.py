@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from holdfast.table import Limits
-from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.diagnostics.lag import LAG_MS_MAX
+from holdfast_coordinator.node.node import Node
 from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog
 
 HOUSEKEEPING_MS = 250

@@ -19,9 +19,11 @@ class Cycle:
 @pytest.fixture
 def collector() -> Iterator[GcTuner]:
     made = GcTuner(collections_per_sweep=3)
+    callbacks, thresholds = list(gc.callbacks), gc.get_threshold()
     made.install()
     yield made
-    made.uninstall()
+    gc.callbacks[:] = callbacks
+    gc.set_threshold(*thresholds)
     gc.freeze()  # as tests/conftest.py had, or each full collection in a later test takes a second
 
 

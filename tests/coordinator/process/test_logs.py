@@ -14,12 +14,12 @@ import structlog
 
 from holdfast.table import Limits
 from holdfast_coordinator.config import ConfigError, load
-from holdfast_coordinator.node import Node
 from holdfast_coordinator.node.diagnostics.readiness import (
     ReadinessLog,
     format_status_line,
     why_not_ready,
 )
+from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.process.logs import LogSettings, configure_logging, resolve_log_format
 from holdfast_coordinator.raft.ports import StorageStatus
 from holdfast_jepsen.doubles.scripted_engine import ScriptedLog

@@ -18,11 +18,11 @@ from raft_schedules import kernel
 from recording_host import RecordingHost
 
 from holdfast_coordinator.local_cluster import find_free_ports
-from holdfast_coordinator.raft import Engine, EngineConfig, EngineFailure
 from holdfast_coordinator.raft.core import pysyncobj_adapter
 from holdfast_coordinator.raft.core.messages import Append
-from holdfast_coordinator.raft.engine import boot_clock
-from holdfast_coordinator.raft.errors import AdminRefused, JournalError
+from holdfast_coordinator.raft.engine import Engine, boot_clock
+from holdfast_coordinator.raft.engine_config import EngineConfig
+from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure, JournalError
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.transport.peer_connection import SEND_BUFFER_HIGH_BYTES
@@ -133,7 +133,7 @@ async def test_three_engines_replicate_and_report_consistent_status(three: Nodes
     assert engine.applied_index == engine.commit_index == engine.last_index
     assert max(engine.match_index.values()) == engine.last_index
     assert engine.connected_peers == frozenset(three.members) - {leader}
-    assert engine.stats.fsync_count > 0
+    assert engine.stats._journal.sync_count > 0
     assert engine.stats.frames_rejected == {}
     storage = engine.storage_status
     segments = list((three.path / leader).glob("*.segment"))

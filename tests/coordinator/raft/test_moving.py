@@ -65,7 +65,7 @@ async def test_moved_peer_is_dialed_at_new_address() -> None:
     await ears.until(lambda connected: not connected)
     moved, _ = network("n2", (here, new))
     await moved.start()
-    one.set_peer_address("n2", ("127.0.0.1", new))
+    one.set_members({"n2": ("127.0.0.1", new)})
     await ears.until(lambda connected: connected == {"n2"})
     await one.stop()
     await moved.stop()
@@ -78,7 +78,7 @@ async def test_peer_at_a_new_address_is_refused_if_it_has_the_wrong_secret() -> 
     stranger, _ = network("n2", (here, new), secret=b"another")
     await stranger.start()
     await one.start()
-    one.set_peer_address("n2", ("127.0.0.1", new))
+    one.set_members({"n2": ("127.0.0.1", new)})
     await until(lambda: one.stats.rejected)
     assert not ears.connected
     await one.stop()

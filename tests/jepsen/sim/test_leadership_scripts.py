@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from holdfast_coordinator.node import Node
+from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.orphans import OrphanCleaner
 from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.core.pysyncobj_adapter import Raft

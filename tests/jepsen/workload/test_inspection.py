@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest import mock
 
-from holdfast_coordinator.node import Node
+from holdfast_coordinator.node.node import Node
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import run

@@ -17,7 +17,7 @@ import pytest
 
 from holdfast.table import Limits
 from holdfast_coordinator.local_cluster import find_free_ports
-from holdfast_coordinator.node import Node
+from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.process.service_manager import PINGS_PER_WATCHDOG, SystemdNotifier
 from holdfast_jepsen.doubles.scripted_engine import ScriptedLog
 

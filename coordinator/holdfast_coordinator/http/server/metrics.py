@@ -156,7 +156,6 @@ class Metrics:
     def register_node(self, node: NodePort) -> None:
         """Include the state of `node` in every metrics scrape; call once per node."""
         self.registry.register(_NodeMetricsCollector(self, node))
-        self.registry.register(_UsageCollector(self, node))
 
     def count_dropped_connection(self, reason: str) -> None:
         """Count a client connection that the node rejected or aborted."""
@@ -234,6 +233,8 @@ class _NodeMetricsCollector(Collector):
         for family in self._collect_all():
             if not self._node.is_damaged or family.name.startswith(_WITHOUT_LOCK_TABLE):
                 yield family
+        if not self._node.is_damaged:
+            yield from self._collect_limit_usage()
 
     def _collect_all(self) -> Iterator[Metric]:
         status = self._node.status()
@@ -359,17 +360,7 @@ class _NodeMetricsCollector(Collector):
         text, snapshots = "Attempts to take a snapshot.", storage.snapshots.items()
         yield _build_labelled(CounterMetricFamily, "snapshots", text, "outcome", snapshots)
 
-
-class _UsageCollector(Collector):
-    """A Prometheus collector for the usage of every limit."""
-
-    def __init__(self, metrics: Metrics, node: NodePort) -> None:
-        self._metrics = metrics
-        self._node = node
-
-    def collect(self) -> Iterator[Metric]:
-        if self._node.is_damaged:
-            return
+    def _collect_limit_usage(self) -> Iterator[Metric]:
         machine, labels = self._node.machine, ("limit", "kind")
         used = GaugeMetricFamily("holdfast_limit_used", "Usage of a limit.", labels=labels)
         maximum = GaugeMetricFamily("holdfast_limit_max", "Value of a limit.", labels=labels)

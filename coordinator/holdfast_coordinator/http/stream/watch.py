@@ -100,11 +100,11 @@ class EventWatch:
             after = await resolve_start_revision(self._context, self._after)
             first = (await self._context.node.readable_table()).event_log.first_revision
             self._queue_entry_and_reset_heartbeat(WatchStartedEntry(self.call, after, first))
-            self._count_termination(await self._stream_events(after))
+            self._context.metrics.count_watch_ended(await self._stream_events(after))
         except Problem as problem:
             self._connection.queue_error(self.call, problem)
         except NoLongerKept:
-            self._count_termination("no_longer_kept")
+            self._context.metrics.count_watch_ended("no_longer_kept")
             event_log = (await self._context.node.readable_table()).event_log
             self._connection.queue_error(
                 self.call, events_dropped_problem(event_log.first_revision)
@@ -159,6 +159,3 @@ class EventWatch:
     def _queue_entry_and_reset_heartbeat(self, entry: Entry) -> None:
         self._connection.queue_entry(entry)
         self._next_heartbeat_at = asyncio.get_running_loop().time() + self._heartbeat_seconds
-
-    def _count_termination(self, reason: str) -> None:
-        self._context.metrics.count_watch_ended(reason)

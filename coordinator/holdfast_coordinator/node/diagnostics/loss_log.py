@@ -32,7 +32,7 @@ _PERIOD_EFFECT: Final = (
 
 
 class LossLog:
-    """A poller that logs when a verification period starts or ends, and when fencing tokens outgrow the configured `incarnation`."""
+    """A poller that logs when a verification period starts or ends, and when tokens outgrow the configured `incarnation`."""
 
     def __init__(self, incarnation: int) -> None:
         self._configured = self._logged_incarnation = incarnation

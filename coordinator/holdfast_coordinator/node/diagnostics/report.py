@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 from holdfast.protocol.cluster.node_report import (
     BacklogStatus,
@@ -18,9 +18,6 @@ from holdfast_coordinator.config import HistorySettings
 
 if TYPE_CHECKING:
     from holdfast.table import Machine
-
-
-ThrottleState = Literal["none", "delaying", "refusing", "paused"]
 
 
 @dataclass(frozen=True, slots=True)

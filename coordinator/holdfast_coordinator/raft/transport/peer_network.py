@@ -161,10 +161,6 @@ class PeerNetwork:
         if self._server is not None:
             await self._server.wait_closed()
 
-    def set_peer_address(self, peer: str, address: tuple[str, int]) -> None:
-        """Set the address at which `peer` is dialed; the handshake still verifies its identity."""
-        self._addresses[peer] = address
-
     def set_members(self, addresses: Mapping[str, tuple[str, int]]) -> None:
         """Replace the set of peers and their addresses, leaving existing connections open."""
         own = self.config.node

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from holdfast.table import Limits, Machine
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Outcome
-    from holdfast_coordinator.node import Node
+    from holdfast_coordinator.node.node import Node
     from holdfast_coordinator.node.types import Unknown
 
 CALL_ID = 1

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from holdfast.table.formats.stored_records import StoredRecords
     from holdfast.table.operations import Origin
     from holdfast.table.outcomes import Outcome
-    from holdfast_coordinator.node import Node
+    from holdfast_coordinator.node.node import Node
     from holdfast_jepsen.sim.checker.raft_invariants import RaftInvariants
     from holdfast_jepsen.sim.node.interfaces import Machine
 

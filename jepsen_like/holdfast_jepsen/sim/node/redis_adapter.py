@@ -23,7 +23,7 @@ from holdfast_jepsen.workload.redis_port import RedisErrorReply
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast_coordinator.node import Node
+    from holdfast_coordinator.node.node import Node
 
 REQUEST_PREFIX: bytes = b"*"
 """The first byte of a Redis request, which distinguishes it from JSON and from stream frames."""

@@ -16,7 +16,8 @@ from holdfast.protocol.problems import Problem
 from holdfast.table import FormatLevelRange, Limits
 from holdfast.table.formats.levels import LOWEST_LEVEL, SUPPORTED_LEVELS
 from holdfast.table.operations import Acquire
-from holdfast_coordinator.node import Node, compaction
+from holdfast_coordinator.node import compaction
+from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.snapshot.attachments import DAMAGE_FILE

@@ -12,8 +12,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, cast
 from unittest import mock
 
-from holdfast_coordinator.raft import Engine, resources
+from holdfast_coordinator.raft import resources
 from holdfast_coordinator.raft.core.messages import Ack, Append
+from holdfast_coordinator.raft.engine import Engine
 from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
 from holdfast_coordinator.raft.storage.datadir import DataDirectory

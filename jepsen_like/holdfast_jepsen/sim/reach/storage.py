@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from holdfast.table.formats.stored_records import StoredRecords
-from holdfast_coordinator.node import Node
+from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.node_store import NodeStore
 from holdfast_coordinator.offline import backups
 from holdfast_coordinator.raft.membership.rollback import RollbackGuard

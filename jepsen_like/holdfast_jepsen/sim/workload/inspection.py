@@ -19,7 +19,7 @@ from holdfast_jepsen.sim.checker.liveness import PROGRESS_TIMEOUT, STABLE_PERIOD
 from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:
-    from holdfast_coordinator.node import Node
+    from holdfast_coordinator.node.node import Node
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.cluster import Cluster
     from holdfast_jepsen.sim.node.server import Server

@@ -11,7 +11,8 @@ import pytest
 from recording_host import RecordingHost
 
 from holdfast_coordinator.local_cluster import find_free_ports
-from holdfast_coordinator.raft import Engine, EngineConfig
+from holdfast_coordinator.raft.engine import Engine
+from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.errors import AdminRefused
 from kit.waiting import until
 

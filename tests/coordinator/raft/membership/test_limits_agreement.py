@@ -13,7 +13,8 @@ from holdfast.table import Limits, Quota
 from holdfast.table.limits.definitions import hash_limits
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.node.initial_limits import InitialLimitsHost, encode_limits
-from holdfast_coordinator.raft import Engine, EngineConfig
+from holdfast_coordinator.raft.engine import Engine
+from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.membership.limits_agreement import DIGEST_FILE, LIMITS_FILE
 from holdfast_coordinator.raft.transport import peer_network

@@ -14,7 +14,8 @@ from gated_cluster import Gated
 from recording_host import RecordingHost
 from test_directory_gate import NAMES, Engines
 
-from holdfast_coordinator.raft import Engine, EngineConfig
+from holdfast_coordinator.raft.engine import Engine
+from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.errors import AdminRefused
 from holdfast_coordinator.raft.membership.evidence import Evidence, EvidenceFile, read_evidence
 from holdfast_coordinator.raft.membership.peers import DIRECTORY_MISMATCH, ROLLED_BACK

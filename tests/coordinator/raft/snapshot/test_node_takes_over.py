@@ -9,7 +9,7 @@ import pytest
 from holdfast.table import Machine
 from holdfast.table.operations import Acquire, OpenSession, Operation, Release
 from holdfast.table.outcomes import Granted, Outcome, Released, SessionOpened
-from holdfast_coordinator.node import Node
+from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.orphans import REPEAT_GRACE_MS
 from holdfast_coordinator.node.types import Unknown
 from holdfast_jepsen.doubles.scripted_engine import ScriptedLog

@@ -1,7 +1,7 @@
-"""The sample messages of the demo, and the small generator that wrote them.
+"""The generator of the demo's sample messages.
 
 The committed file is what `generate_sample()` gives (a test compares them). To change the sample, change this file and
-run `python -m holdfast_demo.sample > sample_messages.jsonl` in this folder.
+run `python tests/demo/sample.py > coordinator/holdfast_demo/sample_messages.jsonl`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import random
 import sys
-from pathlib import Path
 from typing import Final
 
 from holdfast_demo.provider.provider_rules import (
@@ -19,8 +18,6 @@ from holdfast_demo.provider.provider_rules import (
     PENDING_CUSTOMER,
     PENDING_FAILS_CUSTOMER,
 )
-
-SAMPLE_FILE: Final = Path(__file__).parent / "sample_messages.jsonl"
 
 _SEED: Final = 20
 _CUSTOMERS: Final = 60
