@@ -38,7 +38,7 @@ _failed_attempt: Final[ContextVar[TaskAttempt | None]] = ContextVar("holdfast st
 
 
 class TaskFunction(OnceFunction):
-    """The `once` function of a task, for its messages, `settle` and `reconcile`. It takes arguments as a message has them."""
+    """The `OnceFunction` of a Celery task. It takes arguments as they are in the message, before any pydantic conversion."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class TaskFunction(OnceFunction):
         /,
         **keywords: Unpack[OnceKeywords],
     ) -> None:
-        """`run_step` calls a step with the attempt of the task for these arguments."""
+        """Wrap the task's `run`. `run_step(step, args, kwargs)` must call `step` with the `TaskAttempt` for those arguments."""
         self._models = models
         self._run_step = run_step
 
@@ -61,17 +61,17 @@ class TaskFunction(OnceFunction):
         super().__init__(body, key, **keywords)
 
     def bind_arguments(self, args: _Args, kwargs: _Kwargs) -> dict[str, Any]:
-        """Return the arguments by name, with the models that dotted names read."""
+        """Return the arguments by name, with pydantic models for the arguments whose attributes a key or `payload` reads."""
         return super().bind_arguments(*self._models.prepare_arguments(args, kwargs))
 
     def build_recover_call(self, args: _Args, kwargs: _Kwargs) -> Call:
-        """Return the call of `recover` inside the task's layers."""
+        """Return a call that runs `recover` inside the wrappers of Celery and of the task's base classes."""
         inner = super().build_recover_call(args, kwargs)
         recover = functools.partial(inner.function, *inner.args, **inner.kwargs)
         return Call(self._run_step, (lambda it: it.call_recover(recover), args, kwargs), {})
 
     def classify_error(self, error: Exception) -> tuple[ErrorKind | None, Exception]:
-        """Classify an error by what the body or `recover` did, and not by what the layers have made of it."""
+        """Classify a failure by the exception of the body or `recover`, not by what the task's wrappers have made of it."""
         attempt = _failed_attempt.get()
         _failed_attempt.set(None)
         kind, own = (None, error) if attempt is None else attempt.classify_failure(error)
@@ -81,7 +81,10 @@ class TaskFunction(OnceFunction):
 
 
 class TaskAttempt:
-    """One call of a `OnceTask`. `call_task` calls the layers, which reach `run` in place of the task's function."""
+    """One call of a `OnceTask`, which records how the body ended inside the wrappers (layers) of Celery and the base classes.
+
+    `call_task` calls those layers, which reach `run_body_or_recover` in place of the task's function.
+    """
 
     def __init__(self, call_task: Callable[[], Any], function: TaskFunction) -> None:
         self._call_task = call_task
@@ -97,11 +100,11 @@ class TaskAttempt:
         """The exception that left the outermost layer."""
 
     def call_body(self) -> Any:
-        """Run the body inside the layers."""
+        """Run the task's body inside the wrappers of Celery and of the task's base classes."""
         return self._call_task_through_wrappers(None)
 
     def call_recover(self, recover: Callable[[], Any]) -> Any:
-        """Run `recover` inside the same layers, so that it has the body's application context, commit and retry policy."""
+        """Run `recover` inside the task's wrappers, so that it has the body's application context, commit and retry policy."""
         result = self._call_task_through_wrappers(recover)
         return NOT_DONE if self._is_not_done else result
 
@@ -140,7 +143,7 @@ class TaskAttempt:
         return own if is_answer and _is_wrapped_in(own, error) else None
 
     def classify_failure(self, raised: Exception) -> tuple[ErrorKind | None, Exception]:
-        """Return what the exception of a step means for the key, and the error to record."""
+        """Return whether the task's exception counts as `final`, as `no_effect` or as neither (None), and the error to record."""
         if raised is self._refusal:
             return None, raised
         if self.find_answer(raised) is raised:

@@ -1,4 +1,4 @@
-"""The conversions of a Celery task with `pydantic=True`, made available before and beside its body.
+"""Celery's `pydantic=True` conversion of arguments and results, reproduced for lock keys, digests and `once_recover`.
 
 Celery wraps the function of such a task: the wrapper turns the dicts of a message into models, and a returned model into a dict.
 The lock is taken outside of that wrapper, and `once_recover` runs in its place, so both need the same conversions.
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 
 class TaskModels:
-    """The conversions of one task. For a task without `pydantic=True`, every method leaves its input unchanged."""
+    """The converter between a task's message data and its pydantic models. Without `pydantic=True`, it changes nothing."""
 
     def __init__(
         self, run: Callable[..., Any], templates: Iterable[_Names], payload: _Names = None
@@ -49,7 +49,7 @@ class TaskModels:
         self._dotted_names = {path.partition(".")[0] for path in paths if "." in path}
 
     def prepare_arguments(self, args: _Args, kwargs: _Kwargs) -> tuple[_Args, _Kwargs]:
-        """Return arguments from which keys and digests can read dotted names. Raise if the message is invalid."""
+        """Attach models to the arguments that a dotted name such as `order.id` reads. Raise if the message is invalid."""
         if self._wrapper is None or not self._dotted_names:
             return args, kwargs
         sent = signature_of(self._run).bind(*args, **kwargs)
@@ -80,7 +80,7 @@ class TaskModels:
             body.__signature__ = signature_of(self._run).replace(return_annotation=dumped)
 
     def adapt_recover(self, recover: Callable[..., Any]) -> Callable[..., Any]:
-        """Return `recover` with the conversions of the body. It takes arguments as a message has them."""
+        """Wrap `recover` so that its arguments and result are converted to and from pydantic models, as for the task's body."""
         if self._wrapper is None:
             return recover
 

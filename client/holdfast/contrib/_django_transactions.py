@@ -51,7 +51,7 @@ class DjangoTransaction:
         return str(self.owner.settings_dict["NAME"]) if self.owner.vendor == "sqlite" else None
 
     def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
-        """Report the end of the transaction, and return a test for it, because Django skips callbacks after one that raises."""
+        """Tell `observer` when the transaction ends. Return a function that polls for the end, as Django may skip callbacks."""
         wrappers = self.owner.execute_wrappers
         found = next(
             (it for it in wrappers if isinstance(it, _WatchingWrapper) and it.observers), None
@@ -61,7 +61,7 @@ class DjangoTransaction:
 
     @contextlib.contextmanager
     def watch_writes(self) -> Iterator[Callable[[], bool]]:
-        """Give a block a function that tells whether the block has written in the transaction."""
+        """Yield a function that tells whether the `with` block has written in the transaction."""
         wrapper = _WatchingWrapper(self.owner)
         try:
             yield lambda: bool(wrapper.watch.last_write)
@@ -70,7 +70,7 @@ class DjangoTransaction:
 
 
 class _WatchingWrapper:
-    """An execute wrapper that follows a transaction. One with observers stays for as long as Django keeps their callbacks."""
+    """A Django execute wrapper that tracks a transaction's statements. It stays while its observers' commit callbacks exist."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
@@ -146,7 +146,7 @@ def _is_in_transaction(connection: Any) -> bool:
 
 
 def _is_in_test_case(connection: Any) -> bool:
-    """Return whether the outermost block is that of a `TestCase`, which never commits. No other admits a durable block."""
+    """Return whether the outermost `atomic` block is a `TestCase`'s, which never commits and alone allows `durable=True` inside."""
     if not (blocks := getattr(connection, "atomic_blocks", None)):
         return False
     try:

@@ -1,4 +1,4 @@
-"""The real outcome of the transactions below a SQLAlchemy session, which the session's own commit does not tell.
+"""Detects whether the connections of a SQLAlchemy session have really committed, which the session's own events do not tell.
 
 A connection reports a commit only before it is sent. It has succeeded if no error is reported before the connection begins again
 or returns to its pool.
@@ -38,14 +38,14 @@ _await: Final = getattr(util, "await_", None) or util.await_only  # its name bef
 _listeners: Final[weakref.WeakKeyDictionary[Connection, weakref.ref[_Listeners]]] = (
     weakref.WeakKeyDictionary()
 )
-"""The values are weak too, because an observer refers to its connection, which must be collected if it is abandoned."""
+"""The listeners of each connection. The values are weak too, or their observers would keep an abandoned connection alive."""
 
 _dialects: Final[weakref.WeakSet[Dialect]] = weakref.WeakSet()
-"""Those whose engine has its listeners. The copies of an engine share its dialect and pool."""
+"""The dialects whose engines already have this module's listeners. The copies of an engine share its dialect and pool."""
 
 
 class ConnectionWatch:
-    """The connections of one transaction of a session. One that was given to the session may commit later than it does."""
+    """A tracker of the connections in one session transaction. A connection passed to the session may commit after the session."""
 
     def __init__(self) -> None:
         self.statements: Final = StatementWatch(_await_if_needed)
@@ -63,7 +63,7 @@ class ConnectionWatch:
             self._commits_outstanding += 1
 
     def end_after_commits(self, waiting: list[WaitingObserver]) -> None:
-        """End the observers of a session that has ended: now, or after the commit of the connections that are still open."""
+        """Notify the observers of an ended session: now, or after its remaining connections have committed."""
         self._ready, self._has_session_ended = waiting, True
         if not waiting:
             for listeners in filter(None, map(_find_listeners, self._open)):
@@ -80,13 +80,13 @@ class ConnectionWatch:
         return bool(self._ready)
 
     def note_rollback(self) -> None:
-        """Discard the observers at a rollback that is about to be sent. The end of the session ends them, unless it is past."""
+        """Discard the waiting results at a connection's rollback. Their observers are ended once the session has ended too."""
         self._commits_outstanding -= 1
         self.statements.discard_after()
         self.end_if_committed()
 
     def end_if_committed(self) -> None:
-        """End the observers if no commit is outstanding."""
+        """Tell the observers that the transaction has ended, unless a connection has yet to commit."""
         if not self._commits_outstanding:
             ready, self._ready = self._ready, []
             for waiting in ready:
@@ -163,7 +163,7 @@ def _will_roll_back(connection: Connection) -> bool:
 
 
 def has_unseen_write(connection: Connection) -> bool:
-    """Return whether a blocking PostgreSQL connection has written, which also shows a `COPY` on the driver's own cursor."""
+    """Ask PostgreSQL whether a blocking connection's transaction has written. This also finds a `COPY` that bypassed SQLAlchemy."""
     if connection.dialect.name != "postgresql" or connection.dialect.is_async:
         return False
     try:

@@ -32,12 +32,12 @@ _connections: Final[weakref.WeakKeyDictionary[Session, weakref.WeakSet[Connectio
 """The connections that each session has used since `track_connections`. A session does not list them."""
 
 _tracked: Final[weakref.WeakSet[SessionTransaction]] = weakref.WeakSet()
-"""The outermost transactions that have begun since then, whose connections are therefore all known."""
+"""The outermost transactions that have begun since `track_connections`, whose connections are therefore all known."""
 
 _statements: Final[weakref.WeakKeyDictionary[Connection, StatementWatch]] = (
     weakref.WeakKeyDictionary()
 )
-"""The statements of the current transaction of each of those connections."""
+"""The statement tracker of the current transaction of each connection that a session has used."""
 
 _begun: Final[ContextVar[tuple[object, weakref.WeakSet[SessionTransaction]]]] = ContextVar(
     "holdfast_begun_transactions"
@@ -53,7 +53,7 @@ They are remembered because a repeated `book` finds its own uncommitted rows, an
 
 @functools.cache
 def track_connections() -> None:
-    """Begin to record the connections and writes of all sessions, which may begin before a call."""
+    """Start recording the connections and writes of all SQLAlchemy sessions, as a transaction may begin before a `once` call."""
     event.listen(Session, "after_transaction_create", _note_transaction)
     event.listen(Session, "after_begin", _note_connection)
 
@@ -101,7 +101,7 @@ def _forget_statements(connection: Connection) -> None:
 
 
 def _list_binds(session: Session) -> list[Any]:
-    """Return the engines and connections that a session was given. It shows `binds` from SQLAlchemy 2.1 on."""
+    """Return the engines and connections to which a session is bound. `Session.binds` is public from SQLAlchemy 2.1 on."""
     return [each for each in (session.bind, *getattr(session, "binds", {}).values()) if each]
 
 
@@ -122,7 +122,7 @@ def _list_unflushed(session: Session) -> list[object]:
 
 
 def watch_writes(session: Session) -> Callable[[], bool]:
-    """Return a function that tells whether the session has uncommitted changes that it does not have now."""
+    """Return a function that tells whether the session has made uncommitted changes since this call."""
     _find_last_write(session)  # begins to watch the connections that the session was given
     position, before = next_position(), _list_unflushed(session)
 
@@ -162,14 +162,14 @@ def is_free_to_commit(session: Session) -> bool:
 
 
 def end_transaction(session: Session, *, commits: bool) -> Any:
-    """Commit or roll back a session. For the one below an `AsyncSession`, return the coroutine that does so."""
+    """Commit or roll back a session. If an `AsyncSession` wraps the session, return the coroutine that does so."""
     asyncio = sys.modules.get("sqlalchemy.ext.asyncio")
     outer = (asyncio and asyncio.async_session(session)) or session
     return outer.commit() if commits else outer.rollback()
 
 
 def resolve_session(given: object, *, is_async: bool) -> Session | None:
-    """Return the session that `given` is or returns; for an `AsyncSession`, the one below it. Return None for anything else."""
+    """Return the `Session` that `given` is, returns when called, or wraps as an `AsyncSession`. Return None for anything else."""
     track_connections()
     asyncio = sys.modules.get("sqlalchemy.ext.asyncio")  # importing it would require greenlet
     if isinstance(given, sessionmaker) or (
@@ -188,7 +188,7 @@ def is_in_transaction(session: Session) -> bool:
 
 
 class SessionCommit:
-    """The observers that wait for the commit of one session, by the transaction or savepoint whose rollback discards them."""
+    """The `Transaction` of a SQLAlchemy session: it tells waiting `once` results of commits and rollbacks, also of savepoints."""
 
     obstacle: Final = None
     is_awaitable: Final = True
@@ -206,7 +206,7 @@ class SessionCommit:
 
     @classmethod
     def of(cls, session: Session) -> SessionCommit:
-        """Return the instance for a session, which keeps it and its listeners for life."""
+        """Return the session's `SessionCommit`, which is created at first use and lives as long as the session."""
         found = session.info.get(_INFO_KEY)
         if not (isinstance(found, cls) and found._session is session):  # noqa: SLF001 - this class
             found = session.info[_INFO_KEY] = cls(session)
@@ -219,7 +219,7 @@ class SessionCommit:
 
     @property
     def has_only_read(self) -> bool:
-        """Whether a read has begun the transaction, as that of an expired attribute does, and nothing was changed since."""
+        """Whether the transaction began implicitly with a read, such as the refresh of an attribute, and has written nothing."""
         session, outermost = self._session, self._session.get_transaction()
         return (
             outermost is not None
@@ -237,7 +237,7 @@ class SessionCommit:
         return bind.engine.url.database if bind and bind.dialect.name == "sqlite" else None
 
     def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
-        """Report the end of the transaction, and return a test for it, because a connection reports no finished commit."""
+        """Tell `observer` when the transaction ends. Return a function that polls for the end, which may go unreported."""
         watch = self._watch or ConnectionWatch()
         waiting = watch.statements.add(observer)
         for connection in _list_open_connections(self._session):

@@ -1,4 +1,4 @@
-"""What the statements of a transaction do to the results that wait for its commit, and whether they have written.
+"""Tracks a transaction's SQL statements to detect writes, and rollbacks that invalidate `once` results waiting for the commit.
 
 A framework reports a commit although a raw `ROLLBACK TO SAVEPOINT` has undone the rows, or PostgreSQL has rolled back because a
 statement failed. Where the effect of a failure is unknown, the key stays in doubt.
@@ -54,7 +54,7 @@ next_position: Final = itertools.count(BEFORE_ALL + 1).__next__
 
 
 class TransactionObserver(Protocol):
-    """What waits for the end of one transaction. Both methods can be repeated."""
+    """A listener for the end of one database transaction. Both methods may be called repeatedly."""
 
     def discard(self) -> None:
         """Note that the rows of the call are rolled back, or will be."""
@@ -81,7 +81,7 @@ class StatementWatch:
     """The writes, savepoints and failures of a transaction since some moment. It does not keep a `WaitingObserver` alive."""
 
     def __init__(self, finish: Callable[[Any], object] = bool) -> None:
-        """`finish` gets what the end of an observer returns."""
+        """Start tracking. `finish` is called with the return value of each observer's `end`, which may need awaiting."""
         self.last_write: int = 0
         """The position of the latest statement that may have written and was not rolled back, or 0."""
         self._finish = finish
@@ -96,7 +96,7 @@ class StatementWatch:
         return waiting
 
     def note_statement(self, sql: str) -> None:
-        """Follow a statement that has succeeded."""
+        """Update the tracked writes and savepoints after a SQL statement has succeeded."""
         if not (_is_read if len(sql) <= _CACHED_CHARACTERS_MAX else _is_read.__wrapped__)(sql):
             self.last_write = next_position()
         if not _KEYWORD.search(sql):
@@ -141,7 +141,7 @@ class StatementWatch:
         self._failures.append(next_position())
 
     def end(self, waiting: WaitingObserver) -> None:
-        """End an observer, and discard it first if a failed statement may have rolled its rows back."""
+        """Tell an observer that the transaction has ended. Discard its result first if a failure may have rolled back its rows."""
         if not waiting.is_discarded and self._failures and self._failures[-1] > waiting.position:
             log.warning(
                 "a key stays in doubt, because a statement failed in its transaction and the database may have rolled back "

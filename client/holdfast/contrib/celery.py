@@ -409,7 +409,7 @@ class OnceTask(_GuardedTask):
     once_verify: bool | Literal["always"] = False
     """True if `once_recover` is a real lookup, so that it also runs while the store may lack records; `"always"`: at all times."""
     once_transaction: object = True
-    """The result waits for the commit of Django and of this scoped SQLAlchemy session, or its getter. False: for neither."""
+    """A scoped SQLAlchemy session, or its getter, whose commit the result awaits besides Django's. False waits for neither."""
     once_no_effect: type[Exception] | Sequence[type[Exception]] = ()
     """Exceptions after which the body certainly had no effect, also as `self.retry(exc=...)`."""
     once_final: type[Exception] | Sequence[type[Exception]] = ()
@@ -457,12 +457,12 @@ class OnceTask(_GuardedTask):
 
     @property
     def __holdfast_once__(self) -> OnceFunction:
-        """The task's function, as `settle` and `reconcile` look for it."""
+        """The task's `OnceFunction`, under the attribute name that `settle` and `reconcile` read."""
         return self._once_function
 
     @property
     def __holdfast_client__(self) -> holdfast.Client:
-        """The task's client, as `holdfast reconcile` looks for it."""
+        """The task's Holdfast client, under the attribute name that `holdfast reconcile` reads."""
         return client_of(self.app)
 
     @functools.cached_property
@@ -540,7 +540,7 @@ class OnceTask(_GuardedTask):
             raise
 
     def _follow_pending_key(self, pending: holdfast.Pending) -> NoReturn:
-        """Leave a pending key to `reconcile`, or keep the message if its arguments or its workflow would be lost."""
+        """Leave a pending key to `reconcile`, or requeue the task if its arguments or its Celery workflow would be lost."""
         request, function = self.request, self._once_function
         checks = int(request.get(CHECKS_HEADER) or 0)
         if not function.has_recover or checks >= CHECKS_MAX:

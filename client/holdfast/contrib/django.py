@@ -219,7 +219,7 @@ class _LockLossInterrupter:
     """An interrupter that stops the command's body when the lock is lost, but never code that runs after the body.
 
     `on_lost` runs on another thread and sends the signal while holding the mutex. The main thread takes that mutex at the
-    end of the body, so the interrupt always arrives inside `interruptible`.
+    end of the body, so the interrupt always arrives inside `allow_interrupt`.
     """
 
     def __init__(self) -> None:
@@ -269,7 +269,7 @@ class _LockLossInterrupter:
 
 
 class ProcessHooks:
-    """What Django needs from a long-running process that serves no requests, such as `holdfast reconcile`."""
+    """Django's setup and connection cleanup for a long-running process that serves no requests, such as `holdfast reconcile`."""
 
     @staticmethod
     def set_up() -> None:
@@ -284,5 +284,5 @@ class ProcessHooks:
 
     @staticmethod
     async def aclose_old_connections() -> None:
-        """Close those of the thread that runs the queries of asynchronous code."""
+        """Close the broken and expired database connections of the thread that runs the queries of asynchronous code."""
         await sync_to_async(close_old_connections)()

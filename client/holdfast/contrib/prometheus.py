@@ -105,7 +105,7 @@ class ClientMetrics:
 
 
 class ReconcilerMetrics(Collector):
-    """The metrics about reconcilers that a node has, for a SQLite or PostgreSQL store. Each scrape reads the store.
+    """A collector of the reconciler metrics of a SQLite or PostgreSQL store, named as on a node. Each scrape reads the store.
 
     Create it in a process that outlives the reconciler, such as a worker or the web application.
 

@@ -108,7 +108,7 @@ class KeyTemplates:
 
     @property
     def plain_names(self) -> set[str]:
-        """The names of the arguments that stand in a key as a whole."""
+        """The names of the arguments that a template uses directly, as in `{order}` but not `{order.id}`."""
         return {path for each in self._templates for _, path in each if path and "." not in path}
 
     def parse_key(self, key: str) -> dict[str, str] | None:
@@ -126,7 +126,7 @@ class KeyTemplates:
         return dict(zip(paths, values, strict=True))
 
     def split_key(self, key: str) -> list[str] | None:
-        """Return the shortest non-empty values that give `key` with the first template, in linear time, or None."""
+        """Split `key` into the shortest non-empty placeholder values of the first template, in linear time; None if no match."""
         texts = self.literal_texts
         if len(texts) == 1:
             return [] if key == texts[0] else None

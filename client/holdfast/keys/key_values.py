@@ -68,7 +68,7 @@ def unstable_text_reason(value: object, text: str) -> str | None:
 
 
 def _find_fault(value: Any, kind: type, text: str) -> str | None:
-    """Return what is wrong with `value` itself, apart from its parts."""
+    """Return why `value` is unfit for a lock key, or None. Values nested in `value` are not examined."""
     if is_secret_class(kind) or is_secret(value):
         return _MASKED
     if issubclass(kind, Number):

@@ -1,4 +1,4 @@
-"""Warnings of different work under one key, where one call would get the result of the other. Keys are never changed."""
+"""Warnings for key collisions, where two different `once` calls render the same key and one would get the other's result."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 TEMPLATES_MAX: Final = 4096
-"""The functions that are remembered for each client. A program may decorate one for each request."""
+"""The most key templates that are remembered for each client. A program may decorate a new function for each request."""
 
 KEYS_MAX: Final = 10_000
-"""The ambiguous keys that are remembered for each function, in about 2 MiB."""
+"""The most ambiguous keys that are remembered for each function. They take about 2 MiB."""
 
 
 class _Templates:
-    """The functions of one client, and the first of them for each template."""
+    """The first function of a client to use each key template, and the functions that have been warned about."""
 
     def __init__(self) -> None:
         self.first: OrderedDict[tuple[str, ...], tuple[object, str]] = OrderedDict()
@@ -40,14 +40,14 @@ _templates: Final[weakref.WeakKeyDictionary[object, _Templates]] = weakref.WeakK
 
 
 def share_templates(owner: object, client: object) -> None:
-    """Count the functions of a new client as those of `owner`, such as the Celery app for which it was made."""
+    """Make `client` share the registry of key templates of `owner`, such as its Celery app, so that collisions are found."""
     _templates[client] = _templates.setdefault(owner, _Templates())
 
 
 def warn_of_shared_template(
     owner: object, function: Callable[..., object], templates: KeyTemplates
 ) -> None:
-    """Record a function of a client or app, and warn if another has the same template, apart from the names of placeholders."""
+    """Register a function's key template with a client or app, and warn if another function has an equivalent template."""
     known = _templates.setdefault(owner, _Templates())
     inner = innermost_function(function)
     name, code = function_name(inner), getattr(inner, "__code__", None)
@@ -67,7 +67,7 @@ def warn_of_shared_template(
 
 
 class AmbiguousKeys:
-    """The recent keys of one function that other values could render too, each with the lengths of its values."""
+    """A detector of different arguments that render the same key, as ("a-b", "c") and ("a", "b-c") do with `{x}-{y}`."""
 
     def __init__(self, name: str, templates: KeyTemplates) -> None:
         self._name = name

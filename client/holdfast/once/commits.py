@@ -1,4 +1,4 @@
-"""The steps of a `once` call that concern the caller's transactions. Like the flows that use them, they do no I/O.
+"""The I/O-free steps that delay storing a `once` result until the caller's database transactions have committed.
 
 Invariants:
 * A result reaches the store only after every transaction that was open when it became ready has committed.
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 log: Final = logging.getLogger("holdfast")
 
 LATE_STORE_WAIT_SECONDS: Final = 5.0
-"""The wait for a key whose hold was lost before the commit. A call with `recover` that holds it stores a result too."""
+"""The wait to reacquire a key whose hold was lost before the commit. A competing call with `recover` stores a result too."""
 
 KEEPING_WAIT_SECONDS: Final = 30.0
 """The limit of `wait=None` in a transaction that keeps another key. Not every store detects a deadlock of two transactions."""
@@ -57,7 +57,7 @@ class _Function(Protocol):
 
 
 class CallState(Protocol):
-    """The members of `OnceCall` that these steps use."""
+    """The members of `OnceCall` that this module uses."""
 
     arguments: dict[str, Any]
     client: CommitClient | None
@@ -91,7 +91,7 @@ class KeptAttempt:
         """The encoded result or final error; None if the call had none, or a rollback has undone it."""
         self.is_stored: bool = False
         self.open: Final[dict[Transaction, Callable[[], bool]]] = {}
-        """The transactions that have not reported their end, each with a test for that end."""
+        """The transactions that have not reported their end, each with a function that tells whether it has ended."""
         self._client = client
         self._owners: list[object] = []  # kept alive, so that their ids stay unique
         self._use = TransactionUse(
@@ -100,7 +100,7 @@ class KeptAttempt:
         self._call = call.copy_for_own_key(call.options)
 
     def wait_for(self, transactions: list[Transaction]) -> None:
-        """Keep the hold until `transactions` have ended, or are collected with this object."""
+        """Keep the keys locked until `transactions` have ended, or are garbage-collected together with this object."""
         hold = self.hold
         weakref.finalize(self, hold.session.leave_in_background, hold, self._use).atexit = False
         self.open.update(dict.fromkeys(transactions, bool))
@@ -115,7 +115,7 @@ class KeptAttempt:
                 _kept[id(owner)] = self
 
     def note_end(self, transaction: Transaction) -> Any:
-        """End the hold after the last of its transactions. With an `async def`, return the coroutine that does so."""
+        """Note that `transaction` has ended, and release the hold if it was the last. An async client returns a coroutine."""
         if self.open.pop(transaction, None) is None or self.open:
             return None
         if (loss := self.hold.find_loss()) is not None and loss[0] is LossCode.FORKED:
@@ -123,7 +123,7 @@ class KeptAttempt:
         return self._client._run_after_commit(self.finish(), self._log_failure())  # noqa: SLF001 - see `CommitClient`
 
     def finish(self) -> Flow:
-        """End the hold, with the result if there still is one."""
+        """Release the hold, and store the call's result unless there is none or a rollback has discarded it."""
         self.open.clear()
         if (text := self.text) is None:
             yield Release(self.hold)
@@ -134,7 +134,7 @@ class KeptAttempt:
         self.is_stored = True
 
     def _store_late(self, text: str) -> Flow:
-        """Take over the doubt that the lost hold has left, and store the result. A reopened key gets it too."""
+        """Reacquire a key whose hold was lost before the commit, and store the result, even if the key has been reopened."""
         call, own, is_payment = self._call, self.hold.response.attempt, self._call.options.payment
         call.options = replace(
             call.options,
@@ -201,13 +201,13 @@ _kept: Final[weakref.WeakValueDictionary[Hashable, KeptAttempt]] = weakref.WeakV
 
 
 def _name_in(client: CommitClient, owner: object, key: str) -> Hashable:
-    """Return what identifies a key among all transactions and stores."""
+    """Return the index into `_kept` for a lock key of the client's store, in the transaction of the connection `owner`."""
     settings = client._settings  # noqa: SLF001 - see `CommitClient`
     return id(owner), settings.endpoints, settings.store and settings.store.url, key
 
 
 def _list_owners(call: CallState) -> list[object]:
-    """Return the owners of the caller's open transactions, or nothing if this process keeps no attempt."""
+    """Return the connections and sessions of the caller's open transactions, or nothing if no attempt waits for a commit."""
     if call.client is None or not _kept:
         return []
     return [it for each in call.function.transaction.list_open(call.session) for it in each.owners]
@@ -240,7 +240,7 @@ def find_uncommitted_result(call: CallState) -> str | None:
 
 
 def enter_kept_attempt(call: CallState) -> Flow:
-    """Give a call the hold of the attempt whose result `find_uncommitted_result` has returned, and return that attempt."""
+    """Let `call` re-enter the hold of an earlier call whose result waits for the commit, and return that `KeptAttempt`."""
     kept = cast("KeptAttempt", _find_kept(call, _list_owners(call), call.keys[0]))
     options = replace(call.options, kept_holds=(kept.hold,), enters_kept_hold=True)
     call.hold = yield Acquire(call.keys[:1], options)
@@ -250,7 +250,7 @@ def enter_kept_attempt(call: CallState) -> Flow:
 
 
 def prepare_acquire(call: CallState) -> Flow:
-    """Keep a call from waiting for its own transaction: end its attempt without a result, and name the holds to borrow from."""
+    """Prevent a deadlock on keys that the caller's own transaction holds: release a failed attempt, and reuse `lock=` holds."""
     if not (owners := _list_owners(call)):
         return
     own, *further = (_find_kept(call, owners, each) for each in call.keys)
@@ -278,7 +278,7 @@ def call_and_note_writes(call: CallState, step: Call) -> Flow:
 
 
 def complete_now_or_after_commit(call: CallState, text: str) -> Flow:
-    """Store an encoded result or final error, or leave that and the hold to the caller's transactions."""
+    """Store an encoded result or final error now or, inside database transactions, keep the keys locked and store it at commit."""
     if not (awaited := _list_awaited(call)):
         yield Complete(text, call.function.retain_ms)
         return
@@ -292,7 +292,7 @@ def complete_now_or_after_commit(call: CallState, text: str) -> Flow:
 
 
 def keep_without_result(call: CallState, error: Exception) -> None:
-    """Leave the hold of a call that has written and failed to the caller's transactions, which may still commit its rows."""
+    """Keep the keys of a failed call locked until the caller's transactions end, because they may still commit the call's rows."""
     if call.hold.remaining() > 0.0 and (awaited := _list_awaited(call)):
         _keep(call, awaited, None, type(error))
 

@@ -1,4 +1,4 @@
-"""The flows of one call of a `once` function, without I/O. The blocking and the asynchronous client both drive them.
+"""The logic of one call of a `once` function, as generators (flows) that yield I/O steps to the blocking or asynchronous client.
 
 Invariant: the body runs only under an attempt that the store has made durable, and never under a lookup that has not been marked
 `body`. The store leaves the key in doubt however such an attempt ends, unless this flow reports a result or that there was no
@@ -68,7 +68,7 @@ NOT_DONE: Final = NotDone.NOT_DONE
 
 
 class OnceDefinition(Protocol):
-    """A `once` function with its checked options, as its flows see it."""
+    """The members of `OnceFunction` that `OnceCall` uses."""
 
     name: str
     retain_ms: int
@@ -80,7 +80,7 @@ class OnceDefinition(Protocol):
         """The codec of the function's results."""
 
     def classify_error(self, error: Exception) -> tuple[ErrorKind | None, Exception]:
-        """Return the option that lists an error, if any, and the error to record."""
+        """Return whether an error counts as `final`, as `no_effect` or as neither (None), and the error to record."""
 
     def warn_of_unverified_attempt(self, key: str, period: int) -> None:
         """Log, once for each verification period, that the body runs for a key whose record may be missing."""
@@ -94,7 +94,7 @@ class OnceDefinition(Protocol):
     def iterate_alternatives(
         self, options: AttemptOptions, arguments: dict[str, Any]
     ) -> Iterator[AttemptOptions]:
-        """Yield the options with which the same call matches a key from before a change of the parameters."""
+        """Yield acquire options with the argument digests that this call had before the function's parameters changed."""
 
 
 class OnceCall:
@@ -118,7 +118,7 @@ class OnceCall:
     )
 
     hold: ClientHold
-    """The attempt, once `take_key` has returned."""
+    """The hold on the call's keys, which `take_key` sets."""
 
     def __init__(
         self,
@@ -136,7 +136,7 @@ class OnceCall:
         self.has_written: bool = False
         """Whether the body or `recover` has written in a transaction of the caller."""
         self.kept: commits.KeptAttempt | None = None
-        """The attempt, if the caller's transactions keep it after the call."""
+        """The attempt, if its keys stay locked after the call until the caller's database transactions end."""
         self.client: CommitClient | None = None
         """The client that stores the result after the application's transactions. Without one, nothing waits for them."""
         self.session: Any = None
@@ -146,10 +146,10 @@ class OnceCall:
         self.user_error: Exception | None = None
         """The exception that the body or `recover` has raised."""
         self.is_declined: bool = False
-        """Whether that exception is the result, which is stored now or after the commit."""
+        """Whether `user_error` is a `final` error, which is stored as the key's result now or after the commit."""
 
     def copy_for_own_key(self, options: AttemptOptions) -> OnceCall:
-        """Return a new call with the same arguments that takes no further lock, and waits for no transaction."""
+        """Return a copy of this call that locks only its `once` key, without the `lock=` keys, and waits for no transaction."""
         return OnceCall(self.function, self.keys[:1], options, self._body, self.arguments)
 
     def attempt(self, report: Callable[[Outcome], object]) -> Flow:
@@ -210,7 +210,7 @@ class OnceCall:
     # -- steps
 
     def take_key(self) -> Flow:
-        """Acquire the keys. A pending key admits only a lookup, and a key from before a deploy only its earlier digest."""
+        """Acquire the call's keys. Retry as a lookup if the key is pending, and with earlier digests if the arguments mismatch."""
         yield from commits.prepare_acquire(self)
         alternatives = None
         while True:
@@ -241,7 +241,7 @@ class OnceCall:
                 return
 
     def run_recover(self) -> Flow:
-        """Return what `recover` finds."""
+        """Call the user's `recover`, and return the result that it has found, or `NOT_DONE`."""
         function = self.function
         try:
             step = function.build_recover_call(self._body.args, self._body.kwargs)
@@ -292,7 +292,7 @@ class OnceCall:
         return (yield from self.store_result(result))
 
     def store_result(self, result: object) -> Flow:
-        """Store a result, which ends the attempt, and return it. Inside a transaction, it is stored after the commit."""
+        """Store and return `result`, which ends the attempt. Inside a database transaction, storing waits for the commit."""
         function = self.function
         self.hold.raise_if_lost()
         try:
@@ -339,7 +339,7 @@ class OnceCall:
         return kind
 
     def _read_uncommitted_result(self, text: str) -> Any:
-        """Return a result that waits for the caller's commit, or raise it if it is an error."""
+        """Decode a result that waits for the caller's commit. Return a value, and raise a `final` error."""
         if wire.stored_error_name(text) is not None:
             raise self.function.final_codec.decode(text)
         return self.function.codec.decode(text)

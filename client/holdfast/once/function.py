@@ -57,7 +57,7 @@ ONCE_ATTRIBUTE: Final = "__holdfast_once__"
 """The attribute of a decorated function or task that has its `OnceFunction`. `functools.wraps` passes it on."""
 
 CLIENT_ATTRIBUTE: Final = "__holdfast_client__"
-"""The attribute beside it that has the client, for `holdfast reconcile`."""
+"""The attribute of a decorated function or task that has its Holdfast client, for `holdfast reconcile`."""
 
 
 class OnceKeywords(TypedDict, total=False):
@@ -100,7 +100,7 @@ class OnceFunction:
     """A function with the checked options of `once`, independent of a client."""
 
     call_type: ClassVar[type[OnceCall]] = OnceCall
-    """The class whose flows a call runs."""
+    """The class that represents one call of the function."""
 
     def __init__(
         self,
@@ -187,7 +187,7 @@ class OnceFunction:
         *,
         is_settling: bool = False,
     ) -> AbstractContextManager[Flow]:
-        """Return the flow of one call or of `settle`, as a block in which to run it. A traced call has its span there.
+        """Return a context manager that yields the flow of one call or of `settle`, inside a span if tracing is on.
 
         Everything that can fail because of the arguments or annotations fails here, before the attempt begins.
         """
@@ -210,7 +210,7 @@ class OnceFunction:
     def prepare_lookup(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], *, any_digest: bool
     ) -> OnceCall:
-        """Return a call for `reconcile`."""
+        """Build the call with which `reconcile` locks a key for a lookup. `any_digest` skips the comparison of arguments."""
         arguments = self.bind_arguments(args, kwargs)
         keys = self._render_keys(arguments)
         options = self._options_for("any" if any_digest else self._digest(arguments))
@@ -234,7 +234,7 @@ class OnceFunction:
     def iterate_alternatives(
         self, options: AttemptOptions, arguments: dict[str, Any]
     ) -> Iterator[AttemptOptions]:
-        """Yield the options with which the same call matches a key from before a change of the parameters.
+        """Yield acquire options with the argument digests that this call had before the function's parameters changed.
 
         They are tried only after a mismatch, so that the usual call needs nothing that an older cluster lacks.
         """
@@ -252,23 +252,23 @@ class OnceFunction:
         return is_data and (self.accepts_any_digest or self.is_compared(name))
 
     def is_compared(self, name: str) -> bool:
-        """Return whether a parameter counts in the digest."""
+        """Return whether a parameter is part of the argument digest, by which duplicate calls are compared."""
         return name in self._digest.compared_names
 
     def classify_error(self, error: Exception) -> tuple[ErrorKind | None, Exception]:
-        """Return the option that applies to an error, if any, and the error to record."""
+        """Return whether an error counts as `final`, as `no_effect` or as neither (None), and the error to record."""
         kind = self.find_error_kind(error)
         if kind is None:
             self._warn_if_listed_but_undecided(error)
         return kind, error
 
     def find_error_kind(self, error: BaseException | None) -> ErrorKind | None:
-        """Return the option that lists an error of the body or `recover`, unless the error leaves the outcome unknown."""
+        """Return `final` or `no_effect` if that option lists the error, or None if neither does or the outcome is unknown."""
         kind = self.find_listing_option(error)
         return kind if self._find_undecided_cause(error) is None else None
 
     def find_listing_option(self, error: BaseException | None) -> ErrorKind | None:
-        """Return the option that lists the nearest class of an error, if any. For a stored error, the class alone counts."""
+        """Return `final` or `no_effect`, whichever lists the error's closest class, or None. The error's causes are ignored."""
         listed = self._find_listed_class(error)
         return None if listed is None else self._error_kinds[listed]
 
@@ -328,7 +328,7 @@ class OnceFunction:
 
     @functools.cached_property
     def codec(self) -> ResultCodec:
-        """Build the codec at the first call, because the annotation may name a class that is defined after the function."""
+        """The codec of results. It is built at first use, because the return annotation may name a class defined later."""
         try:
             return ResultCodec(return_type(self.body, self._scope), self._scope)
         except NameError as error:
@@ -356,7 +356,7 @@ def _ignore_outcome(_: str) -> None:
 
 
 def unwrap_once(given: Any) -> Any:
-    """Return what `once` has returned, from below any further decorators; or the innermost function if there is none."""
+    """Strip outer decorators down to the wrapper that `once` made. Without such a wrapper, return the innermost function."""
     return inspect.unwrap(given, stop=lambda each: hasattr(each, ONCE_ATTRIBUTE))
 
 

@@ -37,7 +37,7 @@ PLACEHOLDER: Final = "{}"
 LEASES_MS: Final = (wire.TTL_MS_MAX, 3_600_000, 60_000)
 """How long a heartbeat is remembered. The shorter leases are for a cluster with a lower `ttl_ms_max`."""
 SESSION_IDS_MAX: Final = 4
-"""The ids that are tried for a heartbeat. A restore may end its session early, and the id of an ended session is refused."""
+"""The number of session ids tried for a heartbeat. A restore may end a session early, and an ended session's id is refused."""
 REPEAT_SECONDS: Final = 30.0
 """The time after which a long pass repeats its heartbeats, before its next lookup."""
 TEMPLATES_MAX: Final = 500
@@ -97,7 +97,7 @@ class HeartbeatWriter:
         return None
 
     async def _renew_or_open(self, owner: str, lease_ms: int, store_ms: int) -> None:
-        """Renew or open the session of the current period. A period is as long as a lease, so its session outlasts it."""
+        """Renew or open the heartbeat session. Its id changes every `lease_ms`, so no session expires while its id is in use."""
         requests: list[Request] = []
         for number in range(SESSION_IDS_MAX):
             name = f"{owner} {lease_ms} {store_ms // lease_ms} {number}"
@@ -114,7 +114,7 @@ class HeartbeatWriter:
 
 
 def _build_owner(literal_texts: Sequence[str]) -> str:
-    """Return the owner of a template's heartbeat. A template that does not fit is cut short with a placeholder."""
+    """Return the owner name of a key template's heartbeat session. An overlong template is cut and ends with a placeholder."""
     owner = (OWNER_PREFIX + PLACEHOLDER.join(literal_texts)).encode(errors="replace")
     if len(owner) > wire.OWNER_BYTES_MAX:
         owner = owner[: wire.OWNER_BYTES_MAX - len(PLACEHOLDER)].rstrip(b"{") + PLACEHOLDER.encode()
@@ -143,7 +143,7 @@ def compile_templates(heartbeats: Iterable[Heartbeat]) -> re.Pattern[str]:
 
 
 async def read_store_summary(client: ClusterCalls) -> ReconcilerSummary:
-    """Read the summary of a SQL store. If the listing runs out of time, the number of uncovered keys is a lower bound."""
+    """Read a SQL store's reconciler heartbeats, and count the keys that none covers. After a timeout the count is a lower bound."""
     found = await _send_request(client, SessionAgesBody(OWNER_PREFIX))
     heartbeats = select_heartbeats(decode_response(found, SessionAgesView).ages_ms.items())
     covered, uncovered = compile_templates(heartbeats), 0

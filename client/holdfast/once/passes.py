@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 async def list_open_keys(client: ClusterCalls, prefixes: list[str]) -> list[Closure]:
-    """Return the pending keys and those in doubt. In this order, a key that becomes overdue meanwhile is not missed."""
+    """List the pending keys and then the keys in doubt. In this order, a key that becomes overdue meanwhile is not missed."""
     try:
         return [
             closed
@@ -43,7 +43,7 @@ async def list_open_keys(client: ClusterCalls, prefixes: list[str]) -> list[Clos
 async def _look_up_in_task(
     lookup: KeyLookup, run_flow: Callable[[Flow], Awaitable[Any]]
 ) -> tuple[ReconciledKey, Exception | None]:
-    """Run a lookup in a transaction of its own, and return its report and its error."""
+    """Reconcile one key in its own database transaction. Return the key's report, and the exception if one was raised."""
     failure = commit_error = None
     try:
         try:
@@ -64,7 +64,7 @@ async def _look_up_in_task(
 def _look_up_in_thread(
     lookup: KeyLookup, run_flow: Callable[[Flow], Any]
 ) -> tuple[ReconciledKey, Exception | None]:
-    """Run a lookup in a transaction of its own, and return its report and its error."""
+    """Reconcile one key in its own database transaction. Return the key's report, and the exception if one was raised."""
     failure = commit_error = None
     try:
         try:
@@ -83,7 +83,7 @@ def _look_up_in_thread(
 async def run_in_tasks(
     work: ReconcilePass, run_flow: Callable[[Flow], Awaitable[Any]], clock: Clock
 ) -> None:
-    """Run a pass in the calling task or, with a `concurrency` above 1, in that many new ones."""
+    """Run a pass of `reconcile` in the calling task or, with a `concurrency` above 1, in that many new tasks."""
 
     async def run_worker() -> None:
         pause = 0.0
@@ -114,7 +114,7 @@ async def run_in_tasks(
 
 
 def run_in_threads(work: ReconcilePass, run_flow: Callable[[Flow], Any]) -> None:
-    """Run a pass on the calling thread or, with a `concurrency` above 1, on that many new ones."""
+    """Run a pass of `reconcile` on the calling thread or, with a `concurrency` above 1, on that many new threads."""
     is_stopped = threading.Event()
 
     def run_worker() -> None:

@@ -49,13 +49,13 @@ log: Final = logging.getLogger("holdfast")
 
 BACKOFF_FRACTION: Final = 0.1
 BACKOFF_FACTOR_MAX: Final = 5
-"""After a lookup without a result, a key rests for this fraction of its age, and at most this many times `older_than`."""
+"""After a lookup without a result, a key is skipped for `BACKOFF_FRACTION` of its age, up to this many times `older_than`."""
 
 FAILING_INTERVAL_SECONDS: Final = 0.05
-"""The time between lookups to which a pass slows down while they fail."""
+"""The longest interval between lookups to which a pass backs off while its lookups fail."""
 
 CONCURRENT_WAIT_SECONDS: Final = 5.0
-"""The wait for a lock in a pass with several workers, which may meet at a customer's key. A single worker does not wait."""
+"""The wait for a lock in a pass with several workers, which may need the same `lock=` key. A single worker does not wait."""
 
 CONCURRENCY_MAX: Final = 256
 DETAIL_CHARACTERS_MAX: Final = 500
@@ -107,7 +107,7 @@ class ReconcileOptions:
 
 
 class KeyLookup:
-    """The work of a pass on one key."""
+    """The reconciliation of one key: lock the key, ask the provider what happened, and record the answer."""
 
     def __init__(
         self, closed: Closure, calls: Sequence[RestoredCall], options: ReconcileOptions
@@ -120,7 +120,7 @@ class KeyLookup:
         """The SQLAlchemy session whose transaction belongs to this lookup, and not to the caller of the pass."""
 
     def run(self) -> Flow:
-        """Look the key up under its locks, act on the answer, and return a `ReconciledKey`."""
+        """Lock the key, ask the provider for its outcome, record the answer, and return a `ReconciledKey`."""
         wait = 0.0 if self._options.concurrency == 1 else CONCURRENT_WAIT_SECONDS
         for restored in self._calls:
             self._call = call = restored.call
@@ -179,7 +179,7 @@ class KeyLookup:
         return end_transaction(self._session, commits=commits)
 
     def confirm(self, report: ReconciledKey, commit_error: Exception | None) -> ReconciledKey:
-        """Return the report after the end of the transaction. Only what the store has counts as settled or declined."""
+        """Return `report`, changed to `failed` or `uncommitted` if the commit failed or the result has not reached the store."""
         kept = self._call.kept
         if commit_error is not None:
             name = type(commit_error).__name__
@@ -191,7 +191,7 @@ class KeyLookup:
         return self._report("failed", "its result was not stored; the log has the reason")
 
     def _measure_first_age(self) -> float:
-        """Return the seconds since the first attempt, by the store's clocks. Each run of the body restarts the doubt's own age."""
+        """Return the seconds since the key's first attempt, by the store's clock. `doubt.age` covers only the latest attempt."""
         attempt, listed = self._call.hold.response.attempt, self._closed
         age = (attempt.doubt_age_ms or 0) / MS_PER_SECOND
         doubt = listed.doubt
@@ -225,7 +225,7 @@ class KeyLookup:
         return self._report("reopened")
 
     def report_error(self, error: Exception) -> ReconciledKey:
-        """Return what an exception of `run` means for the key, or raise it if it would fail every other key too."""
+        """Convert an exception of `run` into the key's report. Re-raise an exception that would fail every other key too."""
         call, text = self._call, f"{type(error).__name__}: {error}"
         if call.is_declined:
             return self._report("declined", type(error).__name__)
@@ -280,12 +280,12 @@ class ReconcilePass:
 
     @property
     def prefixes(self) -> list[str]:
-        """The prefixes whose keys must be listed. None of them starts with another."""
+        """The key prefixes that the pass must list to find its functions' keys. No prefix starts with another."""
         found = {function.templates.prefix for function, _ in self._functions}
         return sorted(each for each in found if not each.startswith(tuple(found - {each})))
 
     def add_keys(self, listed: Iterable[Closure]) -> None:
-        """Take the keys in doubt and the pending keys below `prefixes`, before the workers start."""
+        """Queue the listed keys that match a function's key template. Call this before the workers start."""
         templates = [function.templates for function, _ in self._functions]
         by_key = {
             each.key: each
@@ -301,7 +301,7 @@ class ReconcilePass:
             return self._listed.popleft() if self._listed else None
 
     def plan_lookup(self, closed: Closure) -> KeyLookup | None:
-        """Return the lookup of a key, or record why it gets none in this pass."""
+        """Return the `KeyLookup` for a listed key, or record why this pass skips the key and return None."""
         if closed.doubt is None:
             raise Unsuitable(UPGRADE_MESSAGE)
         try:

@@ -1,4 +1,4 @@
-"""The call of a `once` function that a key in doubt stands for, rebuilt from its kept arguments and from the key itself.
+"""Rebuilds the original call of a `once` function for `reconcile`, from the key and the arguments that `keep=` has stored.
 
 Invariant: an argument that identifies the request is never guessed, because a lookup with a wrong value would report a charge as
 missing. It is kept, or confirmed by the digest, or else a placeholder that raises when it is used.
@@ -25,7 +25,7 @@ class ArgumentsUnavailable(Exception):
 
 
 class RestoredCall(NamedTuple):
-    """A rebuilt call. One that has a placeholder may find a result, but its `NOT_DONE` proves nothing.
+    """A call rebuilt for `reconcile`. If a placeholder replaces an argument, `is_complete` is false and `NOT_DONE` proves nothing.
 
     A placeholder does not notice `is None` or `isinstance`, by which `recover` may have taken the wrong branch.
     """
@@ -35,7 +35,7 @@ class RestoredCall(NamedTuple):
 
 
 class _NotKept:
-    """The placeholder for an argument that was not kept."""
+    """The placeholder for an argument that `keep=` did not store. Using its value raises `ArgumentsUnavailable`."""
 
     def __init__(self, name: str, *, is_session: bool) -> None:
         self._name = name
@@ -57,7 +57,7 @@ class _NotKept:
 def restore_calls(
     functions: Sequence[tuple[OnceFunction, tuple[Any, ...]]], key: str, kept: str | None
 ) -> list[RestoredCall]:
-    """Return the calls to try for a key, each if the digest refuses the one before. The list is empty for another function's key.
+    """Return the candidate calls for a key, to be tried until an argument digest matches. Another function's key has none.
 
     Each function comes with the instance that it is bound to, if any.
 
@@ -105,7 +105,7 @@ def _restore_calls_of_function(
 def _build_calls(
     function: OnceFunction, leading: tuple[Any, ...], key: str, kept: str | None
 ) -> list[RestoredCall]:
-    """Return the call that the digest can confirm, and then the one that relies on the kept arguments alone, where they exist."""
+    """Return up to two rebuilt calls: one that is checked against the stored argument digest, then one that skips the check."""
     parameters = signature_of(function.body).parameters
     keeper, bound = function.keeper, dict(zip(parameters, leading, strict=False))
     known = bound | (_read_arguments_in_key(function, key) if kept is None else keeper.decode(kept))
@@ -142,7 +142,7 @@ def _build_calls(
 
 
 def _read_arguments_in_key(function: OnceFunction, key: str) -> dict[str, Any]:
-    """Return the arguments that stand in a key, count in the digest, and are annotated as `str` or `int`."""
+    """Parse from a key the arguments that are part of the argument digest and are annotated as `str` or `int`."""
     parameters = signature_of(function.body).parameters
     found: dict[str, Any] = {}
     for name, text in (function.templates.parse_key(key) or {}).items():

@@ -58,7 +58,7 @@ class Transaction(Protocol):
         """The file name of the transaction's database if that is SQLite, or else None."""
 
     def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
-        """Report the commit, or the rollback of the transaction or of a savepoint that is open now.
+        """Tell `observer` when the transaction commits, or when the transaction or a currently open savepoint rolls back.
 
         Returns a function that tells on any thread whether the transaction is over, because some ends cannot be reported.
         """
@@ -106,7 +106,7 @@ class TransactionOption:
         return None if given is None else self._resolve(given)
 
     def find_default_session(self) -> Any:
-        """Return the session of a call that `reconcile` has rebuilt, where that is the default of a parameter."""
+        """Return the SQLAlchemy session that is the default of the `transaction=` parameter, if any, for use by `reconcile`."""
         if self._default is None or "sqlalchemy.orm" not in sys.modules:
             return None
         from holdfast.contrib._sqlalchemy_transactions import resolve_session
@@ -131,7 +131,7 @@ class TransactionOption:
 
     @contextlib.contextmanager
     def watch_writes(self, session: Any) -> Iterator[Callable[[], bool]]:
-        """Give a block a function that tells whether the block has written in a transaction that is still open."""
+        """Yield a function that tells whether the `with` block has written in a database transaction that is still open."""
         checks = []
         with contextlib.ExitStack() as stack:
             if "django.db" in sys.modules and self._given is not False:
@@ -153,7 +153,7 @@ class TransactionOption:
         return watch_other_sessions(session)
 
     def list_open(self, session: Any) -> list[Transaction]:
-        """Return the open transactions of Django in the calling thread, and that of `session`."""
+        """Return the calling thread's open Django transactions, and the open transaction of the SQLAlchemy `session`."""
         found: list[Transaction] = []
         if "django.db" in sys.modules and self._given is not False:
             from holdfast.contrib._django_transactions import find_transactions

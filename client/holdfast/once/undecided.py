@@ -24,7 +24,7 @@ log: Final = logging.getLogger("holdfast")
 UNDECIDED_CLASSES: Final = (TimeoutError, ConnectionError, UnknownOutcome, Unreachable, LockLost)
 
 LINKED_ERRORS_MAX: Final = 1000
-"""The causes and members of an error that are searched. An error with more counts as undecided."""
+"""The most causes and group members that are searched for one error. An error with more leaves the outcome unknown."""
 
 _CLASS_NAME: Final = re.compile(
     r"Time[dD]?[oO]ut|TimeLimit|DeadlineExceeded|Disconnect|BrokenPipe|BadGateway|Serv(?:ice|er)Unavailable|InternalServer"
@@ -37,7 +37,7 @@ _LIBRARY_CLASS: Final = re.compile(
     r"|httpx\d*\.DecodingError|aiohttp\.ClientPayloadError|botocore\.HTTPClientError|braintree\.UnexpectedError"
     r"|concurrent\.BrokenExecutor|anyio\.(?:BrokenResourceError|EndOfStream)"
 )
-"""Classes, after their top-level package, whose names mean something else in other libraries."""
+"""Matches `package.Class` for the errors with an unknown outcome whose class names mean something else in other libraries."""
 
 _NETWORK_ERRNOS: Final = (
     *(errno.ENETDOWN, errno.ENETUNREACH, errno.ENETRESET),
@@ -54,7 +54,7 @@ _STATUS_ATTRIBUTES: Final = (
 
 
 def is_undecided_class(kind: type[BaseException]) -> bool:
-    """Return whether a class stands for a timeout, a connection error or a server fault."""
+    """Return whether an exception class stands for a timeout, a connection error or a server fault."""
     if issubclass(kind, UNDECIDED_CLASSES):
         return True
     if (status := _find_status(kind)) is not None and status >= HTTPStatus.BAD_REQUEST:
@@ -69,7 +69,7 @@ def is_undecided_class(kind: type[BaseException]) -> bool:
 def find_undecided_error(
     error: Exception, listed: type[Exception], *, is_final: bool
 ) -> BaseException | None:
-    """Return the error or cause that keeps `error` from counting as the class that `final` or `no_effect` lists, if any.
+    """Return the timeout, connection error or server fault, among `error` and its causes, that overrides `final` or `no_effect`.
 
     An error that was being handled when `error` was raised counts as its cause, with three exceptions:
 
@@ -173,7 +173,7 @@ def _has_in_class_name(error: BaseException | type[BaseException], word: str) ->
 
 
 def _read(holder: object, name: str, *, may_call: bool = False) -> object:
-    """Return an attribute or item, or None. A property that fails must not replace the error of the body."""
+    """Return an attribute or item of `holder`, or None if reading fails, so that the failure cannot hide the body's error."""
     try:
         value = holder.get(name) if isinstance(holder, Mapping) else getattr(holder, name, None)
         return value() if may_call and inspect.isroutine(value) else value

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 log: Final = logging.getLogger("holdfast")
 
 LATE_REQUEST_SECONDS: Final = 3600.0
-"""The time after the last send from which a request is taken never to arrive."""
+"""The time after which a request that has not reached the provider is assumed never to arrive."""
 
 NOT_FOUND: Final = Declined("not_found")
 
@@ -44,7 +44,7 @@ _RESOLVE: Final = "check it at the provider, and decide with `holdfast resolve`"
 
 
 class PaymentDefinition(OnceDefinition, Protocol):
-    """A payment handler with its checked options, as its flows see it."""
+    """The members of `PaymentFunction` that `PaymentCall` uses."""
 
     can_find: bool
     resend_for: float
@@ -70,7 +70,7 @@ class PaymentCall(OnceCall):
     """Why the key stays open, if the flow ends without an exception and without finishing it."""
 
     def attempt(self, report: Callable[[ResultSource], object]) -> Flow:
-        """Return the stored outcome, or else the one that the lookup or a request gives."""
+        """Return the payment's stored outcome, or else get the outcome from `find` or by sending the payment."""
         # A crash in the lookup of a key that is no lookup yet leaves a doubt. That saves a commit, and a resend heals it.
         self.options = replace(self.options, lookup=self.function.resend_for == 0)
         outcome = yield from self._run(report, may_send=True)
@@ -90,7 +90,7 @@ class PaymentCall(OnceCall):
         return NOT_DONE if outcome is None else outcome
 
     def reconcile(self, *, has_all_arguments: bool) -> Flow:
-        """Continue a payment whose key has been taken, and return the `KeyOutcome` with its detail."""
+        """Advance a payment whose key `reconcile` has locked, and return the `KeyOutcome` and the detail text for the report."""
         self._open_report = ("settled", "")
         outcome = yield from self._continue(may_send=True, has_all_arguments=has_all_arguments)
         if outcome is None or self._open_report[0] != "settled":
@@ -98,7 +98,7 @@ class PaymentCall(OnceCall):
         return "settled" if isinstance(outcome, Paid) else "declined", repr(outcome)
 
     def take_key(self) -> Flow:
-        """Acquire the keys."""
+        """Acquire the call's keys. Raise `Unsuitable` if the cluster is too old for `payment`."""
         try:
             yield from super().take_key()
         except Unsuitable as error:
@@ -131,7 +131,7 @@ class PaymentCall(OnceCall):
         return outcome
 
     def _confirm_uncommitted(self, progress: Progress) -> Flow:
-        """Look up a payment whose booking awaits the caller's commit. If it has advanced, keep its key from finishing."""
+        """Look up a payment whose booking awaits the caller's commit. If the outcome has advanced, leave the key in doubt."""
         kept = yield from commits.enter_kept_attempt(self)
         found = yield from self._find()
         if found is None or isinstance(found, Processing):
@@ -199,7 +199,7 @@ class PaymentCall(OnceCall):
         return found
 
     def _handle_unfound(self, may_send: bool, has_all_arguments: bool) -> Flow:
-        """Send a payment of which the provider has no trace, or give it up. Return None if neither is allowed."""
+        """Send a payment that the provider does not know, or decline it as `not_found`. Return None if neither is allowed."""
         function, attempt = self.function, self.hold.response.attempt
         if attempt.recovering is None:
             return (yield from self._send()) if may_send else self._leave_unused()
@@ -275,7 +275,7 @@ class PaymentCall(OnceCall):
             ) from error
 
     def _record(self, progress: Progress, found: Decision) -> Flow:
-        """Return the state after an outcome, which is durable if it is news."""
+        """Apply the provider's outcome to `progress`, store the new state if it differs, and return the new state."""
         attempt = self.hold.response.attempt
         is_first_send = self.has_run_body and attempt.recovering is None
         is_tracked = attempt.doubt_note is not None and attempt.verification is None
@@ -292,7 +292,7 @@ class PaymentCall(OnceCall):
         return advanced
 
     def _finish(self, progress: Progress) -> Flow:
-        """Book what has been recorded, finish the key, and return its outcome."""
+        """Call `book` for each unbooked outcome, store the key's result, and return the payment's outcome."""
         function, key = self.function, self.keys[0]
         if progress.unbooked:
             self.hold.outcome = None
@@ -321,7 +321,7 @@ class PaymentCall(OnceCall):
         return progress.outcome
 
     def _keep_processing(self, found: Processing | None) -> Flow:
-        """Set the next lookup of a processing payment, or leave it overdue if it has vanished or takes too long."""
+        """Schedule a processing payment's next lookup. A payment that has vanished or exceeds `processing_max` is left overdue."""
         function, key = self.function, self.keys[0]
         due_ms = self.hold.response.attempt.doubt_check_after_ms
         age = self._measure_first_age()

@@ -38,7 +38,7 @@ _OUTCOME: Final = object()
 
 
 class PaymentKeywords(TypedDict, total=False):
-    """The optional options of `payment`. See `AsyncClient.payment`."""
+    """The optional keyword arguments of `payment`. See `AsyncClient.payment`."""
 
     processing_max: Duration
     lock: str | Sequence[str] | None
@@ -132,7 +132,7 @@ class PaymentFunction(OnceFunction):
     def build_book_call(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], outcome: Decision
     ) -> Call:
-        """Return the call of `book` with those arguments and an outcome."""
+        """Return the call of `book` with the handler's arguments, including its defaults, followed by `outcome`."""
         return self._build_book(self._bind(args, kwargs), outcome)
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> inspect.BoundArguments:
@@ -143,7 +143,7 @@ class PaymentFunction(OnceFunction):
     def _prepare_callback(
         self, option: str, callback: Callable[..., Any], *outcome: object
     ) -> Callable[..., Call]:
-        """Return the builder of the calls of `find` or `book`. Reject an unusable one now, instead of after money has moved."""
+        """Validate the `find` or `book` callback before any money moves, and return a function that builds its calls."""
         if not callable(callback):
             raise TypeError(f"{option} must be a function, not {callback!r}")
         if is_coroutine_or_generator(callback):
@@ -189,14 +189,14 @@ def _build_call(
     bound: inspect.BoundArguments,
     *outcome: object,
 ) -> Call:
-    """Pass arguments by name where `_match_names` allows it, so that the order of parameters cannot swap two of them."""
+    """Build a call of `find` or `book`. Arguments go by name where possible, so that parameter order cannot swap them."""
     if names is not None and len(names) == len(outcome):
         return Call(callback, (), {**bound.arguments, **dict(zip(names, outcome, strict=True))})
     return Call(callback, (*bound.args, *outcome), bound.kwargs)
 
 
 def _match_names(callback: inspect.Signature, handler: inspect.Signature) -> list[str] | None:
-    """Return the further parameters that a callback requires, if it has all those of the handler and takes them by name."""
+    """Return the parameters that a callback needs beyond the handler's, or None if it cannot take all arguments by name."""
     by_name = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
     own, given = callback.parameters, handler.parameters
     if given.keys() - own.keys() or any(each.kind not in by_name for each in own.values()):

@@ -12,7 +12,7 @@ from holdfast.wire import CHECK_AFTER_MS_MAX, MS_PER_SECOND
 
 REFERENCE_BYTES_MAX: Final = 255
 REASON_BYTES_MAX: Final = 200
-"""With these limits, the note of a key has room for all that a payment can record."""
+"""With these limits on references and reasons, a payment's whole state fits in the note that is stored with its key."""
 
 _CONTROLS_TO_SPACES: Final = dict.fromkeys(range(ord(" ")), " ")
 

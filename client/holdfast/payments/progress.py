@@ -1,4 +1,4 @@
-"""What is known of one payment, the rules by which that advances, and its stored forms (docs/reference/once-protocol.md).
+"""The recorded state of one payment, its transitions, and its stored forms (docs/reference/once-protocol.md).
 
 Invariants:
 * The outcome only advances, so a lagging lookup undoes nothing.
@@ -68,7 +68,7 @@ class Progress:
         return Progress(found, (*self.unbooked, booked_as), self.second_reference, self._reference)
 
     def encode_note(self) -> str:
-        """Return the note that records this state in the open key."""
+        """Encode this state as the JSON note that is stored with a key until the payment is finished."""
         content: dict[str, object] = {
             "outcome": _to_pair(cast("Decision", self.outcome)),
             "unbooked": [_to_pair(each) for each in self.unbooked],
@@ -80,7 +80,7 @@ class Progress:
         return _to_json({_TAG: [_NOTE_TAG, content]})
 
     def encode_result(self) -> str:
-        """Return the result that finishes the key."""
+        """Encode the outcome as the result that is stored when the key is finished."""
         if self.foreign_result is not None:
             return self.foreign_result
         name, text = _to_pair(cast("Decision", self.outcome))
@@ -93,7 +93,7 @@ class Progress:
 
 
 def decode_note(note: str | None) -> Progress:
-    """Return the state in the note of an open key. That of a reopened key is its result.
+    """Decode a payment's state from the note of its unfinished key. A reopened key has its earlier result as the note.
 
     Raises:
         ValueError: The note is damaged, or from a later release.
@@ -125,7 +125,7 @@ def _decode_finished(result: str) -> Progress:
 
 
 def decode_result(result: str) -> Decision:
-    """Return the outcome of a finished key. Any result of `once` or an operator is paid, and any final error is declined."""
+    """Decode a finished key's outcome. A result from `once` or an operator reads as `Paid`, and a final error as `Declined`."""
     value = _parse_result(result)
     if (name := wire.stored_error_name(result)) is not None:
         kind = Reversed if name == Reversed.__name__ else Declined

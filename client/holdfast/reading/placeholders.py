@@ -16,7 +16,7 @@ TEMPLATE: Final = re.compile(
 _VARIABLE: Final = re.compile(
     rf"{TEMPLATE.pattern}|\$[A-Z_]{{2,}}|(?:^|/)\$[a-z]\w*(?:/|$)|%[A-Z][A-Z0-9_]{{2,}}%|<[\w .-]+>"
 )
-"""Matches the same, and the shorter forms such as `$NAME` and `<name>`, which only a random secret has by chance."""
+"""Matches `TEMPLATE`, and shorter forms such as `$NAME` and `<name>`, which only a random secret has by chance."""
 
 _MARKER: Final = re.compile(
     r"\$[A-Za-z_][\w:.-]*|[\w.=-]+[-_=]\$[A-Z_]{3,}[\w.-]*|(?:[\w.-]+[-_=])?<.+>|#?\{.+\}#?|\[.+\]|\(.+\)|`.+`"

@@ -1,4 +1,4 @@
-"""Scoped assignment of a context variable that no signal handler can leave behind."""
+"""Sets a context variable for one call, and restores the earlier value even if a signal handler raises."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ _ROUND_MS: Final = 500
 
 
 class Seconds(float):
-    """A duration whose unit is settled, so that it gets no warning, or no second one."""
+    """A duration known to be in seconds, which is exempt from the warning about numbers that look like milliseconds."""
 
     __slots__ = ()
 

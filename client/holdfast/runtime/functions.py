@@ -1,4 +1,4 @@
-"""Inspection of the functions that users decorate, and wrappers that bear inspection.
+"""Inspection of the functions that users decorate, and a wrapper that `inspect` treats as the wrapped function.
 
 Invariant: nothing here needs an annotation to be evaluable. Since Python 3.14, an annotation may name something that is defined
 later, or only for type checkers.

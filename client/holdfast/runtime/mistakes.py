@@ -45,7 +45,7 @@ def refuse_plain_with(what: str) -> NoReturn:
 
 
 class AlwaysTrue:
-    """The base of an object whose truth is easily taken for an answer. Testing it warns, with the class's `_truth_remedy`."""
+    """A base class whose instances warn when used as a condition, as in `if lock:`. `_truth_remedy` has the warning's advice."""
 
     __slots__ = ()
 
@@ -59,7 +59,7 @@ class AlwaysTrue:
 
 
 class ActsWhenUsed(AlwaysTrue):
-    """The base of a lock or a decorator, which protects nothing until it is used. The first of a class to go unused is logged."""
+    """A base class for locks and decorators that logs a warning, once for each class, if an instance is discarded unused."""
 
     _is_used = False
     _has_logged: ClassVar[bool] = False
@@ -92,7 +92,7 @@ class LockDecorator(ActsWhenUsed):
 
 
 class UnawaitedCall(Coroutine[Any, Any, T]):
-    """A coroutine that raises if it is tested before it has started. Otherwise it passes for the coroutine that it wraps."""
+    """A coroutine wrapper that raises `TypeError` when used as a condition before it has started, to catch a missing `await`."""
 
     __slots__ = ("__weakref__", "_call", "_name")
 

@@ -1,4 +1,4 @@
-"""The `@value` decorator for records whose immutability is enforced by the type checker.
+"""The `@hashable_dataclass` decorator for records whose immutability is enforced by the type checker.
 
 A frozen dataclass is five times as slow to create as a plain one (1.6 versus 0.3 microseconds for ten fields), and a lock cycle
 creates a dozen records. These records are therefore frozen only for mypy.

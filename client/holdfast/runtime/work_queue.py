@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 class WorkQueue(Protocol[T]):
-    """A queue without a bound of its own. Its pool checks `qsize`."""
+    """The unbounded queue of a thread pool. The pool enforces its own limit through `qsize`."""
 
     def put(self, item: T, /) -> None:
         """Add an item."""
@@ -45,13 +45,13 @@ def has_greenlets() -> bool:
 
 
 def new_work_queue(standard: Callable[[], WorkQueue[T]]) -> WorkQueue[T]:
-    """Return a `PipeQueue` where it is needed, or else a `standard` one. A greenlet must not block on a pipe."""
+    """Return a `PipeQueue` on POSIX from Python 3.13 on, unless greenlets may be in use; otherwise return `standard()`."""
     may_crash_after_fork = HAS_POSIX and sys.version_info >= (3, 13)
     return PipeQueue() if may_crash_after_fork and not has_greenlets() else standard()
 
 
 class PipeQueue(Generic[T]):
-    """A queue with one byte in a pipe for each item. The pipe is opened at the first use, and takes 16,384 bytes or more."""
+    """A queue whose readers block on a pipe with one byte for each item. The pipe opens lazily, and holds at least 16 KiB."""
 
     def __init__(self) -> None:
         self._items: deque[T] = deque()

@@ -24,7 +24,7 @@ _STANDARD_NAMES: Final[dict[str, Any]] = {
     "typing": typing,
     "uuid": uuid,
 }
-"""What a name means if the module lacks it. Linters move imports like these under `TYPE_CHECKING`."""
+"""Fallbacks for names in annotations that the user's module lacks. Linters move imports like these under `TYPE_CHECKING`."""
 
 
 def classes_in_defining_scopes(function: Callable[..., object]) -> dict[str, Any]:
@@ -54,7 +54,7 @@ def evaluate_function_hint(annotation: Any, function: Any, scope: dict[str, Any]
 
 
 def evaluate_field_hints(kind: type, scope: dict[str, Any]) -> list[tuple[str, Any]]:
-    """Return the annotations of a class and then of its bases, by name. One that cannot be resolved is given as its exception."""
+    """Return the (name, annotation) pairs of a class and then of its bases. An exception replaces an unresolvable annotation."""
     return [
         (name, evaluate_class_hint(annotation, base, scope))
         for base in kind.__mro__
@@ -85,7 +85,7 @@ def _type_parameters(owner: object) -> dict[str, Any]:
 def _evaluate_hint(
     annotation: Any, module: dict[str, Any], scope: dict[str, Any], *, has_extras: bool
 ) -> Any:
-    """Evaluate one annotation alone, because those beside it may name imports that only type checkers see."""
+    """Evaluate one annotation in isolation, because its neighbours may name imports that only type checkers see."""
     # Only a class may have `Final` and `ClassVar` in its annotations.
     holder = type("Holder", (), {"__annotations__": {"value": annotation}})
     missing = {name: each for name, each in _STANDARD_NAMES.items() if name not in module}

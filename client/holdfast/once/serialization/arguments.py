@@ -78,11 +78,11 @@ class ArgumentKeeper:
         self.alternative: str = _LEAVE_OUT
         """The remedy that errors offer besides changing an argument."""
         self.infers_classes: bool = False
-        """Whether a parameter without an annotation takes the records whose classes the function's module names."""
+        """Whether an unannotated parameter accepts records, such as dataclasses, whose class the function's module names."""
         self._codecs: dict[str, _ParameterCodec] = {}
 
     def encode(self, arguments: Mapping[str, Any]) -> str:
-        """Return the kept ones of a call's bound arguments as one JSON object.
+        """Encode the arguments that `keep=` selects as one JSON object.
 
         Raises:
             TypeError: An argument cannot be stored, or would not come back equal. A default like that is left out instead.
@@ -115,7 +115,7 @@ class ArgumentKeeper:
         return text
 
     def _check_keys(self, arguments: Mapping[str, Any], name: str, member: str) -> None:
-        """Equal values may differ in an attribute or a repr that a key shows, such as the name of a time zone."""
+        """Raise `TypeError` if an argument would render another lock key after decoding, as a named time zone may."""
         original = dict(arguments)
         restored = original | {name: self._codecs[name].decode(member)}
         for each in self._templates:
@@ -209,7 +209,7 @@ class ArgumentKeeper:
             )
 
     def _build_codec(self, name: str) -> _ParameterCodec:
-        """Resolve an annotation at its first use, because it may name a class that is defined after the function."""
+        """Build and cache a parameter's codec at first use, because its annotation may name a class defined after the function."""
         parameter = self._parameters[name]
         is_inferred = self.infers_classes and parameter.annotation is parameter.empty
         kind = _InferringCodec if is_inferred else _ParameterCodec
@@ -222,7 +222,7 @@ class _NotKeepable(Exception):
 
 
 class _ParameterCodec:
-    """The encoding of results, applied to one parameter. An unusable annotation counts as `Any`, so plain values still work."""
+    """The JSON codec of one kept argument. An unusable annotation counts as `Any`, so plain values still work."""
 
     def __init__(
         self, function: Callable[..., object], parameter: inspect.Parameter, scope: dict[str, Any]

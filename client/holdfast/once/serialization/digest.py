@@ -30,7 +30,7 @@ DIGEST_CHARACTERS: Final = 32
 """The length of an argument digest in hexadecimal characters: 128 bits of SHA-256."""
 
 LEGACY_DIGESTS_MAX: Final = 63
-"""The number of earlier digests of one call: enough for six parameters that were renamed in any order."""
+"""The most digests under earlier parameter names that one call may have: enough for six renamed parameters."""
 
 NOT_RENAMED: Final[Mapping[str, str]] = MappingProxyType({})
 """The default of `renamed`."""
@@ -94,7 +94,7 @@ class ArgumentHasher:
             default is inspect.Parameter.empty and omitted is None
             for *_, default, omitted in self._paths
         )
-        """Whether some argument always counts, so that no call has `EMPTY_DIGEST`."""
+        """Whether some argument is part of every digest, so that no call has `EMPTY_DIGEST`."""
         self.compared_names: set[str] = {each[1] for each in self._paths}
         self._earlier_namings = _list_earlier_namings(renamed, self.compared_names)
 
@@ -139,11 +139,11 @@ def _hash_parts(parts: list[tuple[str, str]]) -> str:
 
 
 EMPTY_DIGEST: Final = _hash_parts([])
-"""The digest of a call in which no argument counts."""
+"""The digest of a call that has no compared arguments."""
 
 
 def _list_earlier_namings(renamed: Mapping[str, str], compared: set[str]) -> list[dict[str, str]]:
-    """Return each earlier combination of names, by current name. The renames may come from different deploys."""
+    """Return every combination of earlier parameter names, as maps from current names. Renames may be from different deploys."""
     choices: dict[str, list[str]] = {}
     for old, new in renamed.items():
         if new in compared:

@@ -1,4 +1,4 @@
-"""The stored form of what an exception holds: the tagged form of results, made lenient and stripped of secrets.
+"""Conversion of an exception's attributes and `args` to JSON with type tags and back, leaving out secrets.
 
 Invariant: neither direction raises. A part that is unsafe, unknown or unreadable becomes None.
 """
@@ -20,10 +20,10 @@ from holdfast.runtime.masking import is_secret
 from holdfast.wire import RESULT_BYTES_MAX
 
 DEPTH_MAX: Final = 6
-"""The nesting of a stored attribute. The limit also ends cycles."""
+"""The maximum nesting depth of a stored attribute. The limit also ends cycles."""
 
 PARTS_MAX: Final = RESULT_BYTES_MAX // 2
-"""The number of parts that are visited in one attribute. More could not fit in a result."""
+"""The most nested values that are visited in one attribute. More could not fit in a result."""
 
 SECRET_LENGTH_MIN: Final = 6
 """The length from which a withheld text is also removed from other texts. A shorter one would match by chance."""
@@ -111,7 +111,7 @@ class StoredObject(Mapping[str, Any]):
 
 
 class ValueWriter:
-    """The writer of the values of one exception. It remembers what it withholds, and removes that from later values."""
+    """An encoder of one exception's attributes and `args`. A secret found in one value is also redacted from later values."""
 
     def __init__(self, types: ResultTypes) -> None:
         self._types = types
@@ -129,7 +129,7 @@ class ValueWriter:
         return content
 
     def write(self, value: object) -> Any:
-        """Return a value without a name as JSON data."""
+        """Return an unnamed value, such as one of an exception's `args`, as JSON data."""
         self._parts_left = PARTS_MAX
         return self._write(value, 0)
 
@@ -231,7 +231,7 @@ def _find_excluded(record: object, fields: dict[str, Any]) -> set[str]:
 
 
 def _summarize(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Reduce an SDK's object to its own values. The resources in it hold personal data, so only their identity stays."""
+    """Return an SDK object's fields, with nested resources cut to `id`, `object` and `status`, as they hold personal data."""
 
     def reduce(value: Any) -> Any:
         if isinstance(value, list | tuple):

@@ -26,13 +26,13 @@ from holdfast.runtime.functions import signature_of
 from holdfast.wire import ERROR_RESULT_PREFIX, RESULT_BYTES_MAX
 
 ITEMS_MAX: Final = 100
-"""The number of attributes, and of `args`, that are stored."""
+"""The most attributes, and the most `args`, that are stored for an exception."""
 
 BASES_MAX: Final = 6
 """The most class names stored from an error's hierarchy, most specific first. The class that `final` lists is always stored too."""
 
 NAME_BYTES_MAX: Final = 200
-"""The size of the name of a class or an attribute, and the size below which a text is dropped instead of shortened."""
+"""The maximum size of a stored class or attribute name. A text is never shortened below this size, but dropped instead."""
 
 _MESSAGE: Final = "__stored_message__"
 _ELLIPSIS: Final = "..."
@@ -85,7 +85,7 @@ class FinalErrorCodec:
         )
 
     def _find_classes(self, names: list[tuple[str, str]]) -> Iterator[type[Exception]]:
-        """Yield the known classes for the modules and names of an error's classes, nearest first."""
+        """Yield the loaded exception classes that match a stored error's (module, name) pairs, most specific first."""
         known = self._list_known_classes()
         exact = [known.get(f"{module}:{name}") for module, name in names]
         for at, (_, name) in enumerate(names):
@@ -106,7 +106,10 @@ class FinalErrorCodec:
                 yield moved[0]
 
     def _list_known_classes(self) -> dict[str, type[Exception]]:
-        """Return the classes by full name. Of namesakes, a listed one wins, and then the latest: `slots=True` replaces a class."""
+        """Return the `final` classes and their subclasses by full name.
+
+        If names collide, a listed class wins, and then the newest class, because `slots=True` replaces a class.
+        """
         found, seen = list(self._classes), set(self._classes)
         for kind in found:
             new = [each for each in type.__subclasses__(kind) if each not in seen]
@@ -245,7 +248,7 @@ def _shrink(content: dict[str, Any], bytes_max: int) -> None:
 
 
 def _construct(kind: type[Exception], args: list[Any]) -> Exception | None:
-    """Return an error that was given without attributes, with None for all further required parameters, or None if that fails."""
+    """Call an exception class with `args`, and None for each further required parameter. Return None if the constructor fails."""
     try:
         parameters = signature_of(kind.__init__).parameters.values()
         required = [each for each in parameters if each.default is each.empty][1:]

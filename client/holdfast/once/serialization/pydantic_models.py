@@ -1,4 +1,4 @@
-"""What results need to know about pydantic: its declarations, and its own JSON form for the types that only it can convert.
+"""Pydantic support for stored results: inspection of models, and JSON conversion of the types that only pydantic can convert.
 
 Invariant: pydantic is never imported here. It is taken from `sys.modules` for classes that were built with it.
 """
@@ -55,7 +55,7 @@ def is_adaptable(kind: type) -> bool:
 
 
 def lacks_serializer(kind: type) -> bool:
-    """Return whether an adaptable class of another library has instances that pydantic could not write."""
+    """Return whether a third-party class with a pydantic schema has instances that pydantic cannot serialize."""
     has_instances = kind.__init__ is not object.__init__  # type: ignore[misc]  # only compared
     if is_from_pydantic(kind) or issubclass(kind, str | int | float | bytes | list | dict | tuple):
         return False
@@ -73,7 +73,7 @@ def depends_on_time_of_reading(marker: Any) -> bool:
 
 
 def conversions_of_metadata(metadata: Any) -> frozenset[str]:
-    """Return which of "write" and "read" the metadata of an `Annotated` type does with the user's own code."""
+    """Return a set with "write" if `Annotated` metadata has a custom serializer, and "read" if it has a custom parser."""
     found = set()
     for each in metadata:
         kind = each if isinstance(each, type) else type(each)
@@ -88,7 +88,7 @@ def conversions_of_metadata(metadata: Any) -> frozenset[str]:
 
 
 def conversions_of_field(kind: Any, name: str) -> frozenset[str]:
-    """Return which of "write" and "read" the methods and the configuration of a pydantic class do for one field."""
+    """Return a set with "write" if a pydantic class has a custom serializer for a field, and "read" if it has a custom parser."""
     decorators = kind.__pydantic_decorators__
 
     def applying(*groups: dict[str, Any]) -> list[Any]:
@@ -175,7 +175,7 @@ def _adapter_for(kind: Any) -> Any:
 
 
 def dump_adaptable(value: object) -> Any:
-    """Return a value of an adaptable class as JSON data. Raise an exception if that data does not restore it."""
+    """Return a value as JSON data, by its class's pydantic schema. Raise an exception if the data does not restore the value."""
     kind = type(value)
     data = _adapter_for(kind).dump_python(value, mode="json", warnings=False)
     restored = load_adaptable(kind, data)
@@ -185,7 +185,7 @@ def dump_adaptable(value: object) -> Any:
 
 
 def load_adaptable(kind: type, data: Any) -> Any:
-    """Rebuild a value of an adaptable class."""
+    """Rebuild a value from JSON data, by its class's pydantic schema."""
     return _adapter_for(kind).validate_python(data, strict=False)
 
 
@@ -233,7 +233,7 @@ def dump_field(record: object, name: str) -> Any:
 
 
 def load_field(record: Any, name: str, data: Any) -> Any:
-    """Return the value that the record's class makes of JSON data for one field."""
+    """Parse the JSON data of one field with the validators of the record's pydantic class."""
     kind = type(record)
     try:
         scratch = copy.deepcopy(record)

@@ -42,7 +42,7 @@ class Exclusions:
 
 
 class _Purpose(Enum):
-    """The reason for a search of classes."""
+    """The reason why `ResultTypes` searches an annotation for classes."""
 
     START = "the annotation is new"
     WRITE = "a result has an instance of a subclass that was not found at the start"
@@ -57,7 +57,7 @@ class ResultTypes:
     """
 
     def __init__(self, annotation: Any, scope: dict[str, Any]) -> None:
-        """Search an annotation. Raise `TypeError` or `NameError` if it has values that could not be stored."""
+        """Collect the classes of an annotation. Raise `TypeError` or `NameError` if it allows values that cannot be stored."""
         self._scope = scope
         self._classes: dict[str, type] = {}
         self.exclusions: dict[str, Exclusions] = {}
@@ -125,7 +125,7 @@ class ResultTypes:
     def _add_class(
         self, kind: Any, indirect: list[Any], last: list[Any], purpose: _Purpose
     ) -> list[Any]:
-        """Register a class, and return the types of its fields. Add the other types that it refers to to the two lists."""
+        """Register a class, and return its field types. Queue related types, such as subclasses, in `indirect` or `last`."""
         self._note_constraints([kind], purpose)
         if _is_typed_dict(kind):
             hints = evaluate_field_hints(kind, self._scope)
@@ -176,7 +176,7 @@ class ResultTypes:
         self._assign(full_name, kind, exclusions)
 
     def _assign(self, name: str, kind: type, exclusions: Exclusions | None) -> None:
-        """Set the exclusions first, because another thread may be storing a result."""
+        """Register a class under a stored name. Its exclusions are set first, because another thread may be storing a result."""
         if exclusions is None:
             self.exclusions.pop(name, None)
         else:
@@ -190,14 +190,14 @@ class ResultTypes:
 
 
 class _StorabilityCheck:
-    """A search for a type whose values cannot be stored. Subclasses and the bounds of type variables may have such values."""
+    """A check that an annotation has only storable types. Subclasses and the bounds of type variables are not checked."""
 
     def __init__(self, scope: dict[str, Any]) -> None:
         self._scope = scope
         self._seen: dict[tuple[int, frozenset[str] | None], Any] = {}
 
     def check(self, hint: Any, conversions: frozenset[str] | None) -> None:
-        """Raise `TypeError` or `NameError` for such a type. `conversions` is None outside of pydantic's classes."""
+        """Raise `TypeError` or `NameError` if `hint` has an unstorable type. `conversions` is None outside pydantic classes."""
         if conversions == _BOTH_WAYS or (id(hint), conversions) in self._seen:
             return
         self._seen[id(hint), conversions] = hint
@@ -314,13 +314,13 @@ def _field_hints(kind: Any, scope: dict[str, Any]) -> list[tuple[str, Any]]:
 
 
 def exclusions_of(kind: type, scope: dict[str, Any]) -> Exclusions | None:
-    """Return what a record class excludes, or None if it excludes nothing or is no record class."""
+    """Return the fields that a record class excludes from serialization, or None if there are none or `kind` is no record."""
     is_record = not issubclass(kind, Enum) and record_field_names(kind) is not None
     return _find_exclusions(kind, _field_hints(kind, scope)) if is_record else None
 
 
 def _find_exclusions(kind: Any, hints: list[tuple[str, Any]]) -> Exclusions | None:
-    """Return what a class excludes in any of pydantic's notations, which also apply to other records; None if nothing."""
+    """Return the fields that a record class of any library excludes with pydantic's notations, or None if there are none."""
     candidates = list(pydantic_models.declared_fields(kind).items())
     for name, hint in dict(reversed(hints)).items():
         candidates += [(name, each) for each in _metadata_of(hint)]

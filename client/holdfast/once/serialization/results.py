@@ -105,12 +105,12 @@ class ResultCodec:
             return None
 
     def _is_flat(self, value: Any) -> bool:
-        """Return whether a dict has only literals, and nothing to withhold."""
+        """Return whether a dict has only strings, integers, booleans and None, and no `TypedDict` can exclude one of its keys."""
         types = [*map(type, value), *map(type, value.values())]
         return LITERALS.issuperset(types) and not self.types.typed_dicts
 
     def encode_tagged(self, value: object) -> str:
-        """Return `value` in the tagged form, at any size."""
+        """Return `value` as JSON text with type tags, without checking the size limit."""
         tagged = _call_discreetly(TaggedValue, value, self.types)
         if tagged.unstorable:
             raise TypeError(

@@ -22,11 +22,11 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 LITERALS: Final[frozenset[type]] = frozenset({str, int, bool, type(None)})
-"""The types that stand for themselves in JSON."""
+"""The types that JSON represents exactly, so that they need no type tag."""
 
 
 class Form(NamedTuple):
-    """How the values of one type are tagged. Both functions also get the function that converts a part of the value."""
+    """The type tag, encoder and decoder of one type. `dump` and `load` also get a function that converts nested values."""
 
     name: str
     kind: type
@@ -166,7 +166,7 @@ _BASES: Final[tuple[tuple[Any, Callable[[Any], Any]], ...]] = (
 
 
 def to_standard_type(value: object) -> object | None:
-    """Return the content of a subclass of a standard type, or of another collection, as that type; otherwise None."""
+    """Convert an instance of a subclass, or a custom collection, to the matching standard type. Return None if none matches."""
     return next((convert(value) for base, convert in _BASES if isinstance(value, base)), None)
 
 

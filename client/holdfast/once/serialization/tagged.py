@@ -103,7 +103,7 @@ class TaggedValue:
         )
 
     def _tag_member(self, member: Enum) -> Any:
-        """Tag a member of an enum by its value if that finds it again, and otherwise by its name."""
+        """Encode an enum member by its value if the value restores the member, and otherwise by its name."""
         tagged = TaggedValue(member.value, self._types)
         if not (tagged.unstorable or tagged.withheld):
             try:
@@ -148,7 +148,7 @@ class TaggedValue:
         return content
 
     def _tag_field(self, record: object, name: str, value: Any, content: dict[str, Any]) -> None:
-        """Add a field to `content`. Without a tagged form, it is omitted if it is its default, or else written by pydantic."""
+        """Add an encoded field to `content`. A value without a type tag is omitted if it is the default, or left to pydantic."""
         unstorable, withheld = len(self.unstorable), self.withheld
         content[name] = self._tag(value)
         if len(self.unstorable) == unstorable or self.withheld > withheld:
@@ -177,7 +177,7 @@ class TaggedValue:
 
 
 def excluded_names(record: object, fields: dict[str, Any], exclusions: Exclusions) -> set[str]:
-    """Return the fields to leave out. An empty value that is only sometimes omitted is kept: it is omitted for brevity."""
+    """Return the names of a record's fields that must not be stored. Conditional exclusions do not apply to empty values."""
     sometimes = {
         name
         for name, condition in exclusions.conditions.items()

@@ -1,4 +1,4 @@
-"""The databases of a handler: each statement is a point of failure, and what a run leaves uncommitted is lost.
+"""Interception of a handler's SQL statements, so that `check_handler` can fail each one and roll back uncommitted work.
 
 The methods of a driver in C, such as `sqlite3`, cannot be replaced. A profile function sees their calls, and its exception takes
 the place of the call. Django and SQLAlchemy then treat that error as one of the driver.
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _METHODS: Final = frozenset(("execute", "executemany", "executescript", "commit"))
 _PYTHON_DRIVERS: Final = ("psycopg",)
 _FRAMEWORKS: Final = ("django", "sqlalchemy", "holdfast", "holdfast_ledger")
-"""They end the transactions of their connections themselves."""
+"""The packages that end the transactions of their connections themselves."""
 
 
 class Databases:
@@ -31,13 +31,13 @@ class Databases:
         self._has_direct_use = self._has_been_reset = False
 
     def watch_reset(self) -> contextlib.AbstractContextManager[None]:
-        """Find the connections that a `reset` uses directly. That slows it, so it is repeated only if there are any."""
+        """Return a context that finds the connections of the user's `reset`. This is slow, so it repeats only if any exist."""
         is_needed, self._has_been_reset = self._has_direct_use or not self._has_been_reset, True
         return self.watch(lambda *_: None) if is_needed else contextlib.nullcontext()
 
     @contextlib.contextmanager
     def watch(self, before_statement: Callable[[str, type[Exception]], object]) -> Iterator[None]:
-        """Report each statement of a block, with the driver's class for a lost connection. An exception ends the reports."""
+        """Call `before_statement` with the method name and the driver's `OperationalError` for each statement, until it raises."""
 
         def profile(frame: FrameType, event: str, called: Any) -> None:
             code, caller = frame.f_code, None
@@ -61,7 +61,7 @@ class Databases:
             yield
 
     def end_transactions(self, *, commits: bool) -> Iterator[object]:
-        """Commit or roll back what has been begun since the last call. Yield the results, which may have to be awaited."""
+        """Commit or roll back the transactions begun since the last call. Yield the results, which may have to be awaited."""
         if "sqlalchemy.orm" in sys.modules:
             from holdfast.contrib._sqlalchemy_transactions import end_transaction, list_own_sessions
 

@@ -1,4 +1,4 @@
-"""One run of a handler with at most one fault: its points of failure, and what the fault does there.
+"""Fault injection into one run of a handler: the calls (points) that can fail, and the effect of the run's single fault.
 
 A kill ends the worker's session first, as an expired lease does. It then unwinds the handler with a `BaseException`, so that its
 mutexes are freed and its transactions roll back. From then on, every watched call raises again instead of taking effect.
@@ -19,15 +19,15 @@ if TYPE_CHECKING:
 Role: TypeAlias = Literal["provider", "books", "ledger", "database", "handler"]
 
 OUTAGE_CALLS_MAX: Final = 10
-"""The calls that an outage fails: more than a usual retry loop makes, and few enough to end one that has no limit."""
+"""The number of provider calls that an outage fails: more than a usual retry loop makes, but finite for an unlimited loop."""
 
 
 class Killed(BaseException):
-    """Unwinds the handler of a worker that a story has killed."""
+    """The exception that unwinds a handler to simulate the death of its process."""
 
 
 class Point(NamedTuple):
-    """One call in a run: of a fake or a database, or of the handler's own body, lookup or `book`."""
+    """A place to inject a fault: one call of a fake, of a database, or of the handler's own body, lookup or `book`."""
 
     role: Role
     name: str
@@ -43,7 +43,7 @@ class Point(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """What goes wrong at a point. Without an error, the worker is killed. A `late` request fails, and takes effect later."""
+    """A fault to inject at a call: `error`, or a kill of the worker if that is None. A `late` request fails but arrives later."""
 
     point: Point
     when: Literal["before", "after", "late"]
@@ -64,13 +64,13 @@ class Fault(NamedTuple):
 
 
 class Observer(Protocol):
-    """The story that a run belongs to."""
+    """The receiver of the events of one handler run. `Story` implements this protocol."""
 
     def note_fault(self, fault: Fault, request: Callable[[], Any] | None) -> None:
         """Record that a fault happens now, in place of `request` or after it."""
 
     def note_effects(self, point: Point | None, *, reads_books: bool) -> None:
-        """Record what a call of a fake has changed; without a point, what has changed before one."""
+        """Record how the call at `point` has changed charges and bookings. With None, record the changes made between calls."""
 
     def note_booking(self, outcome: object) -> None:
         """Record that `book` begins."""
@@ -81,7 +81,7 @@ class Observer(Protocol):
 
 @dataclass
 class Delivery:
-    """The state of one call, `settle` or `reconcile`."""
+    """One call, `settle` or `reconcile` of the handler under test. It records the calls made, and injects `fault`."""
 
     fault: Fault | None
     observer: Observer
@@ -112,7 +112,7 @@ class Delivery:
         return result
 
     def make_call(self, role: Role, name: str, request: Callable[[], Any]) -> Any:
-        """Make a call of a fake. If it returns a coroutine, the call ends with that."""
+        """Call a method of a fake, with fault injection before and after. An asynchronous call ends when its coroutine does."""
         point, result = self._enter(role, name, request), None
         try:
             # The statements of other books may fail one by one, but a call of the ledger is atomic.
@@ -132,7 +132,7 @@ class Delivery:
 
     @contextlib.contextmanager
     def unwatched(self) -> Iterator[None]:
-        """Let the calls and statements pass that a fake makes itself, or a reader. The block must not suspend."""
+        """Turn off interception for a block, such as a fake's own code or a read of the books. The block must not suspend."""
         with self._open_call(), use_profile(None):
             yield
 

@@ -1,4 +1,4 @@
-"""`check_handler`: which stories are played, and which failure is reported.
+"""`check_handler`, and its search through fault scenarios (stories) for the shortest one that the handler fails.
 
 The first story has no fault, and shows the points of a call. Each fault at each point then gets a story. Many leave the same
 state, so only one for each state is continued in every way, and gets a second fault in what follows.
@@ -127,7 +127,7 @@ def _run_on_new_loop(work: Coroutine[Any, Any, Any]) -> Any:
 
 
 class _State(NamedTuple):
-    """What the moves of a story have left, before its ending."""
+    """A summary of the key, the provider and the books after a scenario's moves, by which equivalent scenarios are recognized."""
 
     key: str | None
     charge_count: int
@@ -136,11 +136,11 @@ class _State(NamedTuple):
     is_late: bool
     sends: frozenset[Point]
     points: tuple[Point, ...]
-    """The points of the last move."""
+    """The calls in the last move at which a fault can be injected."""
 
 
 class _Search:
-    """The stories of one check, and the shortest failure so far."""
+    """The search through the fault scenarios of one `check_handler` call, which keeps the shortest failure so far."""
 
     def __init__(
         self, worker: Worker, shop: Shop, provider: object, errors: Sequence[Exception]
@@ -155,7 +155,7 @@ class _Search:
         )
 
     async def run(self, *, pays: bool) -> UnsafeHandler | None:
-        """Play the stories, and return the shortest failure among those with the fewest faults."""
+        """Run the fault scenarios. Return the shortest failure among the scenarios with the fewest faults, or None if all pass."""
         await self._worker.use_client(lambda _: None)  # from here on, the real client is closed
         try:
             plain = await self._play_without_faults(pays=pays)
@@ -191,7 +191,7 @@ class _Search:
         return self._failure
 
     async def _play_without_faults(self, *, pays: bool) -> _State:
-        """Play the story without faults twice, and raise `ValueError` if the check could prove nothing."""
+        """Run the fault-free scenario twice, and raise `ValueError` if the user's setup would make the check meaningless."""
         for is_repeat in (False, True):
             self._shop.endings.clear()
             story = Story(self._worker, self._shop)
@@ -214,7 +214,7 @@ class _Search:
         return state
 
     async def _play(self, moves: Sequence[Move]) -> _State | None:
-        """Play a story to its end. Return the state after `moves`, or None if it has failed."""
+        """Run one scenario to its end. Return the state after `moves`, or None if the scenario has failed or cannot occur."""
         story = Story(self._worker, self._shop)
         await story.begin()
         try:
@@ -279,7 +279,7 @@ class _Search:
                 yield from (Move(action, wait, loses_records=True) for wait in (SOON, DAYS))
 
     def _list_second_faults(self, move: Move, state: _State) -> Iterator[Fault]:
-        """Yield the faults of a continuation that the first faults do not cover."""
+        """Yield the faults to inject into a follow-up `move`, leaving out the cases that single-fault scenarios cover."""
         is_retry = move == Move("call", SOON)
         is_advance = move == Move("settle", DAYS) and bool(self._shop.later)
         # For a payment, `reconcile` decides as a call does. Only that of `once` reopens a key.

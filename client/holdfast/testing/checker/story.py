@@ -1,4 +1,4 @@
-"""One story: a fresh provider, books and cluster, the moves that happen to them, and the rules that must hold after each."""
+"""One scenario (story) of `check_handler`: actions (moves) on a fresh provider, books and cluster, each followed by checks."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from holdfast.testing.checker.worker import Action, Arguments, Worker
 
 SOON: Final = 120
-"""Past the minute that `reconcile` leaves to redelivery, and within the hour in which a request may be late."""
+"""A wait in seconds that exceeds the minute that `reconcile` leaves to redelivery, but in which a request may still arrive."""
 HOURS: Final = 2 * 3600
 DAYS: Final = 3 * 86_400
-"""Past the usual idempotency window of a day, and within the default retention."""
+"""A wait in seconds that exceeds a provider's usual idempotency window of a day, but not the default retention."""
 
 MOVE_SECONDS_MAX: Final = 30.0
 """The real time after which an asynchronous handler is taken to hang."""
@@ -62,7 +62,7 @@ class ImpossibleStory(Exception):
 
 
 class Move(NamedTuple):
-    """One action of a story, with what happens before it and in it."""
+    """One step of a scenario: a call, `settle` or `reconcile`, with the wait before the step and the fault to inject."""
 
     action: Action = "call"
     wait: int = 0
@@ -73,7 +73,7 @@ class Move(NamedTuple):
 
 @dataclass
 class Shop:
-    """The user's side of a check, and what all its stories have shown."""
+    """The callbacks that the user has passed to `check_handler`, and the observations that all scenarios share."""
 
     reset: Callable[[], object]
     charges: Callable[[], Any]
@@ -99,7 +99,7 @@ class Shop:
 
 
 class Story:
-    """Plays moves, and raises `UnsafeHandler` at the first broken rule."""
+    """One test scenario, which runs the handler step by step and raises `UnsafeHandler` at the first broken safety rule."""
 
     def __init__(self, worker: Worker, shop: Shop) -> None:
         self._worker, self._shop = worker, shop
@@ -137,7 +137,7 @@ class Story:
                 raise ValueError(f"{name} returned {entries!r} after reset; reset must remove them")
 
     async def play(self, move: Move) -> None:
-        """Make a move, and check the rules."""
+        """Run one step of the scenario, and raise `UnsafeHandler` if the step breaks a safety rule."""
         worker, shop = self._worker, self._shop
         await self._prepare(move)
         arguments, before, late = worker.build_arguments(), self.bookings, self.late_request
@@ -167,7 +167,7 @@ class Story:
             self._judge(answer)
 
     async def finish(self) -> None:
-        """Give the handler every chance to finish, and check that it has."""
+        """Redeliver and settle the payment without faults, and raise `UnsafeHandler` if the payment still does not finish."""
         if not self._is_settled() or self.delivery.has_injected:
             await self.play(Move("call", SOON))
         if self._is_settled():
@@ -271,7 +271,7 @@ class Story:
             self.late_request = request
 
     def note_effects(self, point: Point | None, *, reads_books: bool) -> None:
-        """Record what a call of a fake has changed; without a point, what has changed before one."""
+        """Record how the call at `point` has changed charges and bookings. With None, record the changes made between calls."""
         is_provider = point is not None and point.role == "provider"
         before = self.bookings
         if reads_books:

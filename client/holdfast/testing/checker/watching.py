@@ -39,7 +39,7 @@ _DATA_CLASSES: Final = (BaseException, enum.Enum)
 
 
 class Watcher:
-    """Routes the calls of the public methods of an object or module, and of those of its public attributes, to an interceptor."""
+    """Patches the public methods of an object or module, and of its nested attributes, to pass each call to an interceptor."""
 
     def __init__(self, patches: ExitStack, intercept: Interceptor) -> None:
         self._patches = patches
@@ -49,7 +49,7 @@ class Watcher:
         self._wrappers: set[object] = set()
 
     def watch(self, subject: object, path: str, depth: int = DEPTH_MAX) -> None:
-        """Watch what `subject` has now. An attribute that is computed is watched when the handler reads it."""
+        """Intercept the methods of `subject` and its current attributes. A computed attribute is patched when it is read."""
         kind = subject if isinstance(subject, type) else type(subject)
         if isinstance(subject, mock.NonCallableMock):
             if callable(subject):  # each mock has a class of its own

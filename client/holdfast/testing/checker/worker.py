@@ -72,7 +72,7 @@ class _SuccessorCluster(Cluster):
 
 
 class Worker:
-    """A handler whose functions report to a `Delivery`, and whose client leads to a simulated cluster until `patches` ends."""
+    """Runs the handler under test. Until `patches` closes, its calls are intercepted and its client uses a simulated cluster."""
 
     def __init__(self, handler: Any, call: Callable[[Any], object], patches: ExitStack) -> None:
         self._handler, self._call = handler, call
@@ -113,7 +113,7 @@ class Worker:
         )
 
     def _patch_time(self, patches: ExitStack) -> None:
-        """Let the handler see the time of the story, and skip its pauses before a retry."""
+        """Patch `time.time` to show the handler the simulated time, and patch the sleeps to skip its pauses before a retry."""
         read_time, sleep, sleep_async = time.time, time.sleep, asyncio.sleep  # noqa: TID251 - the user's clock
 
         def shorten(seconds: float) -> float:
@@ -162,7 +162,7 @@ class Worker:
     # -- the handler
 
     def build_arguments(self) -> Arguments:
-        """Return the arguments of one delivery. No client may be open."""
+        """Capture the arguments that the user's `call` passes to the handler. No client may be open."""
         calls: list[Arguments] = []
         remedy = "write call=lambda handler: handler(order)"
         try:
@@ -207,7 +207,7 @@ class Worker:
         return result
 
     def intercept(self, role: Role, name: str, request: Callable[[], Any]) -> Any:
-        """Make a call of a fake. Only one that the handler itself makes is a point of failure."""
+        """Call a method of the fake provider or books. Faults are injected only into calls that the handler itself makes."""
         delivery, thread = self.delivery, threading.current_thread()
         is_own = running_grant.get(None) is not None or thread.name.startswith(_EXECUTOR_THREADS)
         if delivery is None or delivery.callback is None or delivery.open_calls or not is_own:
@@ -245,7 +245,7 @@ class Worker:
     async def _run_callback(
         self, name: str, outcome: object, call: Callable[[], Awaitable[Any]]
     ) -> Any:
-        """Run the body, the lookup or `book`. Every commit of the key's record lies between two of these, or after the last."""
+        """Run the body, the lookup or `book` with fault injection. The key's record changes only between or after these calls."""
         delivery, grant = self.delivery, running_grant.get(None)
         if delivery is None or grant is None:
             raise Killed
