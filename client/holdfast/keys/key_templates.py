@@ -99,12 +99,7 @@ class KeyTemplates:
     @property
     def prefix(self) -> str:
         """The text with which every key of the first template starts."""
-        prefix = ""
-        for text, path in self._templates[0]:
-            prefix += text
-            if path is not None:
-                break
-        return prefix
+        return self.literal_texts[0]
 
     @property
     def plain_names(self) -> set[str]:

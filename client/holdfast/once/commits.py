@@ -283,9 +283,8 @@ def complete_now_or_after_commit(call: CallState, text: str) -> Flow:
         yield Complete(text, call.function.retain_ms)
         return
     # A lookup of an unused key would leave no doubt. A payment leaves one, because it has recorded its outcome.
-    if call.hold.response.attempt.recovering is None and not (
-        call.has_run_body or call.options.payment
-    ):
+    is_unused = call.hold.response.attempt.recovering is None and not call.has_run_body
+    if is_unused and not call.options.payment:
         yield Mark("body")
     call.hold.outcome = "failed"
     _keep(call, awaited, text, NotCommitted)

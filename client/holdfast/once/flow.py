@@ -282,10 +282,8 @@ class OnceCall:
         except Exception as error:
             kind = yield from self._record_error(error)
             # Below format level 8, the store would delete the doubt of an earlier attempt too.
-            is_safe = (
-                hold.response.attempt.recovering is None
-                or hold.response.attempt.doubt_age_ms is not None
-            )
+            attempt = hold.response.attempt
+            is_safe = attempt.recovering is None or attempt.doubt_age_ms is not None
             if kind == "no_effect" and is_safe and hold.outcome != "unused":
                 hold.outcome = "no_effect"
             raise

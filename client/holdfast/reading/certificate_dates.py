@@ -42,14 +42,14 @@ def _parse_expiry(der: bytes) -> datetime:
 
     Certificate -> TBSCertificate -> (version), serial number, signature, issuer, validity -> notBefore, notAfter.
     """
-    certificate = _expect_der_tag(der, _SEQUENCE)[0]
-    fields = _expect_der_tag(certificate, _SEQUENCE)[0]
+    certificate = _expect_der_tag(der, _SEQUENCE)
+    fields = _expect_der_tag(certificate, _SEQUENCE)
     tag, _, rest = _read_der_element(fields)
     if tag == _VERSION:
         _, _, rest = _read_der_element(rest)
     for _ in ("signature", "issuer"):
         _, _, rest = _read_der_element(rest)
-    validity = _expect_der_tag(rest, _SEQUENCE)[0]
+    validity = _expect_der_tag(rest, _SEQUENCE)
     _, _, rest = _read_der_element(validity)
     tag, value, _ = _read_der_element(rest)
     text = value.decode("ascii")
@@ -61,11 +61,11 @@ def _parse_expiry(der: bytes) -> datetime:
     return datetime.strptime(text, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC)
 
 
-def _expect_der_tag(data: bytes, tag: int) -> tuple[bytes, bytes]:
-    found, value, rest = _read_der_element(data)
+def _expect_der_tag(data: bytes, tag: int) -> bytes:
+    found, value, _ = _read_der_element(data)
     if found != tag:
         raise ValueError("the PEM block is not a certificate")
-    return value, rest
+    return value
 
 
 def _read_der_element(data: bytes) -> tuple[int, bytes, bytes]:

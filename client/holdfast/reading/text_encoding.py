@@ -39,10 +39,8 @@ def decode_text(data: bytes) -> str:
                 return data.decode(codec)
             except UnicodeDecodeError:
                 raise NotText(f"begins as {name}, but the rest is not; {SAVE_AS_UTF8}") from None
-    if looks_like_utf16(data):
-        raise NotText(f"is UTF-16 without a byte-order mark; {SAVE_AS_UTF8}")
     try:
-        return data.decode("utf-8")
+        return data.decode(detect_encoding(data))
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         # The letter behind a byte of an older code page is unknown: it is reported, and never guessed.

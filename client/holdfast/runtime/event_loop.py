@@ -86,10 +86,6 @@ class EventLoopBinding:
         except RuntimeError:
             log.debug("callback dropped: the client's event loop has closed")
 
-    def is_on_own_loop(self) -> bool:
-        """Return whether the caller runs on the client's event loop. Comparing threads avoids a system call."""
-        return self._thread == get_ident() and self._is_running()
-
     def bind_and_get_task(self) -> asyncio.Task[Any] | None:
         """Bind the client to the running event loop and return the current task."""
         if self._thread != get_ident() or not self._is_running():

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from typing import Any, Final
 
@@ -49,6 +49,7 @@ _RAW_NAME: Final = re.compile(
     r"^raw(_|$)|(^|_)(body|headers?|request|response|req|resp|payload|environ"
     r"|(request|response|http)_(text|data|content|json|params))$"
 )
+"""Matches the name of an attribute or key that holds a whole request or response, or its body or headers."""
 
 # Each alternative starts with a literal or at a word boundary, and is bounded, so that the search stays linear.
 _CREDENTIAL: Final = re.compile(
@@ -134,15 +135,19 @@ class ValueWriter:
         return self._write(value, 0)
 
     def redact(self, text: str) -> str:
-        """Return a text without the secrets that were found so far."""
-        return redact(text, self._secrets, 2 * RESULT_BYTES_MAX)
+        """Return the start of `text`, without the secrets found so far and without anything shaped like a credential."""
+        for secret in sorted(self._secrets, key=len, reverse=True):
+            text = text.replace(secret, REDACTED)
+        text = _CREDENTIAL.sub(REDACTED, text[: 2 * RESULT_BYTES_MAX])
+        return _ASSIGNMENT.sub(rf"\1{REDACTED}", text)
 
     def _write_field(self, name: object, value: Any, depth: int, *, is_excluded: bool) -> Any:
         if not isinstance(name, str) or value is None:
             return self._write(value, depth)
         is_harmless = type(value) is bool or (name == "token" and type(value) is int)  # a fence
-        is_private = is_excluded or (is_secret_name(name) and not is_harmless)
-        if not (is_private or is_raw_name(name)):
+        words = _to_snake_case(name)
+        is_private = is_excluded or bool(_SECRET_NAME.search(words) and not is_harmless)
+        if not (is_private or _RAW_NAME.search(words)):
             return self._write(value, depth)
         self._write(value, depth)  # finds the secrets inside it
         with contextlib.suppress(Exception):  # its text comes from the user's code
@@ -273,24 +278,6 @@ def _read_tagged(data: list[Any], types: ResultTypes, read: Callable[[Any], Any]
                 from_tagged(data, types) if issubclass(kind, Enum) else build_record(kind, fields)
             )
     return StoredObject(fields, name.removeprefix(_OBJECT).strip())
-
-
-def is_secret_name(name: str) -> bool:
-    """Return whether an attribute or key with this name holds a credential or card data."""
-    return _SECRET_NAME.search(_to_snake_case(name)) is not None
-
-
-def is_raw_name(name: str) -> bool:
-    """Return whether an attribute or key with this name holds a whole request or response, or its body or headers."""
-    return _RAW_NAME.search(_to_snake_case(name)) is not None
-
-
-def redact(text: str, known_secrets: Iterable[str], length_max: int) -> str:
-    """Return the start of `text`, without the known secrets and without anything that has the shape of a credential."""
-    for secret in sorted(known_secrets, key=len, reverse=True):
-        text = text.replace(secret, REDACTED)
-    text = _CREDENTIAL.sub(REDACTED, text[:length_max])
-    return _ASSIGNMENT.sub(rf"\1{REDACTED}", text)
 
 
 def _to_snake_case(name: str) -> str:

@@ -150,9 +150,8 @@ class _Search:
         self._refusals: list[Exception] = []
         self._outages: list[tuple[Move, ...]] = []  # for a handler that goes on after an error
         self._failure: UnsafeHandler | None = None
-        self._is_shortest = (
-            False  # a story has failed by its second move, where the continuations only begin
-        )
+        # Whether a story has failed by its second move, where the continuations only begin.
+        self._is_shortest = False
 
     async def run(self, *, pays: bool) -> UnsafeHandler | None:
         """Run the fault scenarios. Return the shortest failure among the scenarios with the fewest faults, or None if all pass."""

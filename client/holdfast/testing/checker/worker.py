@@ -95,7 +95,6 @@ class Worker:
         self.elapsed: float = 0.0
         """The virtual seconds of the current story, which `time.time` shows inside the handler."""
         self._leading = (inner.__self__,) if inspect.ismethod(inner) else ()
-        self._client: Any = None
         self._own_client = getattr(inner, CLIENT_ATTRIBUTE)
         patches.callback(setattr, self._own_client, "__dict__", vars(self._own_client))
         replacements = {
