@@ -7,7 +7,6 @@ from typing import TypeVar
 
 import click
 
-from holdfast import wire
 from holdfast.cli.arguments import SecondsRange
 
 CommandFunction = TypeVar("CommandFunction", bound="Callable[..., object]")
@@ -21,18 +20,6 @@ after_option = click.option(
     "--after", metavar="KEY", help="Start after this key, to get the next page."
 )
 """A decorator that adds the `--after` option."""
-
-
-def pagination_options(command: CommandFunction) -> CommandFunction:
-    """Add `--limit` and `--after` to a command that lists one page of keys."""
-    limit = click.option(
-        "--limit",
-        type=click.IntRange(1, wire.LIST_LIMIT_MAX),
-        default=100,
-        show_default=True,
-        help="Maximum number of keys to list.",
-    )
-    return limit(after_option(command))
 
 
 operator_option = click.option(

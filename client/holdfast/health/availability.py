@@ -116,18 +116,12 @@ def _check_leader(poll: ClusterPoll, explained: set[str]) -> list[Finding]:
     )
     if not leaders:
         advice = "a majority of the nodes must be running and connected; see the other findings"
-        return [
-            Finding(
-                "leader", "bad", lost, "no node knows a leader: locks cannot be granted", advice
-            )
-        ]
+        seen = "no node knows a leader: locks cannot be granted"
+        return [Finding("leader", "bad", lost, seen, advice)]
     if lost:
         advice = "the node is cut off from the leader: check the raft addresses and the network"
-        return [
-            Finding(
-                "leader", "bad", lost, "the node knows no leader, although other nodes do", advice
-            )
-        ]
+        seen = "the node knows no leader, although other nodes do"
+        return [Finding("leader", "bad", lost, seen, advice)]
     if len(leaders) > 1:
         seen = f"nodes report different leaders: {', '.join(leaders)}"
         advice = "a leader election is in progress; retry, and check the network if this persists"
@@ -246,15 +240,9 @@ def _check_lag(poll: ClusterPoll, explained: set[str]) -> list[Finding]:
             continue
         if not report.ready or lag_ms is None or lag_ms > LAG_MS_BAD:
             detail = "has not caught up since it was started" if lag_ms is None else f"{lag_ms} ms"
-            behind.append(
-                Finding(
-                    "lag",
-                    "bad",
-                    (report.node,),
-                    f"the node lags behind the leader: {detail}",
-                    "wait if the node has just started; otherwise check its disk, CPU and network",
-                )
-            )
+            seen = f"the node lags behind the leader: {detail}"
+            advice = "wait if the node has just started; otherwise check its disk, CPU and network"
+            behind.append(Finding("lag", "bad", (report.node,), seen, advice))
     if behind or explained:
         return behind
     which = "node" if find_members(poll) <= poll.by_node.keys() else "responding node"

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast.health.finding import Finding
-from holdfast.results.reports import view_of
 from holdfast.runtime.durations import format_duration
 from holdfast.wire import MS_PER_SECOND
 
@@ -22,9 +21,7 @@ ADVICE: Final = (
 
 def check_backups(poll: ClusterPoll) -> list[Finding]:
     """Report the last backup that the most advanced ready node knows. Older versions do not know it."""
-    reports = [
-        view_of(each) for each in poll.reports if each.ready and view_of(each).backups is not None
-    ]
+    reports = [view for view in poll.views if view.ready and view.backups is not None]
     newest = max(reports, key=lambda view: view.applied_index, default=None)
     if newest is None or newest.backups is None:
         return []

@@ -51,7 +51,7 @@ _ALTERNATIVE_BY_LIMIT: Final = {
 
 def check_limits(poll: ClusterPoll) -> list[Finding]:
     """Warn of each replicated limit, quota and node limit that is nearly reached. Caches never warn."""
-    reports = [view_of(report) for report in poll.reports if view_of(report).limits is not None]
+    reports = [view for view in poll.views if view.limits is not None]
     if not reports:
         return []
     newest = max(reports, key=lambda view: (view.usage is not None, view.applied_index))

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from holdfast.errors import HoldfastError
+from holdfast.protocol.cluster.node_report import NodeReportView
 from holdfast.protocol.views import MemberView
 from holdfast.results.reports import NodeReport, view_of
 
@@ -21,6 +22,11 @@ class ClusterPoll:
     def by_node(self) -> dict[str, NodeReport]:
         """The status reports, keyed by node name."""
         return {report.node: report for report in self.reports}
+
+    @property
+    def views(self) -> list[NodeReportView]:
+        """The decoded body of each status report."""
+        return [view_of(report) for report in self.reports]
 
 
 def find_best_informed(poll: ClusterPoll) -> NodeReport | None:
@@ -69,9 +75,7 @@ def find_non_members(poll: ClusterPoll) -> set[str]:
 
 def find_connected_nodes(poll: ClusterPoll) -> set[str]:
     """Return the nodes to which a responding node has a Raft connection."""
-    return {
-        peer.name for report in poll.reports for peer in view_of(report).peers if peer.connected
-    }
+    return {peer.name for view in poll.views for peer in view.peers if peer.connected}
 
 
 def find_rolled_back_nodes(poll: ClusterPoll) -> set[str]:

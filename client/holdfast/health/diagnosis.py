@@ -71,7 +71,7 @@ def diagnose(first: ClusterPoll, second: ClusterPoll, *, now_ms: int) -> list[Fi
     """
     findings = _check_nodes_respond(second)
     non_members = find_non_members(second)
-    findings += _warn_of_non_members(non_members)
+    findings += map(_warn_of_non_member, sorted(non_members))
     first, second = _exclude_nodes(first, non_members), _exclude_nodes(second, non_members)
     if second.reports:
         findings += _check_cluster_id(second)
@@ -118,18 +118,10 @@ def _check_nodes_respond(poll: ClusterPoll) -> list[Finding]:
     return findings or _build_ok_finding(poll, "answers", seen)
 
 
-def _warn_of_non_members(names: set[str]) -> list[Finding]:
-    """Return a warning for each running node that is not a cluster member."""
-    return [
-        Finding(
-            "members",
-            "warning",
-            (name,),
-            "the node is running but is not a cluster member",
-            f"stop a removed node and drop it from --endpoints; add a new node with: holdfast members add {name}",
-        )
-        for name in sorted(names)
-    ]
+def _warn_of_non_member(name: str) -> Finding:
+    seen = "the node is running but is not a cluster member"
+    advice = f"stop a removed node and drop it from --endpoints; add a new node with: holdfast members add {name}"
+    return Finding("members", "warning", (name,), seen, advice)
 
 
 def _exclude_nodes(poll: ClusterPoll, names: set[str]) -> ClusterPoll:
@@ -210,7 +202,7 @@ def _check_disks(poll: ClusterPoll) -> list[Finding]:
 
 def _check_redis_port(poll: ClusterPoll) -> list[Finding]:
     """Warn if Redis databases are not isolated as their users may expect."""
-    reports = [view_of(report) for report in poll.reports if view_of(report).redis_databases]
+    reports = [view for view in poll.views if view.redis_databases]
     newest = max(reports, key=lambda view: view.applied_index, default=None)
     if newest is None or newest.redis_databases is None:
         return []
@@ -242,7 +234,7 @@ def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
     findings = []
     names = {name for report in poll.reports for name in view_of(report).settings}
     names.discard("format_level_max")  # it differs during every upgrade, and has its own check
-    if any((limits := view_of(report).limits) and limits.changeable for report in poll.reports):
+    if any(view.limits and view.limits.changeable for view in poll.views):
         names.discard("limits")  # they are replicated, so only a lagging node differs
     for name in sorted(names):
         values: dict[str, list[str]] = {}

@@ -15,7 +15,6 @@ from holdfast.errors import HoldfastError, NotAllowed, Unsuitable
 from holdfast.health.cluster_poll import has_leader
 from holdfast.health.finding import Finding
 from holdfast.results.records import ms_to_seconds
-from holdfast.results.reports import view_of
 from holdfast.runtime.durations import format_duration
 
 if TYPE_CHECKING:
@@ -73,7 +72,7 @@ class Doubts:
 
 def count_reported_doubts(poll: ClusterPoll) -> Doubts | None:
     """Return the counts of the node that has applied most, or None if no node reports any."""
-    reports = [view_of(each) for each in poll.reports if view_of(each).locks.in_doubt is not None]
+    reports = [view for view in poll.views if view.locks.in_doubt is not None]
     if not reports:
         return None
     newest = max(reports, key=lambda view: (view.applied_index, view.doubts is not None))

@@ -9,7 +9,6 @@ from holdfast.health.damaged_stores import find_damaged_nodes
 from holdfast.health.finding import Finding
 from holdfast.once.heartbeat import read_store_summary
 from holdfast.protocol.cluster.node_report import ReconcilerSummary
-from holdfast.results.reports import view_of
 from holdfast.runtime.durations import format_duration
 from holdfast.wire import MS_PER_SECOND
 
@@ -34,9 +33,7 @@ UNCOVERED_ADVICE: Final = (
 def find_reported_summary(poll: ClusterPoll) -> ReconcilerSummary | None:
     """Return the summary of the undamaged node that has applied most, or None if no node reports one."""
     damaged = find_damaged_nodes(poll)
-    reports = [
-        view_of(it) for it in poll.reports if view_of(it).reconcilers and it.node not in damaged
-    ]
+    reports = [view for view in poll.views if view.reconcilers and view.node not in damaged]
     newest = max(reports, key=lambda view: view.applied_index, default=None)
     return None if newest is None else newest.reconcilers
 

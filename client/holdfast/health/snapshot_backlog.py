@@ -5,23 +5,21 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from holdfast.health.finding import Finding
-from holdfast.protocol.cluster.node_report import BacklogStatus
-from holdfast.results.reports import view_of
+from holdfast.protocol.cluster.node_report import BacklogStatus, NodeReportView
 
 if TYPE_CHECKING:
     from holdfast.health.cluster_poll import ClusterPoll
-    from holdfast.results.reports import NodeReport
 
 
 def check_snapshots(poll: ClusterPoll) -> list[Finding]:
     """Report each node whose last snapshot failed, and each that throttles new work. Older versions report neither."""
-    reports = [each for each in poll.reports if view_of(each).backlog is not None]
-    backlogs = {each.node: backlog for each in reports if (backlog := view_of(each).backlog)}
+    reports = [each for each in poll.views if each.backlog is not None]
+    backlogs = {each.node: each.backlog for each in reports if each.backlog}
     failing = {node: each for node, each in backlogs.items() if each.failure is not None}
     findings = [_describe_failure(node, backlog) for node, backlog in failing.items()]
-    by_cause: dict[tuple[str, str | None], list[NodeReport]] = {}
+    by_cause: dict[tuple[str, str | None], list[NodeReportView]] = {}
     for report in reports:
-        if (throttle := view_of(report).throttle).state != "none":
+        if (throttle := report.throttle).state != "none":
             by_cause.setdefault((throttle.state, throttle.cause), []).append(report)
     for (state, cause), throttling in by_cause.items():
         findings.append(_describe_throttle(state, cause, throttling, is_failing=cause in failing))
@@ -41,7 +39,7 @@ def _describe_failure(node: str, backlog: BacklogStatus) -> Finding:
 
 
 def _describe_throttle(
-    state: str, cause: str | None, reports: list[NodeReport], *, is_failing: bool
+    state: str, cause: str | None, reports: list[NodeReportView], *, is_failing: bool
 ) -> Finding:
     nodes = tuple(each.node for each in reports)
     advice = f"give {cause} more CPU or a faster disk, or lower the load"
@@ -49,7 +47,7 @@ def _describe_throttle(
         advice = f"repair the snapshots of {cause}"
     advice += "; this ends by itself when they have caught up"
     if state == "delaying":
-        delay_ms = max(view_of(each).throttle.delay_ms for each in reports)
+        delay_ms = max(each.throttle.delay_ms for each in reports)
         seen = f"new work is delayed by {delay_ms} ms, because the snapshots of {cause} are behind"
         return Finding("throttle", "warning", nodes, seen, advice)
     seen = f"new work is refused, because the snapshots of {cause} are too far behind; running work continues"

@@ -84,7 +84,7 @@ async def _fetch_own_raft_address(http: aiohttp.ClientSession, node: str, url: s
 
 
 def describe_unreachable_learner(node: str, raft: str) -> str:
-    """Say that the leader cannot reach a learner, with the remedy."""
+    """Return the message that the leader cannot reach a learner, with the remedy."""
     return (
         f"{node} is not connected at its Raft address {raft}; {advise_on_unreachable_learner(node)}"
     )

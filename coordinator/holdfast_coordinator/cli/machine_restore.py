@@ -239,9 +239,8 @@ def main(node: str, root: str, config_path: Path, installed: int, file: Path | N
     config = config_loading.load_config(
         config_path, {"HOLDFAST_SECRET_FILE": str(Path("cluster.secret").absolute())}
     )
-    config.check_certificates(
-        node
-    )  # a date that is far off fails here, before it becomes an incarnation
+    # A date that is far off fails here, before it becomes an incarnation.
+    config.check_certificates(node)
     target = config.node(node).data_dir
     if root and not target.is_relative_to(root):
         target = Path(root, *target.parts[1:])

@@ -273,10 +273,8 @@ async def fetch_leader_body(
     try:
         return await admin_api.send_to_cluster(http, urls, request, read_leader_view)
     except admin_api.AdminRequestError as error:
-        is_tls_failure = error.code in (
-            TLS_FAILED.code,
-            Code.BAD_REQUEST,
-        )  # or plain HTTP at a TLS port
+        # A TLS port refuses plain HTTP as a bad request.
+        is_tls_failure = error.code in (TLS_FAILED.code, Code.BAD_REQUEST)
         if error.code in denials or (is_tls_failure and not has_answer):
             raise
         return bodies_by_term[max(bodies_by_term)] if bodies_by_term else None

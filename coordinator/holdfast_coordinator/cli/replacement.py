@@ -377,7 +377,7 @@ class HttpReplacementApi(PollTimer):
     async def admit_replacement(self, by: Sequence[str], node: str) -> str | None:
         """Admit `node` to the cluster through one of the nodes `by`; return the error message, or None on success.
 
-        A repeated admission changes nothing but is refused, so the outcome stays unknown once any attempt may have acted.
+        A repeated admission changes nothing but is refused, so the outcome stays unknown once any try may have acted.
         """
         request = AdminRequest("POST", "/cluster/replace-node", {"node": node}, is_idempotent=True)
         try:

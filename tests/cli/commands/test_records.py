@@ -266,7 +266,7 @@ def test_import_retries_an_outage_an_unknown_outcome_and_a_rate_limit(hf, monkey
     [
         ([KeyboardInterrupt()], 130),
         ([holdfast.LimitReached("done_max")], 1),
-        ([holdfast.UnknownOutcome("lost")] * record_transfer.ATTEMPTS_MAX, 69),
+        ([holdfast.UnknownOutcome("lost")] * record_transfer.TRIES_MAX, 69),
     ],
 )
 def test_interrupted_import_says_so_and_a_repeat_completes_it(hf, monkeypatch, errors, code):

@@ -37,7 +37,7 @@ def short_election(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "_has_terminal", lambda: True)
+    monkeypatch.setattr(limits, "has_terminal", lambda: True)
 
 
 @pytest.fixture
@@ -199,3 +199,21 @@ async def test_reload_fails_unless_every_member_confirms(serve: Any, make_node: 
         result = await run(f"http://127.0.0.1:{closed.getsockname()[1]}", "reload", "--json")
     assert result.exit_code == 69
     assert json.loads(result.stdout)["nodes"][0]["outcome"] == "unreachable"
+
+
+async def test_limits_set_sends_back_unknown_fields_in_the_preview_of_a_newer_node() -> None:
+    proposed = {"revision": 1, "quotas": [{"prefix": "a", "newer": 1}], "newer": 2}
+    change = {"limit": "a", "label": "a", "cache": False, "old": 1, "new": 2, "used": 0}
+    received = []
+
+    async def respond(request: web.Request) -> web.Response:
+        received.append(await request.json())
+        return web.json_response(
+            {"cluster": "test", "changes": [change], "request": proposed, "revision": 2}
+        )
+
+    app = web.Application()
+    app.router.add_post("/{path:.*}", respond)
+    async with TestServer(app, host="127.0.0.1") as server:
+        result = await run(f"http://127.0.0.1:{server.port}", "limits", "set", "a=2", "--yes")
+    assert (result.exit_code, received[-1]) == (0, proposed)

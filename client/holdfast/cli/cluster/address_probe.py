@@ -71,4 +71,6 @@ async def probe_http(cluster: str, node: str, url: str) -> str | None:
         return NO_ANSWER
     except ValueError:
         return "is not a node's HTTP port"
+    if not view.cluster:
+        return "is not a node's HTTP port"
     return None if found == (node, cluster) else f"belongs to node {found[0]} of cluster {found[1]}"

@@ -1,6 +1,6 @@
 """Requests to the cluster administration API, which the client's `Requester` sends with its retries and failover.
 
-Unlike a lock request, an admin request has no request id. Unless it is idempotent, it is never sent again after an attempt
+Unlike a lock request, an admin request has no request id. Unless it is idempotent, it is never sent again after a try
 that may have acted.
 """
 
@@ -38,12 +38,12 @@ if TYPE_CHECKING:
 ADMIN_TIMEOUT_SECONDS: Final = 6.0
 """Timeout of an admin request; longer than a node waits for a leadership transfer or a quorum."""
 PROBE_TIMEOUT_SECONDS: Final = 3.0
-"""Timeout of the health check before each attempt. A healthy node responds in milliseconds."""
+"""Timeout of the health check before each try. A healthy node responds in milliseconds."""
 
 LEADER_WAIT_SECONDS: Final = 4.0
 """How long an admin request is retried while the cluster elects a leader."""
 RETRY_INTERVAL_SECONDS: Final = 0.5
-"""The longest backoff between two attempts, so that a new leader is noticed soon."""
+"""The longest backoff between two tries, so that a new leader is noticed soon."""
 
 _RANK_BY_CODE: Final[dict[object, int]] = {
     None: -2,
@@ -57,7 +57,7 @@ _RANK_BY_CODE: Final[dict[object, int]] = {
 class AdminRequestError(Exception):
     """An admin request that no node confirmed, with the most informative reason as its message.
 
-    `may_have_acted` is true if any attempt had an unknown outcome, even if a later one was refused.
+    `may_have_acted` is true if any try had an unknown outcome, even if a later one was refused.
     """
 
     def __init__(self, message: str, exit_code: int, code: object = None) -> None:
@@ -88,7 +88,7 @@ class AdminRequest(msgspec.Struct, frozen=True):
         method: The HTTP method.
         path: The path after `/v1`.
         body: The JSON body, if there is one.
-        is_idempotent: Whether the request may be sent again after an attempt with an unknown outcome.
+        is_idempotent: Whether the request may be sent again after a try with an unknown outcome.
         failover_codes: The refusals after which the next node is asked, besides `no_leader` and `overloaded`. A node may
             report a conflict because it does not know a new member yet, and an older node may lack the route.
     """
@@ -178,11 +178,11 @@ async def send_to_cluster(
     """Send a request to the first of `urls` that can serve it, and wait for an election if there is one.
 
     Args:
-        http: The session from `open_http_session`, whose timeout limits each attempt.
+        http: The session from `open_http_session`, whose timeout limits each try.
         urls: The nodes, in the order in which they are tried.
         request: The request.
         read: Reads a successful response. It may raise `NotSent` to have the next node asked.
-        on_failure: Receives the URL and the reason of each attempt that fails.
+        on_failure: Receives the URL and the reason of each try that fails.
 
     Returns:
         What `read` returned.
@@ -231,7 +231,7 @@ class _AdminTransport:
 
     Attributes:
         error: The most informative failure so far.
-        ended: A future that is completed when a further attempt would be unsafe or useless.
+        ended: A future that is completed when a further try would be unsafe or useless.
     """
 
     def __init__(
@@ -252,7 +252,7 @@ class _AdminTransport:
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
-        """Make one attempt. The HTTP session limits its time instead of `seconds`, because a backup takes minutes."""
+        """Make one try. The HTTP session limits its time instead of `seconds`, because a backup takes minutes."""
         call = cast("AdminRequest", request)
         self._untried.discard(endpoint)
         try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any
 
 from rich.live import Live
 from rich.table import Table
@@ -26,12 +26,6 @@ from holdfast.protocol.cluster.node_report import LockCountsView
 from holdfast.results.reports import view_of
 
 ReportsByUrl = dict[str, "holdfast.NodeReport | holdfast.HoldfastError"]
-
-
-_COUNTERS: Final[dict[str, Callable[[LockCountsView], int]]] = {
-    "grants": lambda locks: locks.grants_total,
-    "expired": lambda locks: locks.expired_total,
-}
 
 
 async def watch_status(endpoints: str, *, seconds: float, rounds: int | None, as_json: bool) -> int:
@@ -86,6 +80,13 @@ def counter_rate(
     return None
 
 
+def _measure_rates(before: ReportsByUrl, now: ReportsByUrl) -> dict[str, float | None]:
+    return {
+        "grants": counter_rate(before, now, lambda locks: locks.grants_total),
+        "expired": counter_rate(before, now, lambda locks: locks.expired_total),
+    }
+
+
 def format_summary(before: ReportsByUrl, now: ReportsByUrl) -> str:
     """Summarize the cluster's leader, lock counts and rates in one line."""
     informed = find_report_with_leader(now)
@@ -104,11 +105,8 @@ def format_summary(before: ReportsByUrl, now: ReportsByUrl) -> str:
     doubts = count_reported_doubts(collect_reports(now))
     if doubts is not None and doubts.in_doubt + doubts.pending:
         parts.append(format_counts(doubts))
-    rates = [
-        f"{per_second:.1f} {what}/s"
-        for what, read in _COUNTERS.items()
-        if (per_second := counter_rate(before, now, read)) is not None
-    ]
+    measured = _measure_rates(before, now).items()
+    rates = [f"{rate:.1f} {what}/s" for what, rate in measured if rate is not None]
     return "; ".join([*parts, *([", ".join(rates)] if rates else [])])
 
 
@@ -164,10 +162,7 @@ def status_to_json(before: ReportsByUrl, now: ReportsByUrl) -> dict[str, Any]:
     return {
         "leader": None if informed is None else informed.leader,
         "term": None if informed is None else view_of(informed).term,
-        **{
-            f"{what}_per_second": counter_rate(before, now, read)
-            for what, read in _COUNTERS.items()
-        },
+        **{f"{what}_per_second": rate for what, rate in _measure_rates(before, now).items()},
         "endpoints": nodes,
     }
 

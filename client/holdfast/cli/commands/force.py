@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import importlib
+
 import click
 
+from holdfast.cli import exit_codes
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
-from holdfast.cli.ledger_extra import raise_ledger_minimum_fence, require_ledger_extra
+from holdfast.cli.errors import explain_missing_extras
 from holdfast.cli.options import json_option, operator_option, reason_option
-from holdfast.cli.output import print_json, print_line, print_notice
+from holdfast.cli.output import fail, print_json, print_line, print_notice
+from holdfast.errors import Unsuitable
+from holdfast.fencing import Stale
 
 
 @click.command(short_help="Forcibly release another owner's lock.")
@@ -49,7 +54,8 @@ def force(
       69  no node responded
     """
     if ledger is not None:
-        require_ledger_extra()
+        with explain_missing_extras("ledger", "--ledger"):
+            importlib.import_module("holdfast_ledger")
     ended = call_client_or_exit(
         endpoints,
         lambda client: client.force_release(key, reason=reason, operator=operator, token=token),
@@ -73,3 +79,22 @@ def force(
             if floor_raised
             else "the ledger has seen a newer holder and already rejects older fencing tokens"
         )
+
+
+def raise_ledger_minimum_fence(url: str, key: str, floor: int) -> bool:
+    """Make the ledger at `url` reject fencing tokens below `floor` for `key`.
+
+    Returns False if the ledger has already seen a newer token, which has the same effect. Exits if the update fails.
+    """
+    from sqlalchemy.exc import SQLAlchemyError  # only --ledger needs the `ledger` extra
+
+    from holdfast_ledger import Ledger
+
+    try:
+        with Ledger(url) as ledger:
+            ledger.raise_floor(key, floor)
+    except Stale:
+        return False
+    except (SQLAlchemyError, ImportError, NotImplementedError, ValueError, Unsuitable) as error:
+        fail(f"the ledger was not updated: {error}", exit_codes.FAILED)
+    return True

@@ -6,15 +6,23 @@ import shlex
 
 import click
 
+from holdfast import wire
 from holdfast.cli.connection import call_client_or_exit, endpoints_option
-from holdfast.cli.options import json_option, pagination_options
+from holdfast.cli.options import after_option, json_option
 from holdfast.cli.output import create_console, create_table, print_json, print_notice
 from holdfast.reading.escaping import escape_unprintable
 
 
 @click.command(short_help="List the locks that have holders or waiters.")
 @click.argument("prefix", default="")
-@pagination_options
+@click.option(
+    "--limit",
+    type=click.IntRange(1, wire.LIST_LIMIT_MAX),
+    default=100,
+    show_default=True,
+    help="Maximum number of keys to list.",
+)
+@after_option
 @endpoints_option
 @json_option
 def ls(prefix: str, limit: int, after: str | None, endpoints: str, as_json: bool) -> None:

@@ -150,7 +150,7 @@ class ExportWriter:
 class ExportReader:
     """Reads an export from a stream, which may be compressed with gzip and have a byte-order mark, CRLF and blank lines.
 
-    The constructor reads the header. It and `read_blocks` raise `InvalidExport`.
+    The constructor reads the header. The constructor and `read_blocks` raise `InvalidExport`.
     """
 
     def __init__(self, stream: IO[bytes]) -> None:

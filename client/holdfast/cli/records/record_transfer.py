@@ -26,7 +26,7 @@ CLUSTER_BATCHES_IN_FLIGHT: Final = 4
 """Enough to share commits, and few enough to leave room for other clients. A SQL store applies one batch at a time."""
 RECORDS_PER_SQL_PAGE: Final = 1_000
 """Few enough to bound the memory with the largest results. A node bounds the bytes of a page itself."""
-ATTEMPTS_MAX: Final = 12
+TRIES_MAX: Final = 12
 """Attempts of one request. With the timeout of each, they outlast an outage of a minute."""
 RETRY_PAUSE_SECONDS: Final = 0.5
 RETRY_PAUSE_SECONDS_MAX: Final = 10.0
@@ -55,7 +55,7 @@ class RequestPool:
         return self._executor.submit(self._run_with_retries, request)
 
     def _run_with_retries(self, request: Callable[[], T]) -> T:
-        for _ in range(ATTEMPTS_MAX - 1):
+        for _ in range(TRIES_MAX - 1):
             try:
                 response = request()
             except holdfast.HoldfastError as error:

@@ -255,10 +255,8 @@ class _OnceRun:
         """Settle the doubt that this run's own attempt has left, or say that the success may be unrecorded."""
 
         async def confirm(key: str) -> str | holdfast.NotDone:
-            is_own = hold_of(holdfast.current_grant()).response.attempt.recovering in (
-                None,
-                self._token,
-            )
+            recovering = hold_of(holdfast.current_grant()).response.attempt.recovering
+            is_own = recovering in (None, self._token)
             return self._request.result if is_own else holdfast.NOT_DONE
 
         lock = self._lock

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 import click
+import msgspec
 from click.core import ParameterSource
 
 from holdfast.cli import exit_codes
@@ -24,6 +25,7 @@ from holdfast.cli.output import (
     create_console,
     create_table,
     fail,
+    has_terminal,
     print_json,
     print_line,
     print_notice,
@@ -31,7 +33,6 @@ from holdfast.cli.output import (
 from holdfast.protocol.cluster.administration import (
     LimitChangeView,
     LimitListView,
-    LimitPreviewView,
     LimitsChangedView,
 )
 from holdfast.protocol.decoding import RawItems, decode_response
@@ -40,6 +41,18 @@ from holdfast.wire import Code
 from holdfast_coordinator.cli.config_loading import config_option, load_config, resolve_config_path
 
 _INTEGER: Final = re.compile(r"-?[0-9](?:_?[0-9]){0,18}")
+
+
+class _ProposedChange(msgspec.Struct, frozen=True):
+    revision: int | None = None
+
+
+class _Preview(msgspec.Struct, frozen=True):
+    """The fields of `LimitPreviewView` that the command reads. Unlike that type, it allows a newer node's fields in `request`."""
+
+    cluster: str
+    changes: list[LimitChangeView]
+    request: _ProposedChange
 
 
 def _confirmation_options(command: CommandFunction) -> CommandFunction:
@@ -137,7 +150,7 @@ def apply(
     values = dataclasses.asdict(config.machine_limits)
     quotas = values.pop("quotas")
     preview = _preview_or_exit(endpoints, {"limits": values, "quotas": quotas})
-    if (cluster := decode_response(preview, LimitPreviewView).cluster) != config.cluster_id:
+    if (cluster := decode_response(preview, _Preview).cluster) != config.cluster_id:
         fail(
             f"{config.file} describes the cluster {config.cluster_id}, but the nodes belong to {cluster}; "
             "check --config and --endpoints",
@@ -187,7 +200,7 @@ def _confirm_and_change(
     endpoints: str, preview: dict[str, Any], *, yes: bool, dry_run: bool, as_json: bool
 ) -> bool:
     """Show a previewed change, make it once it is confirmed, and return whether the limits changed."""
-    view, received = decode_response(preview, LimitPreviewView), decode_response(preview, RawItems)
+    view, received = decode_response(preview, _Preview), decode_response(preview, RawItems)
     cluster, changes = view.cluster, received.changes
 
     def report(outcome: str, text: str = "", revision: int | None = None) -> None:
@@ -203,15 +216,15 @@ def _confirm_and_change(
         report("unchanged", "the limits already have these values", revision)
         return False
     must_ask = not yes and not dry_run
-    if not as_json or (must_ask and _has_terminal()):
+    if not as_json or (must_ask and has_terminal()):
         _print_changes(cluster, view.changes, to_stderr=as_json)
     if dry_run:
         report("dry_run", "dry run: nothing was changed", revision)
         return False
-    if must_ask and not (_has_terminal() and click.confirm("Change these limits?", err=True)):
+    if must_ask and not (has_terminal() and click.confirm("Change these limits?", err=True)):
         report("not_confirmed", revision=revision)
         remedy = (
-            "" if _has_terminal() else ", because there is no terminal to confirm on; pass --yes"
+            "" if has_terminal() else ", because there is no terminal to confirm on; pass --yes"
         )
         fail(f"nothing was changed{remedy}", exit_codes.FAILED)
     try:
@@ -229,10 +242,6 @@ def _confirm_and_change(
     revision = decode_response(body, LimitsChangedView).revision
     report("changed", f"the limits were changed (revision {revision})", revision)
     return True
-
-
-def _has_terminal() -> bool:
-    return sys.stdin is not None and sys.stdin.isatty()
 
 
 async def _send_request(endpoints: str, action: str, body: dict[str, Any] | None) -> dict[str, Any]:
