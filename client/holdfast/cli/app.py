@@ -79,7 +79,7 @@ _ADVICE_BY_GUESS: Final = {
     )
     for guess in guesses.split()
 }  # fmt: skip
-"""Advice for the commands of other tools, for which the closest spelling misleads, as `reload` does for `release`."""
+"""Hints for subcommand names that users guess from other tools. Click would suggest `reload` for `release`, for example."""
 
 
 class _LazyCommands(Mapping[str, click.Command]):

@@ -52,7 +52,7 @@ class Utf8Text(StringParamType):
 
 
 class PathArgument(click.Path):
-    """A path for which `-` means `stream`, or is refused if there is none. `app.py` gives every plain `click.Path` this type."""
+    """A path argument that turns `-` into `stream`, or refuses `-` if `stream` is None. `app.py` uses it for every `click.Path`."""
 
     def __init__(self, checks: click.Path, stream: Path | None = None) -> None:
         vars(self).update(vars(checks))
@@ -124,7 +124,7 @@ class DurationType(click.ParamType[float]):
 
 
 def _confirm_seconds(seconds: float, param: click.Parameter | None) -> Seconds:
-    """Warn of a number that looks like milliseconds. The library then does not warn again."""
+    """Warn if a number of seconds looks like milliseconds, and return it as `Seconds`, so that the library does not warn again."""
     if param is not None and looks_like_milliseconds(seconds):
         print_notice(f"warning: {param.opts[-1]} {describe_milliseconds(seconds)}")
     return Seconds(seconds)

@@ -167,7 +167,7 @@ def require_existing_store(endpoints: str) -> None:
 
 
 def announce_new_store(endpoints: str) -> None:
-    """Say so if `endpoints` names a SQL store that does not exist, since its address may be mistyped."""
+    """Print a notice if `endpoints` names a SQL store that is about to be created, because the address may be mistyped."""
     if (file := find_sqlite_file(endpoints)) is not None and not file.exists():
         print_notice(f"there is no file {file} yet; creating a new store")
     elif _lacks_store(endpoints):
@@ -175,7 +175,7 @@ def announce_new_store(endpoints: str) -> None:
 
 
 def _lacks_store(endpoints: str) -> bool:
-    """Return whether a SQL database certainly has no store. If it cannot be asked, the command's own call reports why."""
+    """Return whether a SQL database certainly lacks Holdfast's tables; False if the database cannot be queried."""
     kind = find_store_kind(endpoints)
     address = parse_store_address(endpoints) if kind in ("sqlite", "postgresql") else None
     if address is None:

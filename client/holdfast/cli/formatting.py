@@ -155,7 +155,7 @@ def format_time(moment: datetime) -> str:
 
 
 def format_holder(owner: str | None, context: str | None) -> str:
-    """Name a former holder. The history does not record its session."""
+    """Format the owner and context of a lock's former holder, whose session the history does not record."""
     name = owner or "an unnamed holder"
     return name if context is None else f"{name} ({context})"
 
@@ -174,7 +174,7 @@ def _describe_ending_with_reason(end: holdfast.Record) -> str:
 
 
 def is_import_event(record: holdfast.Record) -> bool:
-    """Return whether an event is the import of a record. An operator's `resolve` with the same reason has its result."""
+    """Return whether a history event records an import, as opposed to a `resolve` whose operator gave the same reason."""
     is_done = record.marked_done and record.result_after is None
     return (record.kind, record.reason) == ("resolved", wire.REASON_IMPORTED) and (
         is_done or record.context == wire.CONTEXT_IMPORTED

@@ -97,7 +97,7 @@ def stage_output(file: Path, *, may_replace: bool = True) -> Iterator[tuple[IO[b
 
 
 def divert_report(file: Path) -> contextlib.AbstractContextManager[object]:
-    """Return a context that prints to standard error if standard output carries the content of `file`."""
+    """Return a context manager that redirects printed text to standard error if `file` is standard output."""
     return contextlib.redirect_stdout(sys.stderr if file == STANDARD_OUTPUT else sys.stdout)
 
 

@@ -191,7 +191,7 @@ def _check_quorum(first: ClusterPoll, poll: ClusterPoll) -> list[Finding]:
 
 
 def _check_tolerance(poll: ClusterPoll, spare: int) -> list[Finding]:
-    """Confirm that `spare` voters may fail, given that all are up, or say why that is not certain."""
+    """Report whether a cluster whose voters are all up would survive the failure of `spare` voters."""
     voters, best = find_voters(poll), find_best_informed(poll)
     if best is None or best.leader is None:
         return []  # the leader check reports it

@@ -1,4 +1,4 @@
-"""What `doctor` says about the age of the last backup."""
+"""The health check that warns if the cluster's last backup is missing or overdue."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ if TYPE_CHECKING:
 
 CHECK: Final = "backups"
 OVERDUE_SECONDS: Final = 25 * 3600
-"""The age from which a backup is overdue, as in the alert. A daily backup may be an hour late."""
+"""The age from which a backup is overdue, here and in the Prometheus alert. A daily backup may be an hour late."""
 ADVICE: Final = (
     "check the schedule and its log, or schedule: holdfast backup FOLDER --keep N --pipe COMMAND"
 )
 
 
 def check_backups(poll: ClusterPoll) -> list[Finding]:
-    """Report the last backup that the most advanced ready node knows. Older versions do not know it."""
+    """Report the age of the last backup, according to the ready node with the highest applied index, if any reports backups."""
     reports = [view for view in poll.views if view.ready and view.backups is not None]
     newest = max(reports, key=lambda view: view.applied_index, default=None)
     if newest is None or newest.backups is None:

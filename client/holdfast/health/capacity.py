@@ -73,7 +73,7 @@ def check_limits(poll: ClusterPoll) -> list[Finding]:
 
 
 def check_history_budget(poll: ClusterPoll) -> list[Finding]:
-    """Warn of each node on which the disk budget, and not the retention time, will end the history."""
+    """Warn of each node whose history will reach its size limit, and so drop events before their retention time ends."""
     findings = []
     for report in poll.reports:
         history = view_of(report).history
@@ -193,5 +193,5 @@ def _describe(usage: LimitUsage) -> str:
 
 
 def _suggest_maximum(usage: LimitUsage) -> int:
-    """Return twice the limit, or twice the usage if the limit was lowered below it; the alerts suggest the same."""
+    """Suggest a new value for a limit: twice the limit or twice its usage, whichever is greater, as the alerts do."""
     return 2 * max(usage.used, usage.maximum)

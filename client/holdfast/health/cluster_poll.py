@@ -86,7 +86,7 @@ def find_rolled_back_nodes(poll: ClusterPoll) -> set[str]:
 def find_unadmitted_nodes(poll: ClusterPoll) -> set[str]:
     """Return the responding voters whose data directory is not the one that the cluster knows.
 
-    Their peers say so. An older version does not, but an empty directory has term 0, whereas its peers have had a leader.
+    Peers report such a voter. Older peers do not, so then a voter at term 0, whose peers have had a leader, counts as empty.
     """
     best = find_best_informed(poll)
     if best is None:
@@ -131,7 +131,7 @@ def find_leader_report(poll: ClusterPoll) -> NodeReport | None:
 
 
 def find_foreign_urls(poll: ClusterPoll) -> set[str]:
-    """Return the failed endpoints that are no member's address, unless one may be another name of a member that is down."""
+    """Return the failed URLs that belong to no member, or an empty set if one of them may be an alias of a member that is down."""
     urls = {name: each.http for name, each in find_member_details(poll).items()}
     down = urls.keys() - find_live_members(poll)
     if not urls or any(urls[name] not in poll.errors_by_url for name in down):

@@ -1,4 +1,4 @@
-"""The findings of `holdfast doctor` about damaged stores, and about the scrub that finds them."""
+"""The health checks for a node's record store (RocksDB): damage, and an overdue scrub, which would leave damage unnoticed."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ SCRUB_AGE_SECONDS_MAX: Final = 86_400
 
 
 def find_damaged_nodes(poll: ClusterPoll) -> set[str]:
-    """Return the nodes that await a peer's copy of the store. Their reports describe an empty lock table."""
+    """Return the nodes whose record store is damaged and awaits a peer's copy. Their reports describe an empty lock table."""
     return {each.node for each in poll.reports if view_of(each).storage.damage}
 
 
 def check_stores(poll: ClusterPoll) -> list[Finding]:
-    """Report the nodes whose store is damaged or was removed to make room, or has not been verified for a day."""
+    """Report the nodes whose record store is damaged, was removed to free disk space, or has not been verified for a day."""
     return [finding for each in poll.reports if (finding := _check_store(each)) is not None]
 
 

@@ -45,7 +45,7 @@ TLS_FAILED: Final = Denial(
 
 
 def classify_denial(error: HoldfastError) -> Denial | None:
-    """Return the denial that an error of a node stands for, or None for any other error."""
+    """Classify an error as an authentication, permission or TLS failure, or return None for any other error."""
     if isinstance(error, NotAllowed):
         is_unknown = error.code == Code.UNAUTHENTICATED or error.status == HTTPStatus.UNAUTHORIZED
         return UNAUTHENTICATED if is_unknown else FORBIDDEN
@@ -55,12 +55,12 @@ def classify_denial(error: HoldfastError) -> Denial | None:
 
 
 def classify_node_denial(url: str, error: HoldfastError) -> Denial | None:
-    """Return the denial of the node at `url`. A store has none, because the remedies are for nodes."""
+    """Classify an error as `classify_denial` does, but return None if `url` names a SQL or Redis store instead of a node."""
     return classify_denial(error) if url.startswith(("http://", "https://")) else None
 
 
 def find_denial(responses: Mapping[str, object]) -> Denial | None:
-    """Return the first denial among the responses and errors of a poll, which are keyed by URL."""
+    """Return the first authentication, permission or TLS failure in the results of a poll, which are keyed by URL."""
     denials = (
         classify_node_denial(url, each)
         for url, each in responses.items()

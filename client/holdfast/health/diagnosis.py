@@ -230,7 +230,7 @@ def _check_redis_port(poll: ClusterPoll) -> list[Finding]:
 
 
 def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
-    """Report the settings that differ between the nodes that know them."""
+    """Report each setting whose value differs between nodes. A node that does not report a setting is not compared."""
     findings = []
     names = {name for report in poll.reports for name in view_of(report).settings}
     names.discard("format_level_max")  # it differs during every upgrade, and has its own check
@@ -262,7 +262,7 @@ def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
 
 
 def _differ_only_in_members(poll: ClusterPoll, node_lists: Iterable[str]) -> bool:
-    """Return whether the files agree on every node that they share, in a cluster whose log already defines the members."""
+    """Return whether the nodes' cluster.yml files differ only in which nodes they list, which is harmless after an election."""
     nodes = {node for node_list in node_lists for node in node_list.split("; ")}
     names = {node.partition(" ")[0] for node in nodes}
     return len(names) == len(nodes) and find_best_informed(poll) is not None

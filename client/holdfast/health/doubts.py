@@ -1,4 +1,4 @@
-"""What `doctor`, `status` and the console's findings say about keys in doubt and pending keys.
+"""Counts and describes the keys in doubt and the pending keys, for `doctor`, `status` and the console.
 
 A node's report has the counts and the greatest age, but no keys. The keys come from a listing, which needs the right to read them
 and is cut short after `LISTING_SECONDS_MAX`. A store without nodes is counted from the listing alone.
@@ -71,7 +71,7 @@ class Doubts:
 
 
 def count_reported_doubts(poll: ClusterPoll) -> Doubts | None:
-    """Return the counts of the node that has applied most, or None if no node reports any."""
+    """Return the numbers of keys in doubt and pending at the node with the highest applied index, or None if none reports them."""
     reports = [view for view in poll.views if view.locks.in_doubt is not None]
     if not reports:
         return None
@@ -83,7 +83,7 @@ def count_reported_doubts(poll: ClusterPoll) -> Doubts | None:
 
 
 async def read_cluster_doubts(client: AsyncClient, poll: ClusterPoll) -> Doubts | None:
-    """Return the counts of a poll with the oldest keys, or with a note that says why they are unknown."""
+    """Count a cluster's keys in doubt from a poll, and add the oldest keys, or a note on why they could not be listed."""
     counted = count_reported_doubts(poll)
     if counted is None or not counted.in_doubt:
         return counted
@@ -104,7 +104,7 @@ async def read_cluster_doubts(client: AsyncClient, poll: ClusterPoll) -> Doubts 
 
 
 async def read_store_doubts(client: AsyncClient) -> Doubts | None:
-    """Count and name the doubts of a store without nodes. Return None if it cannot close keys."""
+    """Count a store's keys in doubt and pending keys by listing them. Return None if the store cannot close keys."""
     try:
         return await _list_doubts(client, with_pending=True)
     except Unsuitable:
@@ -151,13 +151,13 @@ def _describe_key(closed: Closure, now: datetime) -> KeyInDoubt:
 
 
 def check_doubts(poll: ClusterPoll) -> list[Finding]:
-    """Report the doubts that the nodes have counted, without naming keys."""
+    """Report the numbers of keys in doubt and pending keys that the nodes have counted, without naming any key."""
     doubts = count_reported_doubts(poll)
     return [] if doubts is None else [build_finding(doubts)]
 
 
 def build_finding(doubts: Doubts) -> Finding:
-    """Return the finding about doubts. It is at most a warning, because the cluster itself works."""
+    """Return the finding about keys in doubt, which is at most a warning, because the cluster itself works."""
     seen = format_counts(doubts)
     if doubts.oldest:
         seen += ": " + ", ".join(map(_format_key, doubts.oldest))

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def check_incarnation(poll: ClusterPoll) -> list[Finding]:
-    """Name the incarnation that the next restore needs, if a backup from before an import would let it lower the fences."""
+    """Warn if an import has raised the fencing tokens, so that the next restore needs a higher incarnation to stay above them."""
     above = {
         report.node: found
         for report in poll.reports

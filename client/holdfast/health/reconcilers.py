@@ -1,4 +1,4 @@
-"""What `doctor` and the console's findings say about the heartbeats of reconcilers."""
+"""The health check that warns if `holdfast reconcile` has stopped, or if keys in doubt have no reconciler."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 CHECK: Final = "reconcilers"
 STOPPED_SECONDS: Final = 600
-"""The age from which a reconciler counts as stopped, as in the alert. A job that runs every five minutes may miss one turn."""
+"""The heartbeat age from which a reconciler counts as stopped, as in the alert. A five-minute job may miss one run."""
 
 STOPPED_ADVICE: Final = (
     "if it was retired on purpose, this warning ends a day after its last pass; "
@@ -31,7 +31,7 @@ UNCOVERED_ADVICE: Final = (
 
 
 def find_reported_summary(poll: ClusterPoll) -> ReconcilerSummary | None:
-    """Return the summary of the undamaged node that has applied most, or None if no node reports one."""
+    """Return the reconcilers' heartbeats from the undamaged node with the highest applied index, or None if none reports them."""
     damaged = find_damaged_nodes(poll)
     reports = [view for view in poll.views if view.reconcilers and view.node not in damaged]
     newest = max(reports, key=lambda view: view.applied_index, default=None)
@@ -39,7 +39,7 @@ def find_reported_summary(poll: ClusterPoll) -> ReconcilerSummary | None:
 
 
 def check_reconcilers(poll: ClusterPoll) -> list[Finding]:
-    """Report the reconcilers that the nodes know."""
+    """Report when each reconciler of a cluster last ran, and warn of stopped reconcilers and of keys that have none."""
     summary = find_reported_summary(poll)
     return [] if summary is None else _build_findings(summary)
 
@@ -56,7 +56,7 @@ async def check_store(client: AsyncClient) -> tuple[list[Finding], ReconcilerSum
 
 
 def summary_to_json(summary: ReconcilerSummary) -> dict[str, Any]:
-    """Return the `--json` representation of a summary."""
+    """Convert the summary of the reconcilers' heartbeats to its `--json` representation."""
     heartbeats = [
         {"template": each.template, "age_seconds": each.age_ms / MS_PER_SECOND}
         for each in summary.heartbeats

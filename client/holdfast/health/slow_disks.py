@@ -27,7 +27,7 @@ _SYMPTOM_CHECKS: Final = frozenset({"disk", "stalls", "lag"})
 
 
 def explain_slow_disks(findings: Sequence[Finding], poll: ClusterPoll) -> list[Finding]:
-    """Return `findings` preceded by the slow disks and backed-off timeouts, and without their mere symptoms."""
+    """Add findings about slow disks and raised election timeouts, and drop the findings that are only symptoms of a slow disk."""
     slow = {each.node: ms for each in poll.reports if (ms := _measure_slow_sync_ms(each))}
     remaining = [each for each in findings if not _is_symptom(each, slow, poll)]
     return [*_check_slow_disks(poll, slow), *_check_timeouts(poll, slow), *remaining]

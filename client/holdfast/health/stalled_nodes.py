@@ -39,7 +39,7 @@ def find_stalls(poll: ClusterPoll) -> dict[str, Stall]:
 
 
 def explain_stalls(findings: Sequence[Finding], poll: ClusterPoll) -> list[Finding]:
-    """Return `findings` with the stalled nodes first, and without the advice to start nodes that are running."""
+    """Add a finding for each stalled node, and drop or correct the findings that mistake such a node for stopped or healthy."""
     by_url = find_stalls(poll)
     by_node = {stall.node: stall for stall in by_url.values()}
     if not by_node:

@@ -38,7 +38,7 @@ def find_builds(poll: ClusterPoll) -> dict[str, Build]:
 
 
 def check_versions(poll: ClusterPoll) -> list[Finding]:
-    """Warn if the nodes differ in their version or their highest format level, and name those that cannot be compared."""
+    """Warn if the nodes differ in version or highest format level. Otherwise name any nodes whose version is unknown."""
     builds = find_builds(poll)
     nodes = tuple(sorted(builds))
     distinct = sorted(set(builds.values()))

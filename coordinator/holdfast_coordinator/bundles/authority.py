@@ -123,7 +123,7 @@ class Authority:
         return _export(builder.sign(self.key, hashes.SHA256()), key)
 
     def _build_key_identifier(self) -> x509.AuthorityKeyIdentifier:
-        """Name the authority's key as its own certificate does; other tools derive that identifier differently."""
+        """Return the authority's key identifier, copied from its certificate if possible: other tools derive it differently."""
         for extension in self.certificate.extensions:
             if isinstance(own := extension.value, x509.SubjectKeyIdentifier):
                 return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)

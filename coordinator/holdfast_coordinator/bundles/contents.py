@@ -73,7 +73,7 @@ def create_backup_files() -> Files:
 def create_cluster(
     name: str, nodes: Sequence[Node], now: datetime
 ) -> tuple[Cluster, dict[str, str]]:
-    """Generate the secret and the authority of a new cluster, and return it with the token of each identity."""
+    """Generate the secret and certificate authority of a new cluster. Return the cluster and each identity's bearer token."""
     tokens = {identity: _generate_token() for identity in (WORKERS, OPERATOR, METRICS)}
     authority = Authority.create(name, now)
     secret = f"{secrets.token_hex(RANDOM_BYTES)}\n".encode()
@@ -160,12 +160,12 @@ def build_caller_bundles(cluster: Cluster, tokens: Mapping[str, str], directory:
 
 
 def read_endpoints(script: bytes) -> set[str] | None:
-    """Return the URLs in an env.sh, or None if the operator has rewritten their line."""
+    """Return the URLs of HOLDFAST_ENDPOINTS in an env.sh, or None if the operator has changed the form of that line."""
     line = _ENDPOINTS_LINE.search(script)
     return None if line is None else set(line[1].decode(errors="replace").split(","))
 
 
 def append_endpoints(script: bytes, nodes: Sequence[Node]) -> bytes:
-    """Return an env.sh with the URLs of `nodes` behind its endpoints, or unchanged if their line was rewritten."""
+    """Return an env.sh with the URLs of `nodes` added to HOLDFAST_ENDPOINTS, or unchanged if that line is not recognized."""
     urls = "".join(f",{node.url}" for node in nodes).encode()
     return _ENDPOINTS_LINE.sub(lambda line: line[0] + urls, script, count=1)

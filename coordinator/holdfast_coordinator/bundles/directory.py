@@ -1,4 +1,4 @@
-"""Writes the directory of bundles, and later the updates in it, completely or not at all.
+"""Writes the bundles of `holdfast init` to disk, for a new cluster or an update, either completely or not at all.
 
 Only the owner can read what is written, whatever the umask. No file is replaced, except that added nodes are entered in the
 operator's cluster.yml and env.sh, and that a directory of release 0.2.0 is brought up to date. A failure does not undo the latter.
@@ -192,7 +192,7 @@ def _admit_backup_token(loaded: config.ClusterConfig, text: str, token: bytes) -
 
 
 def _choose_update_folder(directory: Path) -> Path:
-    """Return the `update-N` after the last finished one, which replaces any that a killed command has begun."""
+    """Return the path of the next `update-N` folder. The unfinished folder of a killed command is reused."""
     numbers = (
         int(match[1])
         for each in directory.iterdir()

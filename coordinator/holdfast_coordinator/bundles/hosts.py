@@ -108,7 +108,7 @@ def _identify(address: Address) -> tuple[str, int]:
 
 
 def _choose_names(hosts: Sequence[str], present: Sequence[Node]) -> list[str]:
-    """Name the nodes n1, n2, ..., but let a host with such a name keep it.
+    """Name the new nodes n1, n2 and so on. A node whose host name has that form gets the name of its host.
 
     A node's Raft certificate carries its node name, and its HTTP certificate its host. If the host n2 ran the node n1, its HTTP
     certificate could pass for the Raft certificate of the node n2.

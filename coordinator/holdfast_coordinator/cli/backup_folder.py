@@ -31,7 +31,7 @@ _NAME: Final = re.compile(
 
 
 class BackupFolder:
-    """A folder that this process has locked. A new backup is written to `incoming`, and then given its name."""
+    """A folder of backups that this process has locked. A new backup is written to `incoming`, and then renamed."""
 
     def __init__(self, path: Path, descriptor: int) -> None:
         self._path = path
@@ -39,7 +39,7 @@ class BackupFolder:
         self.incoming = path / ".holdfast-incoming"
 
     def choose_name(self, cluster: str, index: int, now: datetime) -> Path:
-        """Return the path for a backup that ends at log entry `index`. It begins a new series if the log has gone back."""
+        """Return the path for a backup up to log entry `index`. An index below that of the last backup starts a new series."""
         digest = hashlib.sha256(cluster.encode()).hexdigest()[:8]
         earlier = [
             (int(each["number"]), int(each["index"]))
@@ -56,7 +56,7 @@ class BackupFolder:
         return self._path / f"holdfast-{now:%Y%m%dT%H%M%SZ}-{series}-{index}.backup"
 
     def keep_undelivered(self, file: Path) -> Path:
-        """Keep the incoming backup until it is delivered as `file`, and return its path. It replaces no delivered backup."""
+        """Rename the incoming backup to mark it as not yet uploaded, delete older backups with that mark, and return its path."""
         waiting = file.with_suffix(".undelivered.backup")
         self._rename(self.incoming, waiting)
         self._remove([each for each in self._list_earlier(waiting) if each["undelivered"]])

@@ -1,4 +1,4 @@
-"""Feeds a backup to the operator's command, and finds out whether all of it was delivered."""
+"""Pipes a backup into the shell command of `holdfast backup --pipe`, and checks that the command read all of it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PIECE_BYTES: Final = 1 << 16
 
 
 class DeliveryError(Exception):
-    """The command did not confirm the delivery. The message is a phrase to follow "the command"."""
+    """The command of `--pipe` failed to take the backup. The message continues a sentence that starts with "the command"."""
 
 
 def deliver_backup(file: Path, name: str, command: str) -> None:

@@ -1,4 +1,4 @@
-"""Follows a node that copies the leader's store and replays its log, for the commands that wait for it."""
+"""Tracks the progress of a new node that copies the leader's record store and replays the log, for commands that wait for it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ POLLS_PER_PROGRESS_LINE: Final = 10
 
 
 class CatchUpProgress:
-    """The progress of one node, which is reported at most every `POLLS_PER_PROGRESS_LINE` polls."""
+    """The progress of a node that is catching up with the leader, reported at most every `POLLS_PER_PROGRESS_LINE` polls."""
 
     def __init__(self, node: str, report_progress: Callable[[str], None]) -> None:
         self._node = node

@@ -125,7 +125,7 @@ async def _wait_until_ready(http: aiohttp.ClientSession, url: str, deadline: flo
 
 
 def _record_founding(folder: Path, nodes: Iterable[FoundingStatus]) -> None:
-    """Record the founders if `folder` is an operator's bundle, or exit if it records others."""
+    """Record the founding nodes' data directories in the operator's bundle, if `folder` is one. Exit if it lists other ones."""
     path = folder / FOUNDING_RECORD_FILE
     record = "".join(sorted(f"{each.node} {each.directory}\n" for each in nodes)).encode()
     try:

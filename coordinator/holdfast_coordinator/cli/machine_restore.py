@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 DAY_ZERO: Final = date(2026, 1, 1)
 """The day from which incarnations are counted. They last until 2048."""
 REPORT_TIMEOUT_SECONDS: Final = 20.0
-"""How long a node that accepts connections may take to say what it has."""
+"""The timeout for fetching the diagnostic report of a running node."""
 _START_OVER: Final = (
     "stop all nodes, move their data directories away, and restore every machine from the same file"
 )
@@ -61,7 +61,7 @@ _START_OVER: Final = (
 def choose_incarnation(
     origin: Origin, used: int, today: date, reports: Mapping[str, NodeReportView]
 ) -> int:
-    """Return an incarnation above `used` and the backup's, which is that of the running nodes if they were just restored.
+    """Choose a restore's incarnation, above `used` and the backup's. If restored nodes already run, choose their incarnation.
 
     Raises:
         BackupError: The report of a running node shows other data, or an incarnation that cannot be used.
@@ -122,7 +122,7 @@ async def _fetch_reports(config: ClusterConfig, node: str) -> dict[str, NodeRepo
 
 
 def _has_data(directory: Path) -> bool:
-    """Return whether a data directory is anything but missing, empty, or that of a node which no cluster has admitted."""
+    """Return whether a data directory has cluster data, which a restore must not overwrite."""
     if not directory.exists():
         return False
     if is_awaiting_admission(directory):

@@ -38,7 +38,7 @@ class ByteProgress:
         self._printed_at = clock()
 
     def __call__(self, done: int, total: int | None = None) -> None:
-        """Print a line if one is due."""
+        """Print the progress if `INTERVAL_SECONDS` have passed since the last line."""
         if (now := self._clock()) - self._printed_at >= INTERVAL_SECONDS:
             self._printed_at = now
             of_total = "" if total is None else f" of {total >> 20:,}"

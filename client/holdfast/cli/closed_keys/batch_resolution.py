@@ -1,4 +1,4 @@
-"""Compares the decisions of a list with the store, and applies those whose keys have not changed.
+"""Applies an operator's decisions for `holdfast resolve --from`, skipping the keys that have changed since the export.
 
 Invariants:
 * A decision is sent with the token of its row, directly after its key was read again. It never replaces a result.
@@ -21,7 +21,7 @@ from holdfast.cli.formatting import describe_state, format_result, is_import_eve
 from holdfast.cli.output import Progress
 
 RETRY_DELAYS_SECONDS: Final = (0.2, 0.5, 1.0, 2.0)
-"""The pauses after rounds in which no row came to an end: long enough for a lookup at a provider, or an election."""
+"""The pauses between rounds of retries that finish no row: long enough for a lookup at a provider, or an election."""
 
 _CLOSE_ANYWAY: Final = (
     "if its work was done, use `holdfast resolve KEY` with this token and a result"
@@ -34,7 +34,7 @@ _PENDING_STATES: Final = ("pending", "overdue")
 
 
 class Status(StrEnum):
-    """Where a row stands."""
+    """The progress or outcome of one row's decision in `holdfast resolve --from`."""
 
     READY = "ready"
     BUSY = "busy"  # a call holds the key
@@ -47,7 +47,7 @@ class Status(StrEnum):
 
 @dataclass(slots=True)
 class Item:
-    """A decision and its status. `closed` is the key as it was last read, if the decision applied to it then."""
+    """One row's decision and its status. `closed` is the key's state in the preview, if the key still had the row's token."""
 
     decision: Decision
     status: Status
@@ -61,7 +61,7 @@ class Item:
 
 
 async def preview(client: holdfast.AsyncClient, decisions: Sequence[Decision]) -> list[Item]:
-    """Compare each decision with its key. Nothing is changed."""
+    """Check each decision against the current state of its key in the store, without changing anything."""
     history, progress = KeyHistory(client), Progress()
     items: list[Item] = []
     for start in range(0, len(decisions), CONCURRENT_REQUESTS):
@@ -72,7 +72,7 @@ async def preview(client: holdfast.AsyncClient, decisions: Sequence[Decision]) -
 
 
 class Batch:
-    """Applies previewed decisions, and keeps their items current, so that an interrupted run can be reported."""
+    """Applies previewed decisions to the store, and updates each item's status at once, so an interrupted run can be reported."""
 
     def __init__(self, items: Sequence[Item], operator: str, retain: float | None) -> None:
         self._items = [each for each in items if each.is_open]
@@ -83,7 +83,7 @@ class Batch:
         """The error that ended the last round, if the store did not respond."""
 
     async def apply(self, client: holdfast.AsyncClient) -> None:
-        """Apply the decisions in rounds, until none is open or several rounds in a row have ended none."""
+        """Apply the decisions, and retry the unfinished ones until none is left or several rounds in a row make no progress."""
         history = KeyHistory(client)
         remaining, delays = self._items, iter(RETRY_DELAYS_SECONDS)
         while True:
@@ -157,7 +157,7 @@ class Batch:
 
 
 async def _find_key(client: holdfast.AsyncClient, history: KeyHistory, decision: Decision) -> Item:
-    """Compare a decision with its key, or else with another spelling of it that the token confirms."""
+    """Check a decision against its key. If they do not match, try the spellings that the key may have had before editing."""
     item = await _compare(client, history, decision)
     for spelling in decision.other_spellings if item.status is Status.SKIPPED else ():
         other = await _compare(client, history, replace(decision, key=spelling))
@@ -204,7 +204,7 @@ async def _compare(client: holdfast.AsyncClient, history: KeyHistory, decision: 
 def _compare_with_same_token(
     decision: Decision, closed: holdfast.Closure, *, is_held: bool
 ) -> Item:
-    """Compare a decision with a key that no body has run under since the export. A lookup may have found it pending."""
+    """Check a decision against a key that still has the exported token, but may have become pending or done since."""
     state = describe_state(closed)
     if closed.result is not None and decision.result is not None:
         detail = f"it has another result ({format_result(closed.result)}); only `holdfast resolve KEY` replaces one"

@@ -20,10 +20,10 @@ COLUMNS: Final = (
     *("decision", "result", "note"),
 )
 BYTE_ORDER_MARK: Final = "\ufeff"
-"""Without it, Excel reads the file in the computer's code page."""
+"""The first character of the CSV file, without which Excel reads it in the computer's code page instead of UTF-8."""
 
 UNKNOWN: Final = "unknown"
-"""Stands for a holder or time that the store no longer has."""
+"""The cell text for a holder or time that the store no longer has."""
 
 INCOMPLETE: Final = "INCOMPLETE: the list broke off here"
 """The last row of a list that could not be read to its end."""
@@ -36,7 +36,7 @@ _MONTH: Final = re.compile(
 
 _FIRST_SEGMENT: Final = re.compile(r"[^\W\d_]{4,}/")
 _NEEDS_QUOTES: Final = re.compile(r'[",;\t\r\n]')
-"""Spreadsheets also split at semicolons and tabs."""
+"""The characters that require quoting a cell. Spreadsheets split at semicolons and tabs as well as commas."""
 
 
 def build_cells(closed: holdfast.Closure, protect: Callable[[str], str] | None = None) -> list[str]:
@@ -65,7 +65,7 @@ def build_cells(closed: holdfast.Closure, protect: Callable[[str], str] | None =
 
 
 def protect_text(text: str) -> str:
-    """Put an apostrophe before a text, unless every spreadsheet leaves it as it is."""
+    """Put an apostrophe before a text that a spreadsheet might otherwise convert to a formula, number, date or truth value."""
     if not text or text.startswith("{"):
         return text
     is_word = text[0].isalpha() and not any(map(str.isdigit, text))

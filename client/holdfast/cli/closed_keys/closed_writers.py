@@ -22,21 +22,21 @@ from holdfast.cli.streams import stage_output
 from holdfast.reading.escaping import escape_unprintable
 
 PADDED_WIDTH_MAX: Final = 60
-"""A longer cell shifts the rest of its own row, instead of widening every row."""
+"""The widest that a column is padded. A longer cell shifts the rest of its own row, instead of widening every row."""
 
 _FIXED_TITLES: Final = ("KEY", "BY", "TOKEN", "ENDED", "LEFT", "RESULT")
 _DETAIL_TITLES: Final = ("HOLDER", "SINCE", "ERROR", "LATER ATTEMPTS", "ARGUMENTS")
 
 
 class ListedKey(NamedTuple):
-    """A closed key, and its object in the response."""
+    """A closed key, both parsed and as the JSON object that the store sent."""
 
     closed: holdfast.Closure
     raw: Mapping[str, Any]
 
 
 class ListWriter(Protocol):
-    """Prints one list. `write` is called for each page, and then either `finish` or `break_off`."""
+    """An output format for a list of closed keys. `write` is called for each page, and then `finish` or `break_off`."""
 
     def write(self, rows: Sequence[ListedKey]) -> None:
         """Print the keys of one page."""
@@ -49,7 +49,7 @@ class ListWriter(Protocol):
 
 
 class TableWriter:
-    """Prints aligned columns. A column of details appears, under a new header, with the first page that needs it."""
+    """Prints closed keys as a table. When a page first needs an optional column, the header is printed again with that column."""
 
     def __init__(self, *, has_done_times: bool) -> None:
         self._has_done_times = has_done_times
@@ -73,7 +73,7 @@ class TableWriter:
             click.echo("  ".join(padded).rstrip())
 
     def finish(self, total: int, following: str | None) -> None:
-        """Print the header, if no key did."""
+        """Print the header if the list was empty, so that no page has printed it."""
         self.write(())
 
     def break_off(self) -> None:
@@ -105,7 +105,7 @@ class TableWriter:
 
 
 class JsonWriter:
-    """Prints one JSON object on one line. An incomplete list leaves it unclosed, so that no parser accepts it."""
+    """Prints closed keys as one JSON object. If the listing fails, the object stays unclosed, so that no parser accepts it."""
 
     def __init__(self) -> None:
         self._separator = '{"closed": ['
@@ -136,7 +136,7 @@ class CsvWriter:
         self._print([closed_csv.build_cells(each.closed) for each in rows])
 
     def finish(self, total: int, following: str | None) -> None:
-        """Print the header, if no key did."""
+        """Print the header if the list was empty, so that no page has printed it."""
         self._print([])
 
     def break_off(self) -> None:
@@ -177,4 +177,4 @@ class WorkbookWriter:
             fail(f"{self._file} cannot be written: {error.strerror}", exit_codes.FAILED)
 
     def break_off(self) -> None:
-        """Write no file."""
+        """Do nothing, because an incomplete list must not be saved as a workbook."""

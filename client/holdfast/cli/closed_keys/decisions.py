@@ -24,7 +24,7 @@ EXACT_DIGITS_MAX: Final = 15
 """The digits of a number that a spreadsheet keeps. It replaces the rest with zeros."""
 
 ROWS_NAMED_MAX: Final = 10
-"""The rows that one warning names."""
+"""The most row numbers that one warning lists."""
 
 _REQUIRED_COLUMNS: Final = ("key", "token", "decision")
 _OPTIONAL_COLUMNS: Final = ("state", "result", "note")
@@ -34,7 +34,7 @@ _SCIENTIFIC_NUMBER: Final = re.compile(r"-?[0-9](?:[.,][0-9]+)?E\+[0-9]+")
 _ROUNDED_NUMBER: Final = re.compile(rf"-?[1-9][0-9]{{{EXACT_DIGITS_MAX - 1}}}0+")
 _BARE_NUMBER: Final = re.compile(r"[1-9][0-9]*|0")
 _QUOTED_NUMBER: Final = re.compile('["\u201c-\u201f](-?[0-9][0-9.,E+]*)["\u201c-\u201f]')
-"""A number that a person has protected. A spreadsheet saves quotation marks, but not a leading apostrophe."""
+"""A number typed in quotation marks to keep its digits. A spreadsheet saves quotation marks, but not a leading apostrophe."""
 
 _FORMULA_ERROR: Final = re.compile(r"#(?:N/A|NV|[A-Z/0]+[!?])")
 _WORD_GAP: Final = re.compile(r"[\s_\-\u2010-\u2015\u2212]+")
@@ -76,7 +76,7 @@ class ReadOptions:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """What one row asks for.
+    """An operator's decision about one closed key, read from one row of the file.
 
     Attributes:
         row: The number of the row.
@@ -101,7 +101,7 @@ class Decision:
 
 @dataclass(slots=True)
 class DecisionList:
-    """The content of a file. It must not be applied if it has `problems`, each of which names its row."""
+    """The decisions read from a file. None may be applied if there are `problems`, which describe the invalid rows."""
 
     decisions: list[Decision] = field(default_factory=list)
     undecided_count: int = 0
@@ -156,7 +156,7 @@ def _read_table(data: bytes, encoding: str | None) -> tuple[Iterable[spreadsheet
 
 
 def merge_duplicates(decisions: Iterable[Decision]) -> tuple[list[Decision], list[str]]:
-    """Return the first decision about each key, and a problem for each later one that differs from it."""
+    """Return the first decision about each key, and an error message for each later row that contradicts that decision."""
     firsts: dict[str, Decision] = {}
     conflicts = []
     for each in decisions:
@@ -239,7 +239,7 @@ def _read_row(
 
 
 def _refuse_converted_cells(row: spreadsheet.Row) -> None:
-    """Raise `InvalidCell` if a row with a decision has a cell whose typed text the workbook has not kept."""
+    """Raise `InvalidCell` if the spreadsheet has converted a cell of a decided row from text to a number, date or formula."""
     if not strip_invisible(row.cells["decision"]):
         return
     for name, (address, kind) in (row.converted or {}).items():
@@ -261,7 +261,7 @@ def _read_action(cell: str) -> str:
 
 
 def _read_key(cell: str, *, is_exact: bool) -> list[str]:
-    """Return the valid keys that a cell may stand for, the most literal first. A workbook's text cell `is_exact`."""
+    """Return the valid keys that a cell may stand for, the most literal first. `is_exact` is true for a workbook's text cell."""
     if not is_exact and (_SCIENTIFIC_NUMBER.fullmatch(cell) or _FORMULA_ERROR.fullmatch(cell)):
         raise InvalidCell(f"a spreadsheet has turned the key into {cell!r}; {_COPY_AGAIN}")
     literal = cell if is_exact else cell.removeprefix("'")

@@ -12,7 +12,7 @@ CONCURRENT_REQUESTS: Final = 32
 
 
 class KeyHistory:
-    """The history of a store. `is_available` turns False once the store has shown that it has none."""
+    """A reader of keys' recent events. `is_available` turns False once the store has reported that it keeps no history."""
 
     def __init__(self, client: holdfast.AsyncClient) -> None:
         self._client = client

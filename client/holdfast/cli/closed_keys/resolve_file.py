@@ -24,7 +24,7 @@ from holdfast.reading.small_files import read_file_with_limit
 from holdfast.reading.text_encoding import NotText
 
 FILE_BYTES_MAX: Final = 256 << 20
-"""The size of a list, which is read into memory: about a million rows."""
+"""The maximum size of a file of decisions, which is read into memory: about a million rows."""
 
 PROBLEMS_SHOWN_MAX: Final = 50
 
@@ -149,7 +149,7 @@ class _Report:
         self._as_json = as_json
 
     def print_preview(self) -> None:
-        """Print each row that is not yet in effect, with the skipped ones last, and what applying the others risks."""
+        """Print the rows to apply, the skipped rows, the totals, and warnings about the keys that would be reopened."""
         skipped = [each for each in self.items if each.status is Status.SKIPPED]
         for item in (*self.open_items, *skipped):
             self._print(_format_item(item))
@@ -169,7 +169,7 @@ class _Report:
             self._print(f"warning, for {format_count(count, 'key')}: {risk}")
 
     def finish(self, outcome: str, *, has_run: bool = False) -> None:
-        """Print the JSON object, or after a run the rows that were not applied as previewed, and the totals."""
+        """Print the final report: as JSON or, after a run, as the rows that could not be applied and the totals."""
         if self._as_json:
             counts = Counter(each.status for each in self.items)
             totals = {each.value: counts[each] for each in Status} | {

@@ -29,7 +29,7 @@ _XLS_SIGNATURE: Final = b"\xd0\xcf\x11\xe0"
 
 
 class UnreadableTable(ValueError):
-    """A file is no table with the required columns. The message gives the cause and remedy, as a phrase to follow its name."""
+    """A file is not a table with the required columns. The message follows the file's name, and gives the cause and remedy."""
 
 
 class Row(NamedTuple):
@@ -96,7 +96,7 @@ def read_rows(text: str, required: Collection[str], optional: Collection[str]) -
 
 
 def locate_columns(header: Sequence[str], names: Collection[str]) -> dict[str, int]:
-    """Return the index of each name that a header has, or raise `UnreadableTable` if it has one twice."""
+    """Return the column index of each of `names` in the header, or raise `UnreadableTable` if a name appears twice."""
     for name in names:
         if header.count(name) > 1:
             raise UnreadableTable(f"has two columns named {name!r}; rename or delete one")

@@ -22,13 +22,13 @@ from holdfast.cli.closed_keys import spreadsheet
 from holdfast.cli.closed_keys.spreadsheet import Row, UnreadableTable
 
 UNPACKED_BYTES_MAX: Final = 64 << 20
-"""The size of a workbook's content: about 50,000 keys."""
+"""The maximum uncompressed size of a workbook: about 50,000 keys."""
 
 PACKING_RATIO_MAX: Final = 200
-"""A list unpacks to about 20 times its size, and a zip bomb to 1,000 times."""
+"""The maximum compression ratio of a workbook. A list of keys has about 20, and a zip bomb 1,000."""
 
 PARTS_MAX: Final = 1000
-"""The files inside a workbook. A list has about ten."""
+"""The most files in a workbook's ZIP archive. A list of keys has about ten."""
 
 ROWS_MAX: Final = 1 << 20
 """The rows that a sheet of Excel can have."""

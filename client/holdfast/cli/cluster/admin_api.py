@@ -51,7 +51,7 @@ _RANK_BY_CODE: Final[dict[object, int]] = {
     Code.NOT_FOUND: -1,
     Code.CONFLICT: 1,
 }
-"""How much an error explains; other codes rank 0. A node that is silent, too old or cut off knows less than one with a conflict."""
+"""The priority of an error code when the nodes' errors differ: the highest is shown to the user. Other codes rank 0."""
 
 
 class AdminRequestError(Exception):
@@ -67,7 +67,7 @@ class AdminRequestError(Exception):
         self.may_have_acted = False
 
     def describe_outcome(self) -> str:
-        """Return the message for a request that changes the cluster, which says so if the outcome is unknown."""
+        """Return the error message, with a warning first if the request may have changed the cluster nevertheless."""
         if not self.may_have_acted:
             return str(self)
         return f"the outcome is unknown: the request may have taken effect, or may still do so. The last error was: {self}"
@@ -252,7 +252,7 @@ class _AdminTransport:
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
-        """Make one try. The HTTP session limits its time instead of `seconds`, because a backup takes minutes."""
+        """Send the request once. The HTTP session's timeout applies instead of `seconds`, because a backup takes minutes."""
         call = cast("AdminRequest", request)
         self._untried.discard(endpoint)
         try:
@@ -282,7 +282,7 @@ class _AdminTransport:
     def _record_failure(
         self, request: AdminRequest, error: AdminRequestError, *, may_have_acted: bool
     ) -> None:
-        """Keep the better explanation, and end the request unless a node is untried or an election may end soon."""
+        """Remember the most informative error. Stop retrying if a retry is unsafe, or no node or election is left to wait for."""
         is_unsafe = may_have_acted and not request.is_idempotent
         if is_unsafe or _RANK_BY_CODE.get(error.code, 0) >= _RANK_BY_CODE.get(self.error.code, 0):
             self.error = error
@@ -295,7 +295,7 @@ class _AdminTransport:
     async def _require_reachable(self, endpoint: str) -> None:
         """Raise `NotSent` unless the endpoint responds to a health check.
 
-        A frozen node still accepts connections. A request sent to it could act when it resumes, so none could follow.
+        A frozen node still accepts connections, and could execute a request when it resumes. That would rule out a failover.
         """
         import aiohttp
 

@@ -72,7 +72,7 @@ def _merge_polls(earlier: ClusterPoll, later: ClusterPoll) -> ClusterPoll:
 async def _probe_members(
     client: AsyncClient, names: set[str], tls: ssl.SSLContext | None
 ) -> dict[str, HoldfastError]:
-    """Return the errors of those named members that report a stall at their own address."""
+    """Probe the members in `names` directly, bypassing any proxy, and return an error for each URL that reports a stall."""
     statuses = (await client.statuses()).values()
     urls = sorted(
         {

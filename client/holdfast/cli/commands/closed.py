@@ -166,7 +166,7 @@ class _Listing:
         self.undated_count = 0
 
     async def print_pages(self, client: holdfast.AsyncClient) -> str | None:
-        """Print the keys, and return the cursor at which the limit has cut the list, if it has."""
+        """Print the matching keys. Return the `--after` value for the rest if `--limit` has cut the list short, or else None."""
         query, history, after = self._query, KeyHistory(client), self._query.after
         while True:
             room = None if query.limit is None else query.limit - self.states.total()
@@ -222,7 +222,7 @@ class _Listing:
 
 
 async def _add_done_time(history: KeyHistory, row: ListedKey) -> ListedKey:
-    """Add who stored a key's result, and when, if the history still has it."""
+    """Return the row of a done key with the owner and time of its result, if the history still has that event."""
     closed = row.closed
     if closed.result is None or closed.ended_at is not None:
         return row

@@ -49,7 +49,7 @@ from holdfast.runtime.clock import BootClock
 POLL_INTERVAL_SECONDS_DEFAULT: Final = 3.0
 """Default time between the two polls; enough to measure clock drift to 0.1 % on a local network."""
 QUICKLY_COUNTED_KEYS_MAX: Final = 20_000
-"""With more unsettled keys, a node's first report is too slow for measuring its clock. The next one reuses the count."""
+"""The number of keys in doubt or pending above which the first poll is repeated: counting them distorts the clock check."""
 PROBE_SYNCS: Final = 50
 PROBE_BYTES: Final = 4096
 """Size of each write in the disk latency test, about one small batch of journal records."""
@@ -60,7 +60,7 @@ SQL_STORES: Final = ("sqlite", "postgresql")
 
 
 class _Diagnosis(NamedTuple):
-    """The findings, and the data behind three of them; None if unknown."""
+    """The findings of `doctor`, with the keys in doubt, verification periods and reconcilers for `--json` (None if unknown)."""
 
     findings: list[Finding]
     unsettled: doubts.Doubts | None = None

@@ -123,11 +123,11 @@ def reconcile(
 
 
 class _Stopped(Exception):
-    """Ends a pass between two keys."""
+    """Raised after a stop signal, to end a pass of `reconcile` between two keys."""
 
 
 class _PassLoop:
-    """The passes of one process. Blocking functions run outside the event loop, and all others share one loop."""
+    """Runs the passes of `holdfast reconcile`. Blocking functions run outside the event loop, and async ones share one loop."""
 
     def __init__(
         self,
@@ -188,7 +188,7 @@ class _PassLoop:
                 client.close()
 
     def _run_pass(self) -> list[holdfast.HoldfastError]:
-        """Make and print a pass on each client, and return the errors of their stores."""
+        """Run one pass of `reconcile` on each client, print the results, and return the errors of the clients' stores."""
         self._keys, errors = [], []
         self._reporter.begin_pass()
         for client, functions in self._by_client.items():

@@ -143,7 +143,7 @@ def _create(file: Path, force: bool) -> contextlib.AbstractContextManager[IO[byt
 def _write_export(
     pool: RequestPool, prefix: str, endpoints: str, stream: IO[bytes]
 ) -> dict[str, int]:
-    """Write all records below a prefix, and return their numbers and the floor."""
+    """Export the records whose keys start with `prefix`, and return the counts of records and the fence floor."""
     progress, results, doubts = Progress(), 0, 0
     started = format_time(datetime.now(UTC))
     pages = read_pages(pool, prefix, is_cluster=_is_cluster(endpoints))

@@ -24,7 +24,7 @@ from holdfast.table.rules.validation import check_operator_request
 
 
 class TokenType(click.IntRange):
-    """A token, which may have the `t` that a CSV list puts before it."""
+    """A token argument, written as `17` or, as `holdfast closed --csv` prints it, as `t17`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Parse the token, or raise a usage error."""

@@ -142,7 +142,7 @@ def _change_and_print(
     endpoints: str,
     as_json: bool,
 ) -> None:
-    """Make a change and print the periods after it. A failure to list them does not fail the command."""
+    """Change the verification periods, and then print them. A failure to list the periods does not fail the command."""
 
     async def change_and_list(
         client: holdfast.AsyncClient,

@@ -44,7 +44,7 @@ class FoundFunction:
 
     @property
     def needs_instance(self) -> bool:
-        """Whether it is a method that was found in its class."""
+        """Whether the function is an unbound method, which cannot be called without an instance."""
         first = next(iter(signature_of(self.once.body).parameters), None)
         return first == "self" and not self.bound_to
 
@@ -59,7 +59,7 @@ def load_django_hooks() -> ProcessHooks | None:
 
 
 def find_functions_by_client(targets: Sequence[str]) -> dict[Any, list[FoundFunction]]:
-    """Return the functions with `recover` that `MODULE` or `MODULE:NAME` targets name. Exit if there is none."""
+    """Import `MODULE[:NAME]` targets, and group their `once` functions with `recover` by client. Exit if there are none."""
     if (directory := str(Path.cwd())) not in sys.path:
         sys.path.insert(0, directory)
     # All imports come first, because a later module may create the Celery app of a shared task.

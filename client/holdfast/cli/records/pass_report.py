@@ -22,16 +22,16 @@ OPEN_KEYS_SHOWN_MAX: Final = 20
 """The most open keys that one pass prints as text for each reason."""
 
 _WAITING_OUTCOMES: Final = frozenset({"young", "backoff", "busy"})
-"""Outcomes without a lookup. They are no news about a key that has been reported."""
+"""The outcomes of keys that a pass skipped without a lookup. They are not printed for a key that was already reported."""
 
 
 def is_in_doubt(key: ReconciledKey) -> bool:
-    """Return whether a key is open for another reason than that the provider has yet to decide."""
+    """Return whether a key is still unsettled after a pass, and is not merely pending at the provider."""
     return key.is_open and key.outcome != "pending"
 
 
 class PassReporter:
-    """Prints the first pass in full, and of each later one only the keys whose outcome has changed."""
+    """Prints the results of `reconcile`: all keys of the first pass, and afterwards only the keys whose outcome has changed."""
 
     def __init__(self, *, as_json: bool) -> None:
         self._as_json = as_json
@@ -39,7 +39,7 @@ class PassReporter:
         self._progress = Progress()
 
     def begin_pass(self) -> None:
-        """Start the time after which a pass shows its progress."""
+        """Restart the timer for progress messages, so that a short pass prints none."""
         self._progress = Progress()
 
     def print_progress(self, count: int, total: int) -> None:
@@ -48,7 +48,7 @@ class PassReporter:
             self._progress.report(f"{count:,} of {total:,} keys")
 
     def print_pass(self, keys: Sequence[ReconciledKey], *, is_complete: bool) -> None:
-        """Print the result of a pass, unless it has no news."""
+        """Print the result of a pass of `reconcile`, unless nothing has changed since the previous pass."""
         is_first, before = self._reported is None, self._reported or {}
         news = [
             each

@@ -1,4 +1,4 @@
-"""What `verification`, `doctor` and `records import` say about verification periods."""
+"""Formats and checks verification periods, for `holdfast verification`, `doctor` and `records import`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _is_cluster_too_old(error: holdfast.HoldfastError) -> bool:
 
 @contextlib.contextmanager
 def explain_refusal(action: str, rights: str) -> Iterator[None]:
-    """Add the remedy to the refusal of an `action` by a cluster that is too old, or that misses `rights` in the identity."""
+    """Add a remedy to the error if the cluster refuses `action` because it is too old, or because the caller lacks `rights`."""
     try:
         yield
     except holdfast.Refused as error:
@@ -53,7 +53,7 @@ def explain_refusal(action: str, rights: str) -> Iterator[None]:
 
 
 def format_keys(prefix: str) -> str:
-    """Name the keys below a prefix."""
+    """Return a phrase for the keys that start with `prefix`, such as "all keys"."""
     return f"the keys that start with {prefix!r}" if prefix else "all keys"
 
 
@@ -80,7 +80,7 @@ def period_to_json(period: holdfast.VerificationPeriod) -> dict[str, Any]:
 def select_periods(
     periods: Sequence[holdfast.VerificationPeriod], prefix: str
 ) -> list[holdfast.VerificationPeriod]:
-    """Return the periods that decide on some key below a prefix. `periods` are sorted by prefix."""
+    """Return the verification periods that apply to any key that starts with `prefix`. `periods` must be sorted by prefix."""
     enclosing = [each for each in periods if prefix.startswith(each.prefix)]
     within = [each for each in periods if each.prefix.startswith(prefix) and each.prefix != prefix]
     return enclosing[-1:] + within
@@ -89,7 +89,7 @@ def select_periods(
 async def check_periods(
     client: holdfast.AsyncClient,
 ) -> tuple[list[Finding], list[holdfast.VerificationPeriod] | None]:
-    """Return the findings about periods, and the periods if they are known. Only a period that refuses attempts is a fault."""
+    """Return the findings of `doctor` about verification periods, and the periods, or None if they cannot be listed."""
     try:
         periods = await client.verification_periods()
     except holdfast.NotAllowed:

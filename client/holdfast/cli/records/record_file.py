@@ -36,7 +36,7 @@ FORMAT: Final = 1
 BLOCK_RECORDS: Final = 1_000
 """The records between two checksums, which a reader keeps in memory."""
 LINE_CHARS_MAX: Final = 64 * 1024
-"""Twice the longest record, whose result has only control characters."""
+"""The longest line that a reader accepts: twice the longest record, whose result has only control characters."""
 BLANK_LINES_MAX: Final = 1_000
 """The most blank lines in a row that a reader skips."""
 SHOWN_CHARS_MAX: Final = 40
@@ -64,7 +64,7 @@ class InvalidExport(Exception):
 
 
 class Header(msgspec.Struct, frozen=True, tag_field="line", tag="records"):
-    """The first line. `store` is the kind of the source, never its address."""
+    """The first line of an export. `store` is the kind of the source store, never its address."""
 
     format: int
     prefix: str
@@ -116,7 +116,7 @@ def _encode_line(value: msgspec.Struct) -> bytes:
 
 
 class ExportWriter:
-    """Writes an export to a stream. It is whole only after `finish`."""
+    """Writes exported records and their checksums to a stream. The export is complete only after `finish`."""
 
     def __init__(self, stream: IO[bytes], header: Header) -> None:
         self.count = 0
@@ -139,7 +139,7 @@ class ExportWriter:
         self._stream.flush()
 
     def finish(self) -> None:
-        """Write the end line."""
+        """Write the last line, whose record count and checksum mark the export as complete."""
         self._stream.write(self._encode_check(_End))
         self._stream.flush()
 

@@ -23,17 +23,17 @@ T = TypeVar("T")
 BATCH_BYTES_MAX: Final = wire.BODY_BYTES_MAX - 4 * 1024
 """The size of a batch as JSON, which leaves room for the longest prefix and operator."""
 CLUSTER_BATCHES_IN_FLIGHT: Final = 4
-"""Enough to share commits, and few enough to leave room for other clients. A SQL store applies one batch at a time."""
+"""Concurrent import requests to a cluster: enough to share commits, and few enough to leave room for other clients."""
 RECORDS_PER_SQL_PAGE: Final = 1_000
-"""Few enough to bound the memory with the largest results. A node bounds the bytes of a page itself."""
+"""The page size of an export from a SQL store, which bounds the memory. A node bounds the bytes of a page itself."""
 TRIES_MAX: Final = 12
-"""Attempts of one request. With the timeout of each, they outlast an outage of a minute."""
+"""The most tries of one request. With the timeout of each, they outlast an outage of a minute."""
 RETRY_PAUSE_SECONDS: Final = 0.5
 RETRY_PAUSE_SECONDS_MAX: Final = 10.0
 
 
 class RequestPool:
-    """Runs repeatable requests in threads, and retries them once the store has responded. Leaving it closes the client."""
+    """A thread pool that runs and retries idempotent requests to a store. Leaving its `with` block closes the client."""
 
     def __init__(self, client: holdfast.Client, threads: int) -> None:
         self.client = client
@@ -51,7 +51,7 @@ class RequestPool:
         self.client.close()
 
     def submit(self, request: Callable[[], T]) -> Future[T]:
-        """Start a request."""
+        """Run `request` with retries in a thread, and return the future of its response."""
         return self._executor.submit(self._run_with_retries, request)
 
     def _run_with_retries(self, request: Callable[[], T]) -> T:
@@ -81,7 +81,7 @@ class RequestPool:
 def read_pages(
     pool: RequestPool, prefix: str, *, is_cluster: bool
 ) -> Iterator[holdfast.RecordPage]:
-    """Yield all pages of records, of which there is at least one. The next is read while the caller writes."""
+    """Yield a store's pages of records, at least one. The next page is fetched while the caller writes the current page."""
     limit = RECORDS_PER_PAGE_MAX if is_cluster else RECORDS_PER_SQL_PAGE
     read = functools.partial(pool.client.read_records, prefix, limit=limit)
     page = pool.submit(read).result()
@@ -93,7 +93,7 @@ def read_pages(
 
 
 def split_into_batches(block: Block) -> Iterator[list[PortableRecord]]:
-    """Split a block into batches that fit a request. An empty block gives one batch, which carries the floor."""
+    """Split a block of records into batches that fit a request. An empty block gives one batch, to import the fence floor."""
     batch: list[PortableRecord] = []
     batch_bytes = 0
     for record, size in block.records:

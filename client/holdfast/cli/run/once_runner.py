@@ -47,7 +47,7 @@ class OnceCommandArguments:
 
 
 class CommandFailed(Exception):
-    """The command or the lookup has ended without a result, and has reported that."""
+    """The child command or the `--recover` command has failed, and the failure has already been printed."""
 
 
 class NoEffect(CommandFailed):
@@ -65,7 +65,7 @@ class _TextCodec(ResultCodec):
 
 
 class _CommandFunction(OnceFunction):
-    """A `once` function of its key alone.
+    """The `once` function that wraps a child command. The key is its only argument.
 
     Its payload is empty, because command lines differ between machines, and a key may be shared with a function that has arguments.
     """
@@ -106,7 +106,7 @@ class _OnceRun:
         self._is_reported = False
 
     async def run(self) -> int:
-        """Make the call, report its outcome, and return the exit code."""
+        """Run the child command through `once`, print the outcome, and return the exit code."""
         lock = self._lock
         try:
             async with connect(lock.endpoints, ttl=lock.ttl, owner=lock.owner) as client:
@@ -205,7 +205,7 @@ class _OnceRun:
         raise CommandFailed
 
     async def _outwait_previous_command(self, grant: holdfast.Grant) -> None:
-        """Wait until the command of a hold that has just expired or been forced has been killed, if it had the same options.
+        """Wait out the grace period of a previous holder that lost the lock, assuming that it had the same `--ttl` and `--grace`.
 
         time 0   a lease expires; its command gets SIGTERM, and keeps working
         time 1   a lookup without this wait finds nothing, and the command starts again
@@ -252,7 +252,7 @@ class _OnceRun:
     # -- outcomes
 
     async def _record_success_again(self, client: holdfast.AsyncClient, cause: Exception) -> None:
-        """Settle the doubt that this run's own attempt has left, or say that the success may be unrecorded."""
+        """Retry recording the child command's success after `cause` prevented it, and warn if the key may stay in doubt."""
 
         async def confirm(key: str) -> str | holdfast.NotDone:
             recovering = hold_of(holdfast.current_grant()).response.attempt.recovering

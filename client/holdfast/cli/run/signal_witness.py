@@ -28,7 +28,7 @@ for number in signal.sigpending() & set(map(int, sys.argv[1:])):
         os._exit(128 + number)
 os._exit(0)
 """
-"""SIGTERM from the group's leader does not count, because scripts end their helpers with `kill 0`. macOS names no sender."""
+"""The witness's source code. It ignores SIGTERM from the group's leader, as from a script's `kill 0`; macOS names no sender."""
 
 
 @contextlib.contextmanager
@@ -37,7 +37,7 @@ def witness_signals(
     signals: Sequence[signal.Signals],
     report: Callable[[signal.Signals], None],
 ) -> Iterator[None]:
-    """Keep a witness in the group of `leader` during the block, then `report` one of `signals` that the group received."""
+    """Watch the process group of `leader` during the block, and then call `report` if the group received one of `signals`."""
     witness = _start_witness(leader, signals)
     try:
         yield

@@ -181,7 +181,7 @@ def _back_up_cluster(endpoints: str, file: Path) -> dict[str, Any]:
 
 
 def _keep_unless_superseded(file: Path, found: dict[str, Any]) -> None:
-    """Rename the file that a new backup is about to replace, unless it is empty or an earlier backup of the same cluster."""
+    """Save the existing `file` under a numbered name, unless it is empty or an earlier backup of the same cluster."""
     from holdfast_coordinator.offline import backups
 
     if streams.is_stream(file) or not file.is_file() or not file.stat().st_size:
@@ -255,7 +255,7 @@ def _back_up_directory(
 
 @contextlib.contextmanager
 def _stage_backup(file: Path) -> Iterator[tuple[IO[bytes], Path]]:
-    """Yield a private file and its path. The block must verify its content, which then reaches `file`."""
+    """Yield a temporary file and its path, in which the block writes and verifies a backup. On success it is saved as `file`."""
     try:
         with streams.stage_output(file) as staged:
             yield staged
