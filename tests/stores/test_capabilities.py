@@ -6,6 +6,7 @@ import socket
 from pathlib import Path
 
 import pytest
+from capabilities_page import render_reference_page
 from click.testing import CliRunner
 
 import holdfast
@@ -16,8 +17,8 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "capabilities.md"
 
 
 def test_capabilities_page_matches_generated_output() -> None:
-    """Renew it with `python -m holdfast.stores.capabilities > docs/reference/capabilities.md`."""
-    assert PAGE.read_text() == capabilities.render_reference_page()
+    """Renew it with `python tools/capabilities_page.py > docs/reference/capabilities.md`."""
+    assert PAGE.read_text() == render_reference_page()
 
 
 @pytest.mark.parametrize("name", capabilities.NAMES)

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
         ReleaseOutcome,
         SetVerification,
     )
-    from holdfast.table.outcomes import ClosedBy, ClosedView, Imported, Previous, Refused
+    from holdfast.table.outcomes import ClosedBy, ClosedView, Ended, Imported, Previous, Refused
 
 REQUESTS_REMEMBERED_MAX: Final = 10_000
 """The maximum number of unacknowledged outcomes per session. A client opens a new session long before reaching it."""
@@ -64,9 +64,11 @@ class Refusal(Exception):
 
 
 def convert_table_refusal(refused: Refused, **extra: Any) -> Refusal:
-    """Build a store refusal with the code, text, field and closed key of a lock table refusal."""
+    """Convert a refusal by a rule of the lock table to the exception that a store raises, adding the response fields `extra`."""
     if refused.field is not None:
         extra["field"] = refused.field
+    if refused.ended is not None:
+        extra["ended"] = refused.ended
     if refused.closed is not None:
         extra["closed"] = msgspec.to_builtins(build_closed_key_view(refused.closed))
     return Refusal(Code(refused.code), refused.detail, **extra)
@@ -77,23 +79,15 @@ def overloaded_refusal(detail: str) -> Refusal:
     return Refusal(Code.OVERLOADED, detail, retry_after_ms=RETRY_AFTER_MS)
 
 
-def session_gone_refusal(ended: str | None) -> Refusal:
+def session_gone_refusal(ended: Ended | None) -> Refusal:
     """Build the refusal for a session that has ended or, if `ended` is None, is unknown."""
-    if ended is None:
-        return Refusal(
-            Code.NO_SUCH_SESSION, "unknown session id; open a session first", field="session"
-        )
-    how = "was closed" if ended == "released" else "has expired"
-    return Refusal(
-        Code.SESSION_EXPIRED, f"the session {how} and holds no locks; open a new one", ended=ended
-    )
+    refused = refusals.no_such_session() if ended is None else refusals.session_ended(ended)
+    return convert_table_refusal(refused)
 
 
-def not_held_refusal(ended: str | None) -> Refusal:
+def not_held_refusal(ended: Ended | None) -> Refusal:
     """Build the refusal for a token that the session does not hold, saying how the hold ended if known."""
-    if ended is None:
-        return Refusal(Code.NOT_HELD, "this session holds no lock with this token")
-    return Refusal(Code.NOT_HELD, f"the hold has ended: {ended}", ended=ended)
+    return convert_table_refusal(refusals.not_held(ended))
 
 
 def request_id_conflict_refusal(detail: str) -> Refusal:
@@ -135,11 +129,6 @@ def key_held_refusal(holders: list[HolderView], queue_length: int) -> Refusal:
         holders=msgspec.to_builtins(holders),
         queue_length=queue_length,
     )
-
-
-def payload_mismatch_refusal() -> Refusal:
-    """Build the refusal for an idempotency key that is reused with different arguments."""
-    return convert_table_refusal(refusals.payload_mismatch())
 
 
 class Work(NamedTuple):

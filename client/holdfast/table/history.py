@@ -161,7 +161,7 @@ class HoldAndSessionEndHistory:
         if heap is not None:
             for key in by_key:
                 heappush(heap.items, (token, key))
-        if heap is None:
+        else:
             if len(previous) <= self.unranked_max:
                 return
             heap = self._build_eviction_heap()

@@ -1,12 +1,12 @@
 """Consistency checks that the lock table must pass after every log entry.
 
 The checks compare every index with the records, in time linear in the state. Tests and the simulator run them after every
-entry; production runs them only if configured to.
+entry; the product runs them only to verify a backup.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.table.deadlines import CLOSURE, REDIS_KEY, SESSION, WAIT
 from holdfast.table.entities import (
@@ -23,6 +23,7 @@ from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, PAYMENTS_LEVEL
 from holdfast.table.formats.record_store import RecordSummary
 from holdfast.table.limits import quotas
 from holdfast.table.limits.definitions import INCARNATION_TOKENS_MAX
+from holdfast.table.limits.limit_rules import measure_cache_usage, measure_usage
 from holdfast.table.once import attempts, verification
 from holdfast.table.redis.redis_keys import RedisKeyspace
 from holdfast.table.state import State, UsageCounts
@@ -30,6 +31,9 @@ from holdfast.table.table import can_share_or_recover_key
 
 if TYPE_CHECKING:
     from holdfast.table.machine import Machine
+
+_UNCHECKED_LIMITS: Final = ("in_doubt_max", "redis_keys_max", "redis_bytes_max")
+"""The limits that a correct table can exceed, when running holds end in doubt or when the format level rises."""
 
 
 class InvariantViolation(AssertionError):
@@ -355,8 +359,7 @@ def _check_session(state: State, session: Session) -> None:
         if hold.context is not None:
             tasks[hold.context] = tasks.get(hold.context, 0) + 1
     _assert_invariant(tasks == (session.tasks or {}), f"{name} has wrong hold counts per task")
-    if session.requests is not None:
-        _check_request_cache(state, session)
+    _check_request_cache(state, session)
 
 
 def _check_request_cache(state: State, session: Session) -> None:
@@ -487,28 +490,12 @@ def _check_event_log(state: State) -> None:
 
 
 def _check_limits(state: State) -> None:
-    limits, history = state.limits, state.history
-    _assert_invariant(len(state.sessions) <= limits.sessions_max, "sessions_max")
-    _assert_invariant(state.keys_in_use <= limits.keys_held_max, "keys_held_max")
-    _assert_invariant(len(state.waiters) <= limits.waiters_max, "waiters_max")
-    longest = max((len(queue) for queue in state.queues.values()), default=0)
-    _assert_invariant(longest <= limits.waiters_per_key_max, "waiters_per_key_max")
-    _assert_invariant(state.done_records_in_use <= limits.done_max, "done_max")
-    _assert_invariant(state.done_bytes_in_use <= limits.done_bytes_max, "done_bytes_max")
-    unclean = state.records.counts[record_store.UNCLEAN_END]
-    _assert_invariant(unclean <= limits.unclean_max, "unclean_max")
-    _assert_invariant(len(state.checkpoints) <= limits.checkpoints_max, "checkpoints_max")
-    _assert_invariant(
-        state.tally.checkpoint_bytes <= limits.checkpoint_bytes_max, "checkpoint_bytes_max"
-    )
-    _assert_invariant(len(state.event_log.blocks) <= limits.trail_blocks_max, "trail_blocks_max")
-    _assert_invariant(state.event_log.size <= limits.trail_bytes_max, "trail_bytes_max")
-    _assert_invariant(len(history.previous) <= limits.previous_max, "previous_max")
-    _assert_invariant(len(history.endings) <= limits.endings_max, "endings_max")
-    _assert_invariant(
-        len(history.ended_sessions) <= limits.ended_sessions_max, "ended_sessions_max"
-    )
-    for session in state.sessions.values():
+    limits = state.limits
+    usage = measure_usage(state) | measure_cache_usage(state)
+    for name, used in usage.items():
+        if name not in _UNCHECKED_LIMITS:
+            _assert_invariant(used <= getattr(limits, name), name)
+    for session in state.sessions.values():  # `measure_usage` looks only at the oldest sessions
         remembered = 0 if session.requests is None else len(session.requests.by_id)
         _assert_invariant(
             remembered <= limits.request_ids_per_session_max, "request_ids_per_session_max"

@@ -36,7 +36,7 @@ OutcomeList = list[tuple[Origin, Outcome]]
 
 @dataclass(slots=True, eq=False)
 class LifetimeEventCounters:
-    """Event counters since the cluster was created, for metrics."""
+    """Event counters since the cluster was created, for metrics. Snapshots store the fields in this order."""
 
     grants: int = 0
     releases: int = 0

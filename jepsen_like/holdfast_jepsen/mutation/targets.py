@@ -37,7 +37,7 @@ FILES: Final = (
     f"{SESSIONS}/lease.py",
 )
 EXCLUDED_FILES: Final = {
-    f"{TABLE}/invariants.py": "checks the table in tests, and runs in no product",
+    f"{TABLE}/invariants.py": "only checks a table, in tests and in backups, and decides no outcome",
 }
 """The files that are not mutated, each with the reason."""
 NOT_SIMULATED_FILES: Final = frozenset(

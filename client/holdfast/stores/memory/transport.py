@@ -68,7 +68,6 @@ if TYPE_CHECKING:
     from holdfast.protocol.requests import Request
     from holdfast.results.records import Record
     from holdfast.runtime.clock import Clock
-    from holdfast.stores.memory.node import ExpiryTimer, MemoryNode
     from holdfast.table import Machine
     from holdfast.table.event_log import EventRecord as LogRecord
     from holdfast.table.outcomes import LockView

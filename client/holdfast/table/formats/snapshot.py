@@ -12,6 +12,7 @@ Invariants:
 
 from __future__ import annotations
 
+import dataclasses
 import sys
 from collections.abc import Callable, Generator, Iterator
 from functools import lru_cache
@@ -89,15 +90,7 @@ def encode_state(state: State, stored: StoredPart = "all") -> bytes:
                 *(succession if any(succession) else ()),  # older versions expect the level last
                 *((state.level,) if knows_levels else ()),
             ],
-            [
-                totals.grants,
-                totals.releases,
-                totals.expired_holds,
-                totals.expired_sessions,
-                totals.wait_timeouts,
-                totals.forced_holds,
-                totals.deadlocks,
-            ],
+            dataclasses.astuple(totals),
             *((_encode_limits(state),) if has_store else ()),
             [[node, boot, sequence] for node, (boot, sequence) in state.origins.last.items()],
             [_encode_session(session) for session in state.sessions.values()],
@@ -259,33 +252,48 @@ def _check_format_level(value: object) -> int:
     return value
 
 
-def _restore_waiter(
-    state: State,
-    number: int,
-    session: str,
-    keys: list[str],
-    owner: str | None,
-    terms: Any,
-    context: str | None,
-    request_id: entities.RequestId | None,
-    attachment: list[Any],
-    since_ms: int,
-    deadline_ms: int,
-) -> None:
-    fields = (
-        tuple(keys),
-        owner,
-        decode_lock_options(terms),
-        context,
-        request_id,
-        Origin(*attachment),
-    )
-    waiter = entities.Waiter(number, session, *fields, since_ms, deadline_ms)
-    index_waiter(state, state.sessions[session], waiter)
+def _restore_waiter(state: State, *fields: Any) -> None:
+    waiter = entities.Waiter(*fields)
+    waiter.keys, waiter.attachment = tuple(waiter.keys), Origin(*waiter.attachment)
+    waiter.terms = decode_lock_options(waiter.terms)
+    index_waiter(state, state.sessions[waiter.session], waiter)
 
 
 def _restore_request_cache(state: State, session: str, settled: int, by_id: list[Any]) -> None:
-    state.sessions[session].requests = _decode_request_cache(state, settled, by_id)
+    cache = state.sessions[session].requests = entities.AcquireOutcomeCache(settled=settled)
+    for request_id, fingerprint, number, hold, refused, previous, horizon, notes in by_id:
+        request = entities.StoredAcquireOutcome(None, previous_horizon=horizon)
+        if fingerprint is not None:
+            keys, ttl_ms, owner, context, terms = fingerprint
+            request.fingerprint = (tuple(keys), ttl_ms, owner, context, decode_lock_options(terms))
+        if number is not None:
+            request.waiter = state.waiters[number]
+        if hold is not None:
+            *fields, ended = hold
+            request.hold = state.holds[fields[0]] if ended is None else _decode_hold(*fields)
+            request.hold.ended = ended
+        if refused is not None:
+            code, detail, field, limit, ended, holders, queue_length, closed, cycle, *more = refused
+            request.refused = outcomes.Refused(
+                code,
+                detail,
+                field,
+                limit,
+                ended,
+                tuple(outcomes.Holder(*holder) for holder in holders),
+                queue_length,
+                None if closed is None else outcomes.ClosedView(*closed),
+                tuple(outcomes.DeadlockEdge(*step) for step in cycle),
+                *more,
+            )
+        request.previous = tuple(
+            None if before is None else outcomes.Previous(*before) for before in previous
+        )
+        request.checkpoints = tuple(
+            None if note is None else outcomes.StoredCheckpoint(*note) for note in notes
+        )
+        cache.by_id[request_id] = request
+    cache.integer_ids = sorted(name for name in cache.by_id if isinstance(name, int))
 
 
 def _restore_last_hold_record(state: State, key: str, token: int, ended: Any, *more: Any) -> None:
@@ -550,7 +558,7 @@ def _encode_last_hold_record(previous: outcomes.Previous) -> list[Any]:
 
 
 def _encode_keyed_checkpoint(state: State, key: str) -> list[Any]:
-    fields = [key, *_encode_checkpoint_fields(state.checkpoints[key])]
+    fields = [key, *astuple(state.checkpoints[key])]
     return [*fields, True] if key in state.evictable else fields
 
 
@@ -579,12 +587,8 @@ def _encode_stored_outcome(request: entities.StoredAcquireOutcome) -> list[Any]:
             for before in request.previous
         ],
         request.previous_horizon,
-        [None if note is None else _encode_checkpoint_fields(note) for note in request.checkpoints],
+        [None if note is None else astuple(note) for note in request.checkpoints],
     ]
-
-
-def _encode_checkpoint_fields(note: outcomes.StoredCheckpoint) -> list[Any]:
-    return [note.token, note.value, note.number]
 
 
 def _encode_fingerprint(fingerprint: entities.Fingerprint) -> list[Any]:
@@ -606,43 +610,3 @@ def _encode_refused(refused: outcomes.Refused) -> list[Any]:
         [astuple(step) for step in refused.cycle],
         *((refused.more_holders,) if refused.more_holders else ()),
     ]
-
-
-def _decode_request_cache(
-    state: State, settled: int, by_id: list[Any]
-) -> entities.AcquireOutcomeCache:
-    cache = entities.AcquireOutcomeCache(settled=settled)
-    for request_id, fingerprint, number, hold, refused, previous, horizon, notes in by_id:
-        request = entities.StoredAcquireOutcome(None, previous_horizon=horizon)
-        if fingerprint is not None:
-            keys, ttl_ms, owner, context, terms = fingerprint
-            request.fingerprint = (tuple(keys), ttl_ms, owner, context, decode_lock_options(terms))
-        if number is not None:
-            request.waiter = state.waiters[number]
-        if hold is not None:
-            *fields, ended = hold
-            request.hold = state.holds[fields[0]] if ended is None else _decode_hold(*fields)
-            request.hold.ended = ended
-        if refused is not None:
-            code, detail, field, limit, ended, holders, queue_length, closed, cycle, *more = refused
-            request.refused = outcomes.Refused(
-                code,
-                detail,
-                field,
-                limit,
-                ended,
-                tuple(outcomes.Holder(*holder) for holder in holders),
-                queue_length,
-                None if closed is None else outcomes.ClosedView(*closed),
-                tuple(outcomes.DeadlockEdge(*step) for step in cycle),
-                *more,
-            )
-        request.previous = tuple(
-            None if before is None else outcomes.Previous(*before) for before in previous
-        )
-        request.checkpoints = tuple(
-            None if note is None else outcomes.StoredCheckpoint(*note) for note in notes
-        )
-        cache.by_id[request_id] = request
-    cache.integer_ids = sorted(name for name in cache.by_id if isinstance(name, int))
-    return cache

@@ -18,25 +18,18 @@ from holdfast.table.table import check_tokens_not_exhausted, end_hold, grant, re
 
 def set_lease(state: State, origin: Origin, operation: SetLease, out: OutcomeList) -> None:
     """Reset the lease of a hold to `ttl_ms` from now, which may shorten it."""
-    hold, refusal = _find_implicit_session_hold(state, operation.session, operation.token)
-    if hold is not None:
-        refusal = check_acquire(
-            Acquire(hold.keys, operation.session, operation.ttl_ms), state.limits
-        )
-    if hold is None or refusal is not None:
-        out.append((origin, refusal or not_held(None)))
+    hold = _find_implicit_session_hold(state, operation.session, operation.token)
+    if isinstance(hold, Refused):
+        out.append((origin, hold))
         return
     session = state.sessions[hold.session]
-    expected_ms = operation.deadline_ms
-    if expected_ms is not None and session.deadline_ms != expected_ms:
-        out.append(
-            (
-                origin,
-                field_conflict_refusal(
-                    "deadline_ms", "the lease changed concurrently; read it again"
-                ),
-            )
+    refusal = check_acquire(Acquire(hold.keys, session.id, operation.ttl_ms), state.limits)
+    if refusal is None and operation.deadline_ms not in (None, session.deadline_ms):
+        refusal = field_conflict_refusal(
+            "deadline_ms", "the lease changed concurrently; read it again"
         )
+    if refusal is not None:
+        out.append((origin, refusal))
         return
     session.ttl_ms = operation.ttl_ms
     session.deadline_ms = state.cluster_time_ms + operation.ttl_ms
@@ -50,26 +43,28 @@ def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: Outc
 
     Waiters are bypassed. Quotas are not checked, since the number of held keys stays the same.
     """
-    hold, refusal = _find_implicit_session_hold(state, operation.session, operation.token)
-    if hold is not None:
-        request = Acquire(
-            hold.keys,
-            operation.successor,
-            operation.ttl_ms,
-            owner=operation.owner,
-            context=operation.context,
+    hold = _find_implicit_session_hold(state, operation.session, operation.token)
+    if isinstance(hold, Refused):
+        out.append((origin, hold))
+        return
+    request = Acquire(
+        hold.keys,
+        operation.successor,
+        operation.ttl_ms,
+        owner=operation.owner,
+        context=operation.context,
+    )
+    refusal = (
+        check_acquire(request, state.limits)
+        or _check_session_id_unused(state, operation.successor)
+        or check_tokens_not_exhausted(state)
+    )
+    if hold.terms.attempt is not None:
+        refusal = field_conflict_refusal(
+            "token", "the hold of a `once` attempt cannot be transferred"
         )
-        refusal = (
-            check_acquire(request, state.limits)
-            or _check_session_id_unused(state, operation.successor)
-            or check_tokens_not_exhausted(state)
-        )
-        if hold.terms.attempt is not None:
-            refusal = field_conflict_refusal(
-                "token", "the hold of a `once` attempt cannot be transferred"
-            )
-    if hold is None or refusal is not None:
-        out.append((origin, refusal or not_held(None)))
+    if refusal is not None:
+        out.append((origin, refusal))
         return
     before = state.sessions[hold.session]
     end_hold(state, before, hold, "released")
@@ -80,19 +75,17 @@ def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: Outc
     out.append((origin, granted))
 
 
-def _find_implicit_session_hold(
-    state: State, session: str, token: int
-) -> tuple[Hold | None, Refused | None]:
-    """Return (hold, None) for an exclusive hold with an implicit session, or else (None, refusal)."""
+def _find_implicit_session_hold(state: State, session: str, token: int) -> Hold | Refused:
+    """Return the hold `token` if it is exclusive and belongs to the implicit session `session`, or else a refusal."""
     hold = state.holds.get(token)
     if hold is None or hold.session != session:
         ended_session, ended = state.history.endings.get(token, (None, None))
-        return None, not_held(ended if ended_session == session else None)
+        return not_held(ended if ended_session == session else None)
     if not state.sessions[session].implicit or hold.terms.mode != "exclusive":
-        return None, field_conflict_refusal(
+        return field_conflict_refusal(
             "session", "the operation requires an exclusive hold with an implicit session"
         )
-    return hold, None
+    return hold
 
 
 def _check_session_id_unused(state: State, session: str) -> Refused | None:

@@ -59,19 +59,16 @@ def find_deadlock_cycle(
         0,
         0,
     )
-    stack: list[tuple[Waiter, tuple[DeadlockEdge, ...]]] = [(candidate, ())]
     search = _DeadlockSearch(state)
-    found = _search_for_cycle(state, search, stack, target)
+    found = _search_for_cycle(search, candidate, target)
     state.effort += search.steps
     return found
 
 
 def _search_for_cycle(
-    state: State,
-    search: _DeadlockSearch,
-    stack: list[tuple[Waiter, tuple[DeadlockEdge, ...]]],
-    target: tuple[str, str],
+    search: _DeadlockSearch, candidate: Waiter, target: tuple[str, str]
 ) -> tuple[DeadlockEdge, ...]:
+    stack: list[tuple[Waiter, tuple[DeadlockEdge, ...]]] = [(candidate, ())]
     while stack and search.steps < DEADLOCK_STEPS_MAX:
         waiter, path = stack.pop()
         for key, hold in search.visit_blocking_holds(waiter):
@@ -82,7 +79,7 @@ def _search_for_cycle(
             if task == target:
                 return (*path, step)
             stack += [(each, (*path, step)) for each in search.visit_task_waiters(task)]
-        if state.tally.waiters_of_several:
+        if search.state.tally.waiters_of_several:
             for key, ahead in search.visit_multi_key_waiters_ahead(waiter):
                 step = DeadlockEdge(waiter.session, waiter.context, waiter.owner, key, None)
                 stack.append((ahead, (*path, step)))
@@ -192,15 +189,9 @@ def _is_blocked_by_all_readers(
         return phase.limit == 1
     if _is_exclusive(waiter.terms):
         return True
-    return any(_is_exclusive(ahead.terms) for ahead in _waiters_ahead(state, waiter, key))
+    ahead = takewhile(lambda each: each.number < waiter.number, state.queues.get(key, {}).values())
+    return any(_is_exclusive(each.terms) for each in ahead)
 
 
 def _is_exclusive(terms: Terms) -> bool:
     return terms.mode == "exclusive"
-
-
-def _waiters_ahead(state: State, waiter: Waiter, key: str) -> Iterator[Waiter]:
-    queue = state.queues.get(key)
-    if queue is None:
-        return iter(())
-    return takewhile(lambda each: each.number < waiter.number, queue.values())

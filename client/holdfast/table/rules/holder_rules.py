@@ -38,11 +38,8 @@ def complete(state: State, origin: Origin, operation: Complete, out: OutcomeList
     """End a hold and mark its keys as done, so that later requests receive the stored result."""
     hold = _find_hold_owned_by_session(state, operation.session, operation.token)
     refusal = check_result_and_retention(operation)
-    if refusal is None and hold is None:
-        out.append((origin, _answer_retried_complete(state, operation)))
-        return None
     if refusal is not None or hold is None:
-        out.append((origin, refusal or not_held(None)))
+        out.append((origin, refusal or _answer_retried_complete(state, operation)))
         return None
     attempt, keys = hold.terms.attempt, keys_receiving_result(hold)
     refusal = _check_hold_is_exclusive(hold)

@@ -61,9 +61,7 @@ def check_acquire(operation: Acquire, limits: Limits) -> Refused | None:
     if count > 1 and len(set(keys)) != count:
         return bad_request("keys", "a key is listed twice")
     if not 0 <= operation.wait_ms <= limits.wait_ms_max:
-        return bad_request(
-            "wait_ms", f"wait_ms must be 0 to {limits.wait_ms_max}, not {operation.wait_ms}"
-        )
+        return _check_range("wait_ms", operation.wait_ms, 0, limits.wait_ms_max)
     if operation.ttl_ms is not None and (refusal := _check_ttl(operation.ttl_ms, limits)):
         return refusal
     request_id = operation.request_id
@@ -71,9 +69,7 @@ def check_acquire(operation: Acquire, limits: Limits) -> Refused | None:
     if not is_plain and request_id is not None and (refusal := _check_request_id(request_id)):
         return refusal
     if operation.settled is not None and not 0 <= operation.settled <= wire.INTEGER_MAX:
-        return bad_request(
-            "settled", f"settled must be 0 to {wire.INTEGER_MAX}, not {operation.settled}"
-        )
+        return _check_range("settled", operation.settled, 0, wire.INTEGER_MAX)
     if operation.terms is not DEFAULT_TERMS and (
         refusal := _check_lock_options(operation.terms, keys[0])
     ):
@@ -112,11 +108,8 @@ def _check_lock_options(terms: Terms, first_key: str) -> Refused | None:
     if terms.on_unclean != "grant" and terms.mode != "exclusive":
         return bad_request("on_unclean", "on_unclean requires mode=exclusive")
     if terms.on_unclean == "delay":
-        if not 1 <= terms.delay_ms <= wire.DELAY_MS_MAX:
-            return bad_request(
-                "delay_ms", f"delay_ms must be 1 to {wire.DELAY_MS_MAX}, not {terms.delay_ms}"
-            )
-    elif terms.delay_ms != 0:
+        return _check_range("delay_ms", terms.delay_ms, 1, wire.DELAY_MS_MAX)
+    if terms.delay_ms != 0:
         return bad_request("delay_ms", "delay_ms requires on_unclean=delay")
     return None
 
@@ -148,13 +141,8 @@ def check_mark(operation: operations.MarkAttempt) -> Refused | None:
             return bad_request("note", "a note must not be empty")
         if refusal := _check_result_or_checkpoint_text("note", operation.note, wire.NOTE_BYTES_MAX):
             return refusal
-    delay_ms = operation.check_after_ms
     delay_ms_max = wire.CHECK_AFTER_MS_MAX if operation.mark == "pending" else 0
-    if 0 <= delay_ms <= delay_ms_max:
-        return None
-    return bad_request(
-        "check_after_ms", f"check_after_ms must be 0 to {delay_ms_max}, not {delay_ms}"
-    )
+    return _check_range("check_after_ms", operation.check_after_ms, 0, delay_ms_max)
 
 
 def check_operator_request(
@@ -309,11 +297,7 @@ def check_new_session_id(session: str) -> Refused | None:
 
 
 def _check_ttl(ttl_ms: int, limits: Limits) -> Refused | None:
-    if limits.ttl_ms_min <= ttl_ms <= limits.ttl_ms_max:
-        return None
-    return bad_request(
-        "ttl_ms", f"ttl_ms must be {limits.ttl_ms_min} to {limits.ttl_ms_max}, not {ttl_ms}"
-    )
+    return _check_range("ttl_ms", ttl_ms, limits.ttl_ms_min, limits.ttl_ms_max)
 
 
 def _check_text(field: str, text: str | None, bytes_max: int) -> Refused | None:
@@ -337,11 +321,7 @@ def _check_result_or_checkpoint_text(field: str, text: str, bytes_max: int) -> R
 
 def _check_request_id(request_id: int | str) -> Refused | None:
     if isinstance(request_id, int):
-        if 0 <= request_id <= wire.INTEGER_MAX:
-            return None
-        return bad_request(
-            "request_id", f"request_id must be 0 to {wire.INTEGER_MAX}, not {request_id}"
-        )
+        return _check_range("request_id", request_id, 0, wire.INTEGER_MAX)
     if FORBIDDEN_CHARACTERS.search(request_id):
         return bad_request("request_id", "request_id contains a control character")
     if 0 < len(request_id) <= wire.REQUEST_ID_CHARS_MAX:

@@ -230,7 +230,7 @@ def _store_outcome(
         outcomes.insert_request(connection, request, state, **row)
     else:
         connection.execute(delete(queue).where(queue.c.number == number))
-        outcomes.update_request(connection, request, state=state, **row)
+        outcomes.update_request(connection, request.session, request.request_id, state=state, **row)
 
 
 def _enqueue_waiter(connection: Connection, request: StoreAcquireRequest, owner: str | None) -> int:
@@ -285,15 +285,11 @@ def cancel_acquire(connection: Connection, session: str, request_id: int) -> int
         return None
     key_rows.create_and_lock_rows(connection, keys)
     known = outcomes.read_live_request(connection, session, request_id)
-    this = and_(requests.c.session == session, requests.c.request_id == request_id)
     if known.state == "waiting":
         refusal = base.wait_timeout_refusal("cancelled by its client")
         connection.execute(delete(queue).where(queue.c.number == known.number))
-        connection.execute(
-            update(requests)
-            .where(this)
-            .values(state="refused", outcome=outcomes.encode_refusal(refusal))
-        )
+        outcome = outcomes.encode_refusal(refusal)
+        outcomes.update_request(connection, session, request_id, state="refused", outcome=outcome)
         notify_first_waiters(connection, keys)
     elif known.state == "granted" and endings.end_hold(connection, session, known.token, "unused"):
         return int(known.token)

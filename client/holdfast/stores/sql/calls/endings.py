@@ -30,7 +30,7 @@ from holdfast.stores.sql.schema.migration import can_use_records_table, require_
 from holdfast.table.entities import Closure
 from holdfast.table.once import doubts
 from holdfast.table.once.resolution import decide_resolution
-from holdfast.table.outcomes import Previous
+from holdfast.table.outcomes import Ended, Previous
 from holdfast.table.rules.holder_rules import check_mark_fits
 from holdfast.wire import Code
 
@@ -233,7 +233,7 @@ def _replay_completion(connection: Connection, session: str, token: int, done: D
     raise _build_ended_hold_refusal(connection, session, ended)
 
 
-def _build_ended_hold_refusal(connection: Connection, session: str, ended: str | None) -> Refusal:
+def _build_ended_hold_refusal(connection: Connection, session: str, ended: Ended | None) -> Refusal:
     """Build the refusal for a hold whose stored request says `ended`. One that seems released may have expired."""
     holder = read_session(connection, session)
     if ended == "released" and holder is not None:

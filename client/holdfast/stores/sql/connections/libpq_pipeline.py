@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from psycopg.pq.abc import PGconn, PGresult
-    from sqlalchemy import ClauseElement, Connection
+    from sqlalchemy import ClauseElement, Connection, Executable
 
 COMPILED_STATEMENTS_MAX: Final = 1_024
 PREPARED_STATEMENTS_MAX: Final = 100
@@ -111,7 +111,7 @@ class LibpqPipeline:
         self._queue: list[_QueuedStatement] = []
 
     def send(
-        self, connection: Connection, statement: ClauseElement, values: Mapping[str, Any]
+        self, connection: Connection, statement: Executable, values: Mapping[str, Any]
     ) -> _QueuedStatement:
         """Queue a statement, and return its rows, which run the queue when they are read."""
         schemas = connection.get_execution_options().get("schema_translate_map")

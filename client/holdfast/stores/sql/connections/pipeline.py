@@ -7,7 +7,7 @@ is raised later. Only psycopg has a queue (`libpq_pipeline.py`); with other driv
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from sqlalchemy import event
 
@@ -18,31 +18,16 @@ if TYPE_CHECKING:
     from sqlalchemy.exc import DBAPIError
     from sqlalchemy.pool import ConnectionPoolEntry
 
+    from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
+
 Rows: TypeAlias = "Iterable[Row[Any]]"
 
 _PIPELINE: Final = "holdfast_pipeline"
 
 
-class Pipeline(Protocol):
-    """The queue of one connection."""
-
-    def send(self, connection: Connection, statement: Any, values: Mapping[str, Any]) -> Rows:
-        """Queue a statement, and return its rows, which run the queue when they are read."""
-
-    def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:
-        """Run the queue. Raise an error that has rolled the transaction back, or return that of its commit."""
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether the server has no open transaction on this connection."""
-
-    def clear(self) -> None:
-        """Drop the statements of an abandoned transaction."""
-
-
 def send(connection: Connection, statement: Executable, values: Mapping[str, Any]) -> Rows:
     """Send a statement and return its rows. The statement must be a constant, because its compiled form is kept."""
-    pipeline: Pipeline | None = connection.info.get(_PIPELINE)
+    pipeline: LibpqPipeline | None = connection.info.get(_PIPELINE)
     if pipeline is not None:
         return pipeline.send(connection, statement, values)
     result = connection.execute(statement, values)
@@ -65,13 +50,13 @@ def send_commit(connection: Connection) -> DBAPIError | None:
     Raises:
         DBAPIError: A statement has failed, and the commit was certainly not run.
     """
-    pipeline: Pipeline | None = connection.info.get(_PIPELINE)
+    pipeline: LibpqPipeline | None = connection.info.get(_PIPELINE)
     return None if pipeline is None else pipeline.run(connection, commits=True)
 
 
 def has_committed(connection: Connection) -> bool:
     """Return whether a successful `send_commit` has left nothing to commit."""
-    pipeline: Pipeline | None = connection.info.get(_PIPELINE)
+    pipeline: LibpqPipeline | None = connection.info.get(_PIPELINE)
     return pipeline is not None and pipeline.is_idle
 
 

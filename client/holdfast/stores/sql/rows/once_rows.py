@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import and_, bindparam, case, delete, func, null, or_, select
 
-from holdfast.stores.base import convert_table_refusal, payload_mismatch_refusal
+from holdfast.stores.base import convert_table_refusal
 from holdfast.stores.sql.connections.pipeline import Rows, send
 from holdfast.stores.sql.losses.markers import LAST_LOSS_MS
 from holdfast.stores.sql.rows import once_codec
@@ -28,6 +28,7 @@ from holdfast.table.once.attempts import check_closed_key_refusal
 from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.once.doubts import claims_digest, read_attempt_digest
 from holdfast.table.operations import Terms
+from holdfast.table.rules.refusals import payload_mismatch
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -174,7 +175,7 @@ def acquire_refusal_from_record(
             and claims_digest(record.hold)
             and not attempt.matches(read_attempt_digest(record.hold))
         ):
-            return payload_mismatch_refusal()
+            return convert_table_refusal(payload_mismatch())
     return None
 
 

@@ -120,7 +120,7 @@ def mark_completed(connection: Connection, session: str, token: int) -> None:
     send(connection, _MARK_COMPLETED, {"a_session": session, "a_token": token})
 
 
-def read_hold_end_reason(connection: Connection, session: str, token: int) -> str | None:
+def read_hold_end_reason(connection: Connection, session: str, token: int) -> Ended | None:
     """Return how a live session ended a hold that it no longer has, or None if no such grant is stored."""
     request = connection.execute(_READ_GRANT, {"a_session": session, "a_token": token}).first()
     if request is None:
@@ -152,11 +152,11 @@ def insert_request(
     send(connection, _INSERT, _BLANK | row | values)
 
 
-def update_request(connection: Connection, request: StoreAcquireRequest, **values: Any) -> None:
+def update_request(connection: Connection, session: str, request_id: int, **values: Any) -> None:
     """Update the stored outcome of a request that was waiting."""
     connection.execute(
         update(requests)
-        .where(requests.c.session == request.session, requests.c.request_id == request.request_id)
+        .where(requests.c.session == session, requests.c.request_id == request_id)
         .values(**values)
     )
 
