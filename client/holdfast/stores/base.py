@@ -132,7 +132,7 @@ def key_held_refusal(holders: list[HolderView], queue_length: int) -> Refusal:
 
 
 class Work(NamedTuple):
-    """The key of an attempt, which alone gets its result, and the digest of its arguments."""
+    """The key under which a `once` attempt stores its result, and the digest of the attempt's arguments."""
 
     key: str
     digest: str | None
@@ -140,7 +140,7 @@ class Work(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DoneResult:
-    """The result of finished work, and how long to keep it. `work` is what the client knows if the hold is an attempt."""
+    """The result of finished work, with its retention time. `work` is set if the client knows the hold to be a `once` attempt."""
 
     result: str
     retain_ms: int
@@ -149,7 +149,7 @@ class DoneResult:
 
 @dataclass(frozen=True, slots=True)
 class Resolution:
-    """An operator's change of a key, with the result that the key had before, if any."""
+    """The outcome of a `resolve` that succeeded: the result that the key had before, if any."""
 
     result_before: str | None
 
@@ -191,13 +191,13 @@ def build_grant(
 
 
 def build_holder_view(token: int, session: str, owner: str | None, left_ms: int) -> HolderView:
-    """Describe a holder. A store keeps neither its context nor the time of its grant."""
+    """Build the response view of a lock holder. SQL and Redis stores keep neither the holder's context nor the grant time."""
     reference, left_ms = session_ref(session), max(0, int(left_ms))
     return HolderView(int(token), reference, owner, None, "exclusive", None, UNSET, left_ms)
 
 
 def build_queued_view(session: str, owner: str | None, keys: list[str], left_ms: int) -> QueuedView:
-    """Describe a waiter. A store keeps neither its context nor the time of its arrival."""
+    """Build the response view of a queued acquire. SQL and Redis stores keep neither the waiter's context nor its arrival time."""
     reference, left_ms = session_ref(session), max(0, int(left_ms))
     return QueuedView(reference, owner, None, keys, "exclusive", None, UNSET, left_ms)
 
@@ -265,7 +265,7 @@ class OnceResultStore(Protocol):
     """The additional operations of a store that supports `once`: attempts, results, verification periods and transfers."""
 
     async def mark_attempt(self, operation: MarkAttempt) -> None:
-        """Record what the holder of an attempt reports. Idempotent."""
+        """Record the progress of a running `once` attempt: `lookup`, `body`, `pending` or `not_done`. Idempotent."""
         ...
 
     async def complete_hold(
@@ -299,11 +299,11 @@ class OnceResultStore(Protocol):
         ...
 
     async def read_records(self, query: RecordsQuery) -> RecordPageView:
-        """Return one page of an export."""
+        """Return one page of `once` records, for export to another store."""
         ...
 
     async def import_records(self, operation: ImportRecords) -> Imported:
-        """Import one batch of records. A repeat finds them unchanged."""
+        """Import one batch of `once` records from another store. Importing the same batch again changes no record."""
         ...
 
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 SESSIONS_MAX: Final = 1_000
 """The maximum number of sessions tracked. A client has one, plus one per time-limited hold."""
 ATTEMPTS_MAX: Final = 10_000
-"""The maximum number of attempts remembered. Only those that were not completed or released stay."""
+"""The maximum number of running `once` attempts that a client tracks. The oldest is forgotten first."""
 
 
 class GrantedHolds:
@@ -68,9 +68,9 @@ class GrantedHolds:
 
 
 class RunningAttempts:
-    """The work of a client's attempts, by token, until their end is acknowledged.
+    """The key and argument digest of each running `once` attempt of a client, by token.
 
-    A store may lose the record of an attempt and keep its hold. Its result must not close its further keys, such as a customer's.
+    If a store loses an attempt's record but keeps the hold, this copy prevents the hold's other keys from being marked as done.
     """
 
     def __init__(self) -> None:
@@ -84,7 +84,7 @@ class RunningAttempts:
                 self.forget(next(iter(self._work.copy())))
 
     def find(self, token: int) -> Work | None:
-        """Return the work of a hold, or None if it is no attempt."""
+        """Return the key and argument digest of the attempt with this token, or None if the hold is a plain lock."""
         return self._work.get(token)
 
     def forget(self, token: int) -> None:

@@ -14,7 +14,7 @@ from holdfast.table.state import State
 
 
 def keys_receiving_result(hold: Hold) -> tuple[str, ...]:
-    """Return the keys that take the checkpoints and the result of a hold. An attempt only locks its further keys."""
+    """Return the keys that store a hold's checkpoints and result: all its keys, or only the first for a `once` attempt."""
     return hold.keys if hold.terms.attempt is None else hold.keys[:1]
 
 

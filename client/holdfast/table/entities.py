@@ -72,7 +72,7 @@ class SharedHoldGroup(Struct, eq=False):
 
 
 class DoubtDetails(ImmutableRecord, frozen=True, gc=False):
-    """The stored form of `DoubtView`, in cluster time. A key that was closed below format level 8 has no `ended_wall_ms`.
+    """The stored details of a delayed or in-doubt key: its holder, times and error. `ended_wall_ms` needs format level 8.
 
     `is_imported`: the doubt came from another store, and in this one no body has run for its key and no note was left.
     `began_ms`: the grant of the payment's attempt that began the doubt, moved back by any outage during that attempt.
@@ -97,7 +97,7 @@ class DoubtDetails(ImmutableRecord, frozen=True, gc=False):
 
 
 class VerificationPeriod(ImmutableRecord, frozen=True, gc=False):
-    """A time in which records may be missing. `number` tells it from earlier ones; it is the token that was next at its start."""
+    """A period after a possible loss of `once` records. Its id `number` is the token that was next when the period began."""
 
     number: int
     started_ms: int
@@ -132,7 +132,7 @@ class Closure(Struct, eq=False, gc=False):
 
     @property
     def note(self) -> str | None:
-        """What a payment has recorded in the open key. It is empty if only payments have attempted the key, without an outcome."""
+        """The outcome that a payment recorded in this unfinished key, or "" if only payments ran on it and recorded none."""
         return None if self.details is None else self.details.note
 
     @property

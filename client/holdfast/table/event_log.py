@@ -109,7 +109,7 @@ class EventQuery(NamedTuple):
 
 
 class Probe(NamedTuple):
-    """One unit of a search's work. Of the revisions `first` to `last`, only those in `block` can match."""
+    """One step of a history search: the revisions `first` to `last` were examined, and only the events in `block` can match."""
 
     first: int
     last: int
@@ -170,7 +170,7 @@ class EventArchive(Protocol):
         """Yield the blocks that may match `query`, in its order, with at most a few reads between two probes."""
 
     def read_block_from(self, revision: int) -> tuple[bytes, SealedEventBlock] | None:
-        """Return the block that contains `revision` or else the next one, after the hash that it follows; None at the end."""
+        """Return the preceding hash and the block that contains `revision`, or else the next block. Return None past the end."""
 
 
 class NoLongerKept(LookupError):
@@ -229,7 +229,7 @@ class EventLog:
     def append(self, record: RawRecord, keys: int) -> None:
         """Append an event, and seal the open block if it is full.
 
-        `record` has the fields of a `EventRecord` without the revision and trailing Nones. `keys` is its number of keys.
+        `record` has the fields of an `EventRecord` without the revision and trailing Nones. `keys` is its number of keys.
         """
         records = self.open
         records.append(record)
@@ -282,7 +282,7 @@ class EventLog:
         self.keeps_unarchived = True
 
     def attach_archive(self, archive: EventArchive) -> None:
-        """Replace the archive, and free the dropped blocks that it has."""
+        """Use a new event archive, and free the dropped blocks that were kept in memory until an archive contained them."""
         self.archive = archive
         count = bisect_right(self.unarchived, archive.last_revision, key=lambda block: block.first)
         if count:
@@ -291,7 +291,7 @@ class EventLog:
             del self.unarchived[:count]
 
     def copy_blocks_in_memory(self, after: int = 0) -> tuple[bytes, list[SealedEventBlock]]:
-        """Return a hash and the sealed blocks that follow it: those with events after `after`, unarchived ones included."""
+        """Return the sealed blocks in memory that have events after revision `after`, preceded by the hash that they chain to."""
         blocks = self.unarchived + self.blocks
         start = bisect_right(blocks, after, key=lambda block: block.last)
         if start:

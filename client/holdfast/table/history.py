@@ -71,7 +71,7 @@ class HoldAndSessionEndHistory:
         self.set_limits(limits)
 
     def set_limits(self, limits: Limits) -> None:
-        """Bound the mappings by new limits."""
+        """Apply new limits on the number of ended holds and sessions that are remembered."""
         self.previous_max = limits.previous_max
         self.endings_max = limits.endings_max
         self.ended_sessions_max = limits.ended_sessions_max
@@ -110,12 +110,12 @@ class HoldAndSessionEndHistory:
             self.completed[token] = (*self.completed.get(token, ()), key)
 
     def store_if_unclean(self, key: str) -> None:
-        """Move the record of a key's last hold from `previous` to the store, if it is an unresolved unclean end."""
+        """Move the record of a key's last hold from `previous` to the record store, if it is an unresolved unclean end."""
         if is_unresolved_unclean_end(end := self.previous[key]):
             self._store_unclean_end(key, end)
 
     def unstore_unclean_end(self, key: str) -> None:
-        """Move a key's unclean end, if it has one, from the store to `previous`, to make room for its done record."""
+        """Move a key's unclean end, if it has one, from the record store to `previous`, to make room for its done record."""
         if (end := self.records.find_unclean_end(key)) is not None:
             self._record_last_holds(end.token, {key: end})
 
@@ -128,7 +128,7 @@ class HoldAndSessionEndHistory:
             self.horizon = max(self.horizon, records.drop_first(UNCLEAN_END).token)
 
     def record_redis_key_end(self, key: str, ending: Previous) -> None:
-        """Record the end of a Redis key's lock. Only a force-release can be retried by token, so only it is kept by token.
+        """Record the end of a Redis key's lock. A force-release is also recorded by token, so that its retry can be answered.
 
         Keys that were migrated from one hold have the same token.
         """

@@ -306,7 +306,7 @@ class Machine:
         return scan.keys, scan.following
 
     def closure(self, key: str) -> ClosedView:
-        """Return the view of a key that a list of closed keys has."""
+        """Return the view of a closed key as listings show it, or raise `KeyError` if the key is not closed."""
         if (closure := self.state.find_listed_closure(key)) is None:
             raise KeyError(key)
         return build_closed_key_view(self.state, closure)
@@ -410,20 +410,20 @@ class Machine:
     # --- the whole state ----------------------------------------------------------------------------------------------
 
     def snapshot(self) -> bytes:
-        """Serialize the whole state, including every record of its store."""
+        """Serialize the whole state, including every record in the record store."""
         return snapshot.encode_state(self.state, "all")
 
     def snapshot_beside_store(self) -> bytes:
-        """Serialize the state without the records of its store, which must be attached again after loading."""
+        """Serialize the state without the contents of the record store, which must be attached again after loading."""
         return snapshot.encode_state(self.state, "changes")
 
     def attach_store(self, store: RecordStore) -> None:
-        """Read done records and unclean ends from a store, or raise `ValueError` if it belongs to another state."""
+        """Read done records and unclean ends from a record store, or raise `ValueError` if it belongs to another state."""
         self.state.records.attach_store(store)
 
     @property
     def unstored_bytes(self) -> int:
-        """An estimate of the memory that a new store would free: changed records, and events that await the archive."""
+        """An estimate of the memory that a new record store would free: changed records, and events that await the archive."""
         return self.state.records.change_bytes + self.state.event_log.unarchived_size
 
     def state_hash(self) -> bytes:

@@ -45,7 +45,7 @@ class _ArrayEncodedStruct(
 
 
 class Attempt(_ArrayEncodedStruct, frozen=True):
-    """The marker of a hold that makes a `once` attempt at the work of `key`, the hold's first key.
+    """The options that turn a lock request into a `once` attempt at the work of `key`, which is the request's first key.
 
     An attempt that ends without a result leaves `key` in doubt, unless it is a lookup.
 
@@ -185,7 +185,7 @@ class ReleaseWithError(ReleaseWithOutcome, tag=25, frozen=True):
 
 
 class MarkAttempt(_ArrayEncodedStruct, tag=26, frozen=True):
-    """An operation by which the holder of an attempt reports what it does, or what it has learnt.
+    """An operation that records the progress of a running `once` attempt.
 
     `lookup`: the body has not begun, and will not before a `body` mark. `pending`: the provider will decide the work later, so
     look it up after `check_after_ms`. `not_done`: a lookup has shown that the inherited doubt had no effect.

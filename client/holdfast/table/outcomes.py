@@ -235,7 +235,7 @@ class VerificationChanged(ImmutableRecord, frozen=True, gc=False):
 
 
 class Imported(ImmutableRecord, frozen=True, gc=False):
-    """The outcome of an import: that of each record, and a token below all future grants."""
+    """The outcome of an import: what happened to each record, and a token `floor` below all future grants."""
 
     outcomes: tuple[ImportOutcome, ...]
     floor: int

@@ -468,7 +468,7 @@ def check_options_allow_grant(state: State, keys: tuple[str, ...], terms: Terms)
 
 
 def _check_room_to_close_keys(state: State, keys: tuple[str, ...], terms: Terms) -> Refused | None:
-    """Refuse a hold that could leave a key in doubt or delayed while `in_doubt_max` keys are. A recovery always fits."""
+    """Refuse a hold that could leave a key in doubt or delayed once `in_doubt_max` is reached, unless it recovers such a key."""
     can_close = terms.on_unclean != "grant" or terms.attempt is not None
     count_max = state.limits.in_doubt_max
     is_full = state.records.is_enabled and len(state.closures) >= count_max

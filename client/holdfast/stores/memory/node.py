@@ -165,7 +165,7 @@ class MemoryNode:
     # -- listeners
 
     def add_event_listener(self, callback: Callable[[], object]) -> object:
-        """Register a callback for new events and return a handle for `unwatch`.
+        """Register a callback for new events and return a handle for `remove_event_listener`.
 
         The callback runs on any thread, with the table locked.
         """

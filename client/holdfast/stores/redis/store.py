@@ -58,7 +58,7 @@ log = logging.getLogger("holdfast")
 CLOSE_SECONDS: Final = 2.0
 """How long closing the store waits for in-flight calls."""
 RESUBSCRIBE_SECONDS: Final = 1.0
-"""The delay between attempts to subscribe to wake-up notifications. Waiters poll in the meantime."""
+"""The delay between tries to subscribe to wake-up notifications. Waiters poll in the meantime."""
 LISTEN_SECONDS: Final = RESPONSE_TIMEOUT_SECONDS / 2
 """The timeout of one pub/sub read. It is below the socket timeout, at which redis-py would drop an idle connection."""
 HOLDS_PER_SCRIPT: Final = 500

@@ -39,7 +39,7 @@ HOLDS_CHECKED_PER_SESSION: Final = 100
 
 
 class Batch(NamedTuple):
-    """What decides which rows one batch removes.
+    """The cut-offs and the size limit for one batch of the sweep that deletes obsolete rows.
 
     Attributes:
         now_ms: The database's time. It is a parameter because PostgreSQL uses no index for a comparison with its running clock.
@@ -228,14 +228,14 @@ def _date_found_doubts(connection: Connection, _batch: Batch, keys: list[str]) -
 
 
 def date_first_doubts(connection: Connection) -> None:
-    """Date one batch of the doubts of earlier releases, without waiting for a round of the sweep."""
+    """Give a start time to one batch of the in-doubt keys that earlier releases left without one, ahead of the regular sweep."""
     batch = Batch(read_clock_ms(connection), 0, ROWS_PER_BATCH[connection.dialect.name])
     if keys := _find_undated_doubts(connection, batch, "").keys:
         date_doubts(connection, keys)
 
 
 def date_doubts(connection: Connection, keys: list[str]) -> None:
-    """Let the doubts of earlier releases among the keys, which have no details, age from now on."""
+    """Set the start time to now for each of `keys` that an earlier release left in doubt without a timestamp."""
     undated = _select_unlocked(records.c.key, keys, _IS_UNDATED)
     details = once_codec.encode_age(read_clock_ms(connection))
     connection.execute(update(records).where(undated).values(result=details))
@@ -266,4 +266,4 @@ KINDS: Final = {
     "old requests": RowKind(_find_sessions_with_requests, _delete_requests),
     "old sessions": RowKind(_find_old_sessions, _delete_sessions),
 }
-"""The kinds by name, in the order of a batch. The names are stored with the sweep's progress."""
+"""The kinds of obsolete rows by name, in the order of their removal. The names are stored with the sweep's progress."""

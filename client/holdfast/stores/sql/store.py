@@ -160,7 +160,7 @@ class SqlStore:
         await self._write_txn(endings.release_hold, session, token, outcome, error)
 
     async def mark_attempt(self, operation: MarkAttempt) -> None:
-        """Record what the holder of an attempt reports."""
+        """Record the progress of a running `once` attempt: `lookup`, `body`, `pending` or `not_done`."""
         await self._write_txn(endings.mark_attempt, operation)
 
     async def complete_hold(
@@ -184,7 +184,7 @@ class SqlStore:
     async def list_closed_keys(
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> list[ClosedView]:
-        """Return up to `limit` closed keys, sorted by key. A new doubt of an earlier release begins to age when it is listed."""
+        """Return up to `limit` closed keys, sorted by key. Listed doubts that an earlier release left undated get a start time."""
         page = await self._read_txn(once_rows.list_closed_keys, prefix, by, after, limit)
         ageless = [each for each in page if each.doubt and not each.doubt.age_ms]
         if undated := [each.key for each in ageless if not each.ended_wall_ms]:
@@ -207,11 +207,11 @@ class SqlStore:
         await self._write_txn(periods.set_verification, operation)
 
     async def read_records(self, query: RecordsQuery) -> RecordPageView:
-        """Return one page of an export."""
+        """Return one page of `once` records, for export to another store."""
         return await self._read_txn(export_import.export_records, query)
 
     async def import_records(self, operation: ImportRecords) -> Imported:
-        """Import one batch of records."""
+        """Import one batch of `once` records from another store."""
         return await self._write_txn(export_import.import_records, operation)
 
     async def cancel_acquire(self, session: str, request_id: int) -> int | None:

@@ -45,7 +45,7 @@ T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
 SWEEP_EVERY_MS: Final = 60_000
-"""The time between rounds."""
+"""The time between two rounds of the sweep, each of which passes over all tables."""
 PAUSE_MS: Final = 100
 """The time between batches. A writer that waits for SQLite's lock tries at least this often, so it cannot miss a pause."""
 CLAIM_MS: Final = 10_000
@@ -55,7 +55,7 @@ HOLD_OFF_MS: Final = 3_600_000
 WARN_EVERY_SECONDS: Final = 600
 """The shortest time between two warnings of one client about a failing sweep."""
 SAMPLES_RETAINED: Final = 200
-"""The number of tokens that stand for the retained rows. With it, a few percent more rows are kept than promised."""
+"""The number of sampled tokens from which the sweep estimates its eviction limit. The estimate keeps a few percent extra rows."""
 PROGRESS_SESSION: Final = "!sweep"
 """The `session` of the reserved row. No session can have this id, so no release deletes the row."""
 FAILURES: Final = (NotSent, NoResponse, Refusal, SQLAlchemyError, Unsuitable)
@@ -66,7 +66,7 @@ _PASSES: Final = (_SURVEY, *obsolete_rows.KINDS)
 _USE_INDEXES: Final = select(
     *(func.set_config(name, "off", True) for name in ("enable_seqscan", "enable_bitmapscan", "jit"))
 )
-"""PostgreSQL's statistics mislead it during a backlog: it would read whole tables, or compile a statement for seconds."""
+"""The statement that forces index scans and disables JIT, because PostgreSQL's statistics lead to slow plans during a backlog."""
 
 
 class Transact(Protocol):
@@ -95,7 +95,7 @@ class Progress(msgspec.Struct):
     evicted_token: int = 0
 
     def move_cursor(self, name: str, after: str | None) -> None:
-        """Continue a pass after a key, or finish it."""
+        """Record the key after which the sweep pass `name` continues, or mark the pass as finished if `after` is None."""
         if after is None:
             del self.cursors[name]
         else:
@@ -103,7 +103,7 @@ class Progress(msgspec.Struct):
 
 
 class Sweeper:
-    """One client's part in the sweep. Its calls start batches when they are due, and never wait for one."""
+    """One client's worker for deleting obsolete rows. Store calls start a batch when it is due, and never wait for it."""
 
     def __init__(
         self, transact: Transact, thread: StoreThreadPool, clock: Clock, shown: str
@@ -195,7 +195,7 @@ class Sweeper:
                 progress.move_cursor(name, None)
 
     def _survey_tokens(self, progress: Progress) -> None:
-        """Sample the tokens of the next rows. Without a limit for evictions, read enough rows to find one at once."""
+        """Sample the tokens of the next rows of `holdfast_locks`, to find the token up to which ended holds may be deleted."""
         step = max(1, PREVIOUS_HOLDS_RETAINED // SAMPLES_RETAINED)
         needed = max(1, math.ceil(PREVIOUS_HOLDS_RETAINED / step))
         windows_max = PREVIOUS_HOLDS_RETAINED // obsolete_rows.SURVEYED_ROWS + 1

@@ -12,7 +12,7 @@ also in their snapshots; and a version that does not know a level never reads da
     4      cluster membership is recorded and changed in the log (raft/membership/reconfiguration.py)
     5      attempts (`once`); releases with an outcome; completing some keys of a hold; resolving a key as done
     6      Redis keys are records without a session (`redis_migration.py`); Redis transactions, scripts and databases
-    7      done records and unclean ends are in a store (`stored_records.py`); the limits are state and change in the log
+    7      done records and unclean ends are in a record store (`stored_records.py`); the limits are state and change in the log
     8      a doubt has details and outlives later attempts (`doubts.py`); kept arguments, lookups, pending and declined keys,
            new idempotency keys (`generations.py`); the history has the results that an operator changes; verification periods
            (`verification.py`) and imports (`portable_records.py`); a quota counts every lock in a Redis database (`quotas.py`);
@@ -59,7 +59,7 @@ REDIS_KEYS_LEVEL: Final = 6
 """The format level from which the Redis port has its own records and operations."""
 
 STORED_RECORDS_LEVEL: Final = 7
-"""The format level from which done records and unclean ends are in a store, and the limits are replicated."""
+"""The format level from which done records and unclean ends are in a record store, and the limits are replicated."""
 
 DOUBT_DETAILS_LEVEL: Final = 8
 """The format level from which closed keys have details, and attempts can be marked."""
@@ -68,7 +68,7 @@ LARGE_REDIS_VALUES_LEVEL: Final = 8
 """The format level from which a Redis value may exceed 4 KiB."""
 
 PAYMENTS_LEVEL: Final = 9
-"""The format level from which an attempt can be that of a payment."""
+"""The format level that adds payment attempts, which can record a note in their key and reopen a done key."""
 
 CLUSTER_ID_LEVEL: Final = 9
 """The format level from which a cluster has an id."""

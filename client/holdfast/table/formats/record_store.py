@@ -23,7 +23,7 @@ _decode: Final = msgspec.msgpack.Decoder().decode
 
 
 class RecordSummary(NamedTuple):
-    """An index entry, with all that is needed to drop its record without reading it."""
+    """An index entry of the record store, with the fields needed to delete its record without reading the record."""
 
     position: int
     key: str
@@ -33,11 +33,11 @@ class RecordSummary(NamedTuple):
 
 
 class RecordStore(Protocol):
-    """An unchanging set of encoded records. A read that cannot be answered raises an exception; it never returns less."""
+    """A read-only set of encoded records on a node's disk. A failed read raises an exception, and never returns partial data."""
 
     @property
     def writes(self) -> int:
-        """The number of record changes, since the cluster was created, that this store includes."""
+        """The number of record changes, since the cluster was created, that this record store includes."""
 
     def get(self, key: str) -> bytes | None:
         """Return the record of a key, or None."""
@@ -82,7 +82,7 @@ def summarize_record(key: str, data: bytes) -> RecordSummary:
 
 
 def summarize_done_record(closure: Closure, data: bytes) -> RecordSummary:
-    """Return what `summarize_record` returns for the encoding of a done record, without decoding it."""
+    """Return the index entry of a done record whose encoding is `data`. Unlike `summarize_record`, this decodes nothing."""
     key, size = closure.key, len((closure.result or "").encode())
     checksum = zlib.crc32(data, zlib.crc32(key.encode()))
     return RecordSummary(closure.deadline_ms or 0, key, closure.token, size, checksum)

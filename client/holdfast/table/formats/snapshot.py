@@ -158,7 +158,7 @@ class _SectionReader:
         return self._stream.unpack()
 
     def read_batches(self) -> Iterator[tuple[bool, list[Any]]]:
-        """Yield the items of the next section in batches, each after whether it begins a step."""
+        """Yield the next snapshot section as pairs of a flag and a batch of items. The flag tells the caller to pause first."""
         unpack, left = self._stream.unpack, self._stream.read_array_header()
         while left:
             in_step = self._read % STEP_ITEMS

@@ -1,8 +1,8 @@
 """The done records and unclean ends of the lock table, from format level 7 on: a `RecordStore` plus the changes since.
 
-Without a store, as in `memory://`, the changes are all the records.
+Without a record store, as in `memory://`, the changes are all the records.
 
-Invariant: no answer depends on which changes the store already includes. Replicas replace their stores at different times.
+Invariant: no answer depends on which changes the record store already includes. Replicas replace theirs at different times.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from holdfast.table.formats.record_store import DONE, UNCLEAN_END, RecordStore, 
 from holdfast.table.outcomes import Previous
 
 READ_AHEAD_RECORDS: Final = 256
-"""The number of index entries or records that are read from the store at once."""
+"""The number of index entries or records that are read from the record store at once."""
 
 ABSENT_KEYS_MAX: Final = 4_096
-"""The number of keys remembered as absent from the store, so that one lock cycle asks it once."""
+"""The number of keys remembered as absent from the record store, so that one lock cycle asks it once."""
 
 CHANGE_OVERHEAD_BYTES: Final = 350
-"""The memory of a change besides its key and its record."""
+"""The estimated memory overhead of one changed record, in addition to its key and its encoded bytes."""
 
 
 class StoreNotAttached(RuntimeError):
-    """The lock table was loaded from a snapshot whose records are in a store, and that store is not attached."""
+    """The lock table was read before the record store that belongs to its snapshot was attached."""
 
 
 class _UnattachedStore:
-    """The placeholder for a snapshot's store, which fails every read."""
+    """The placeholder for a snapshot's record store, which fails every read."""
 
     def __init__(self, writes: int) -> None:
         self.writes = writes
@@ -45,7 +45,7 @@ class _UnattachedStore:
 
 
 class _DropOrder:
-    """The records of one kind in the order in which they are dropped. Both sources may hold outdated items."""
+    """The deletion order of one kind of records, from in-memory changes and from the record store. Both may have stale items."""
 
     __slots__ = ("changed", "dropped_until", "read_from", "stored")
 
@@ -61,7 +61,7 @@ class StoredRecords:
 
     Attributes:
         is_enabled: Whether the table has reached the format level that keeps its records here.
-        expects_store: Whether a store may be attached later, so that deletions must be remembered.
+        expects_store: Whether a record store may be attached later, so that deletions must be remembered.
         counts: The number of records of each kind.
         result_bytes: The total size of the results.
         checksum: The sum of the records' checksums, with which replicas are compared without reading their stores.
@@ -154,7 +154,7 @@ class StoredRecords:
     # --- in the order of dropping -------------------------------------------------------------------------------------
 
     def first_position(self, kind: int) -> int | None:
-        """Return the lowest position among the records of one kind, or None if there are none."""
+        """Return the earliest deadline of the done records, or the lowest write number of the unclean ends, or None without any."""
         first = self._find_first(kind) if self.counts[kind] else None
         return None if first is None else first[0]
 
@@ -210,12 +210,12 @@ class StoredRecords:
         return list(self._changes)
 
     def sorted_changes(self) -> list[tuple[str, bytes | None]]:
-        """Return the changes that the store lacks, sorted by key. None stands for a deletion."""
+        """Return the changes that the record store lacks, sorted by key. None stands for a deletion."""
         changes = self._changes
         return [(key, changes[key][1]) for key in sorted(changes)]
 
     def __iter__(self) -> Iterator[tuple[str, bytes]]:
-        """Iterate over all encoded records, sorted by key. This reads the whole store."""
+        """Iterate over all encoded records, sorted by key. This reads the whole record store."""
         changed = [(key, data) for key, data in self.sorted_changes() if data is not None]
         return iter(merge(changed, self._iterate_unchanged()))
 
@@ -226,7 +226,7 @@ class StoredRecords:
             start = found[-1][0] + "\0"
 
     def attach_store(self, store: RecordStore) -> None:
-        """Read from a store from now on, and free the changes that it includes.
+        """Read from a record store from now on, and free the changes that it includes.
 
         Raises:
             ValueError: The store is older than the previous one, or ahead of this table.
@@ -251,7 +251,7 @@ class StoredRecords:
             order.read_from = order.dropped_until
 
     def require_store(self, writes: int) -> None:
-        """Fail every read until a store with `writes` changes is attached, as when loading a snapshot."""
+        """Fail every read until a record store with `writes` changes is attached, as when loading a snapshot."""
         self.attach_store(_UnattachedStore(writes))
 
     def restore_change(self, key: str, data: bytes | None) -> None:

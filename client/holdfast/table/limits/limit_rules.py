@@ -57,7 +57,7 @@ def set_limits(
 
 
 def _check_values(operation: SetLimits) -> Refused | None:
-    """Refuse what the table cannot work with. The node checks the documented bounds before it submits."""
+    """Refuse unknown or negative limits, and quotas without exactly one of prefix and owner. The node checks the other bounds."""
     for name, value in operation.values:
         if name not in LIMIT_NAMES or value < 0:
             return bad_request("limits", "a limit is unknown or negative")

@@ -23,5 +23,5 @@ def covers_key(prefix: str, key: str) -> bool:
 
 
 def names_databases(prefix: str) -> bool:
-    """Return whether a prefix is meant for whole Redis databases, unlike `re`, which begins `redis-db/` by accident."""
+    """Return whether a key prefix is empty or starts with `redis-db`. A prefix such as `re` matches `redis-db/` by accident."""
     return not prefix or prefix.startswith(DATABASE_PREFIX.removesuffix("/"))

@@ -23,7 +23,7 @@ from holdfast.table.state import State
 
 KEPT_BYTES_PER_KEY: Final = 256
 KEPT_BYTES_MIN: Final = 1 << 20
-"""Kept arguments are in memory. Together they may take this much for each key of `in_doubt_max`, and at least the minimum."""
+"""The memory budget for the arguments of in-doubt keys is `KEPT_BYTES_PER_KEY` times `in_doubt_max`, but at least this minimum."""
 
 
 def may_take_over_in_doubt_key(closure: Closure, terms: Terms) -> bool:
@@ -70,7 +70,7 @@ def find_closure_to_take(state: State, attempt: Attempt) -> Closure | None:
 
 
 def check_room_for_attempt_result(state: State, attempt: Attempt) -> Refused | None:
-    """Refuse a grantable attempt whose arguments, note or result might not fit. A closed key already has its record."""
+    """Refuse an attempt if the limits leave no room for its arguments, note or result. A closed key needs no new record."""
     closure = find_closure_to_take(state, attempt)
     result = None if closure is None else closure.result
     is_new_doubt = closure is None or result is not None
@@ -81,7 +81,7 @@ def check_room_for_attempt_result(state: State, attempt: Attempt) -> Refused | N
 
 
 def check_room_for_kept_arguments(state: State) -> Refused | None:
-    """Refuse to keep further arguments once their limit is reached."""
+    """Return a refusal if the arguments stored with in-doubt keys have used up their memory budget, or None."""
     bytes_max = max(KEPT_BYTES_MIN, KEPT_BYTES_PER_KEY * state.limits.in_doubt_max)
     if state.tally.kept_bytes >= bytes_max:
         return limit_reached("in_doubt_max", bytes_max, "bytes of kept arguments")
@@ -96,7 +96,7 @@ def add_attempt_fields(state: State, hold: Hold, granted: Granted) -> Granted:
 def describe_inheritance(
     state: Moment, hold: Hold, generation: int | None, granted: Granted
 ) -> Granted:
-    """Add to the grant of an attempt its doubt or its verification period, and a generation, where there are any."""
+    """Return `granted` with the attempt's details: its inherited doubt, its verification period and its key's generation."""
     doubt = hold.doubt
     attempt = wire.AttemptDetails(
         recovering=None if doubt is None else doubt.token,

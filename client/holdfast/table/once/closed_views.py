@@ -23,7 +23,7 @@ def classify_closed_key(state: Moment, closure: Closure) -> ClosedBy:
 
 
 def build_refusal_view(state: Moment, closure: Closure) -> ClosedView:
-    """Return the view of a closed key for a refusal, which is stored and so has no details. An overdue key is pending in it."""
+    """Return the short view of a closed key that is stored with a refusal. A pending key shows as pending even when overdue."""
     by = "pending" if closure.is_pending else classify_closed_key(state, closure)
     remaining_ms = _time_until(state, closure.deadline_ms)
     return ClosedView(closure.key, by, closure.token, closure.ended, remaining_ms, closure.result)
@@ -41,7 +41,7 @@ def build_closed_key_view(state: Moment, closure: Closure) -> ClosedView:
 
 
 def build_doubt_view(state: Moment, key: str, details: DoubtDetails) -> DoubtView:
-    """Convert the stored details of a closed key to ages."""
+    """Build the response view of a key's doubt, converting the stored timestamps to ages."""
     now_ms = state.cluster_time_ms
     return DoubtView(
         now_ms - details.body_ended_ms,

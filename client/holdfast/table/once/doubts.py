@@ -1,4 +1,4 @@
-"""What the end of a hold leaves in doubt, and the details that format level 8 keeps of it.
+"""The rules for when the end of a hold leaves its key in doubt, and for the details that are stored from format level 8 on.
 
 Invariants from that level on:
 * Only a result, an operator or a `not_done` mark ends a doubt. `no_effect` speaks for its own attempt alone:
@@ -39,7 +39,7 @@ _HARMLESS_OUTCOMES: Final = ("no_effect", "unused")
 
 
 def read_attempt_digest(hold: Hold) -> str | None:
-    """Return the digest under which an attempt closes its key, which is that of an inherited doubt. None for other holds."""
+    """Return the argument digest of an attempt, preferring the digest of a doubt that it took over. A plain lock gives None."""
     if hold.doubt is not None:
         return hold.doubt.digest
     return None if hold.terms.attempt is None else hold.terms.attempt.digest
@@ -51,7 +51,7 @@ def claims_digest(hold: Hold) -> bool:
 
 
 def apply_mark(state: Moment, hold: Hold, operation: MarkAttempt) -> Closure | None:
-    """Note a mark that fits the hold, and return the doubt that it ends, if any. A `lookup` after the `body` changes nothing."""
+    """Apply a valid progress mark to an attempt, and return the doubt that `not_done` ends. `lookup` after `body` is ignored."""
     if operation.mark == "not_done":
         doubt, hold.doubt = hold.doubt, None
         return doubt
@@ -84,7 +84,7 @@ def inherit_closed_key(
 def record_operator_result(
     state: Moment, closure: Closure | None, result: str, token: int
 ) -> Closure | None:
-    """Return the doubt that keeps an operator's result until it is booked, or None if the key is simply done.
+    """Return a pending record that carries an operator's result until the payment books it, or None if the key is done at once.
 
     Only a payment without a recorded outcome stays open. So an operator can always close one, at the latest with its new token.
     """
@@ -129,7 +129,7 @@ def begins_doubt(hold: Hold, outcome: ReleaseOutcome | None) -> bool:
 
 
 def leaves_key_as_found(state: Moment, hold: Hold, outcome: ReleaseOutcome | None) -> bool:
-    """Return whether an attempt without a result keeps the last hold and the checkpoint of its key."""
+    """Return whether an attempt that ends without a result leaves its key's previous-hold record and checkpoint unchanged."""
     has_looked_up = hold.stage == "lookup" or hold.doubt is not None
     return has_looked_up and state.level >= DOUBT_DETAILS_LEVEL and not begins_doubt(hold, outcome)
 
@@ -204,7 +204,7 @@ def _add_later_attempt(
 
 
 def restart_age(details: DoubtDetails, since_ms: int) -> DoubtDetails:
-    """Return the details of a doubt whose body may have run until `since_ms` without a record of that."""
+    """Return a doubt's details with its age counting from `since_ms`, because a lost attempt may have run until then."""
     later_ms = None if details.later_ms is None else max(details.later_ms, since_ms)
     return replace(details, body_ended_ms=since_ms, later_ms=later_ms)
 

@@ -24,7 +24,7 @@ def find_generation(state: State, key: str) -> int | None:
 
 
 def check_room_for_generation(state: State, key: str) -> Refused | None:
-    """Refuse a generation for a further key while `in_doubt_max` keys have one."""
+    """Refuse to give one more key a new provider idempotency key if `in_doubt_max` keys already have one."""
     count_max = state.limits.in_doubt_max
     if key in state.generations or len(state.generations) < count_max:
         return None

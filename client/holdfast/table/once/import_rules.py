@@ -1,4 +1,4 @@
-"""Handlers for the operations on possibly missing records: verification periods and imports. Also the read for an export.
+"""Handlers that set verification periods and import `once` records, and the query that reads a record for export.
 
 The contract of `lock_rules.py` applies.
 """
@@ -50,7 +50,7 @@ def start_period_after_restore(state: State) -> None:
 def import_records(
     state: State, origin: Origin, operation: ImportRecords, out: OutcomeList
 ) -> Steps | None:
-    """Add the records of another store, raise the tokens above its floor, and start a verification period.
+    """Import the records of another store, raise the token counter above that store's tokens, and start a verification period.
 
     A batch that does not fit is refused as a whole.
     """
@@ -86,7 +86,7 @@ def _import_in_steps(
 
 
 def _find_token_above(last_token: int, floor: int) -> int:
-    """Return the next token above a floor, which begins the following incarnation if the floor might leave few tokens."""
+    """Return the next token above `floor`, skipping to the next incarnation's range if the floor's range may be nearly used up."""
     if floor <= last_token:
         return last_token + 1
     is_own_incarnation = floor >> INCARNATION_BITS == last_token >> INCARNATION_BITS
@@ -109,7 +109,7 @@ def _decide(state: State, record: PortableRecord, token: int) -> ImportDecision:
 def _check_room(
     state: State, operation: ImportRecords, decisions: list[ImportDecision]
 ) -> Refused | None:
-    """Refuse a batch that would increase a usage beyond its limit. What a record replaces, even an expired result, makes room."""
+    """Refuse an import batch that would exceed a limit. Records that the batch replaces, even expired ones, count as freed."""
     records = size = doubts = kept = renewed = 0
     for record, (outcome, closure) in zip(operation.records, decisions, strict=True):
         if outcome not in portable_records.CHANGES:

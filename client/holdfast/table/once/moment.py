@@ -7,7 +7,7 @@ from typing import Protocol
 
 
 class Moment(Protocol):
-    """The format level and the time at which a rule is applied. `State` is one."""
+    """The format level and clock readings that a `once` rule needs. `State` and the SQL store's `DatabaseMoment` provide them."""
 
     @property
     def level(self) -> int:
@@ -19,7 +19,7 @@ class Moment(Protocol):
 
     @property
     def wall_ms(self) -> int | None:
-        """The time that is shown to people."""
+        """The wall-clock time in Unix milliseconds."""
 
     @property
     def recoveries(self) -> Container[str]:

@@ -1,4 +1,4 @@
-"""The rules by which the record of a key leaves one store and enters another. The SQL stores apply them too.
+"""The rules for exporting and importing the `once` record of a key, shared by the lock table and the SQL stores.
 
 Invariants:
 * A running attempt is exported as the doubt that it would leave.
@@ -24,7 +24,7 @@ CHANGES: Final[frozenset[ImportOutcome]] = frozenset({"added", "updated"})
 
 
 class ImportDecision(NamedTuple):
-    """What an import does with a key. The key gets `closure` unless that is None, and with one of `CHANGES` the generation."""
+    """The decision on one imported record: the outcome to report, and the record to write for its key, if any."""
 
     outcome: ImportOutcome
     closure: Closure | None = None
@@ -33,7 +33,7 @@ class ImportDecision(NamedTuple):
 def export_record(
     state: Moment, key: str, found: Closure | Hold | None, generation: int | None
 ) -> PortableRecord | None:
-    """Return the record of a key that is closed, held by its own attempt or free, or None if there is nothing to move."""
+    """Convert a key's result, doubt or running attempt to its export form, or return None if there is nothing to export."""
     if isinstance(found, Hold):
         found = doubts.find_doubt_after_attempt(state, found, "expired", None)
     if found is None or found.by == "delay":
@@ -66,7 +66,7 @@ def export_record(
 def decide_import(
     record: PortableRecord, present: Closure | None, generation: int | None, token: int, now_ms: int
 ) -> ImportDecision:
-    """Decide on a record for a key that is not in use, and has the closure `present`. A new closure gets `token`."""
+    """Decide how to merge an imported record with the existing record `present` of an unheld key. A new record gets `token`."""
     if present is not None and record.digest and present.digest not in (None, record.digest):
         return ImportDecision("other_arguments")
     if present is not None and present.result is not None:

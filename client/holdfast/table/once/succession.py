@@ -31,13 +31,13 @@ if TYPE_CHECKING:
     from holdfast.table.state import State
 
 PREDECESSORS_MAX: Final = 1_024
-"""The remembered pairs of an earlier cluster and a key prefix. Clients name them, so the number needs a bound."""
+"""The maximum number of remembered pairs of earlier cluster id and key prefix. Clients supply them, so they need a bound."""
 
 REFUSAL: Final = Refused(wire.Code.CLUSTER_REPLACED, wire.CLUSTER_REPLACED_DETAIL)
 
 
 def tell_cluster_id(state: State, session: str) -> str | None:
-    """Return the id that a client should remember. While the cluster refuses attempts, clients keep the one that they know.
+    """Return the cluster id for a client to remember, or None while this cluster refuses attempts for having replaced another.
 
     The first session gives the cluster its id. Session ids are random, except those of heartbeats, so the time is added.
     """
@@ -54,7 +54,7 @@ def is_replacing_another(state: State) -> bool:
 
 
 def compare_cluster_ids(state: State, operation: OpenSession) -> str | None:
-    """Start a period if the client of a new session knows another cluster, and return the id that it should remember."""
+    """Start a verification period if a new session's client last used another cluster. Return the cluster id for that client."""
     if isinstance(operation, ReopenSession):
         if operation.cluster_id == state.cluster_id:
             return state.cluster_id
@@ -66,14 +66,14 @@ def compare_cluster_ids(state: State, operation: OpenSession) -> str | None:
 
 
 def retire_cluster_id(state: State) -> None:
-    """Make a restored table the successor of its source, so that the source is noticed if it ever serves again."""
+    """Retire the cluster id of a restored table, so that clients can tell the restored cluster from the original cluster."""
     if state.cluster_id is not None:
         _add_predecessor(state, state.cluster_id, ("",))
         state.cluster_id = None
 
 
 def is_refusing_attempts(state: State, key: str) -> bool:
-    """Return whether the record of a key may be in another cluster, and no operator has accepted that."""
+    """Return whether attempts on `key` are refused because this cluster replaced another, and no operator has accepted that yet."""
     period = verification.find_period(state.periods, key, state.cluster_time_ms)
     return period is not None and period.cause == "replaced"
 

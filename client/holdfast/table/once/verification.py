@@ -26,7 +26,7 @@ PERIODS_MAX: Final = 100
 
 
 def find_period(periods: Periods, key: str, now_ms: int) -> VerificationPeriod | None:
-    """Return the running period that applies to a key, or to a prefix as a whole."""
+    """Return the running verification period that covers a key or prefix, or None."""
     found = _find_enclosing(periods, key)
     return found if found is not None and found.deadline_ms > now_ms else None
 
@@ -40,10 +40,9 @@ def _find_enclosing(periods: Periods, key: str) -> VerificationPeriod | None:
 
 
 def set_first_stage(hold: Hold, periods: Periods, now_ms: int) -> None:
-    """Decide whether a newly granted attempt is a lookup.
+    """Set whether a newly granted attempt starts as a lookup, which asks the provider about earlier work before any body runs.
 
-    It is if it asks to be one, if it verifies and its key's record may be missing, or if it is a payment's and has inherited
-    a doubt.
+    A lookup comes first if the request asks for one, sets `verify` in a verification period, or is a payment on a key in doubt.
     """
     attempt = hold.terms.attempt
     assert attempt is not None
@@ -59,7 +58,7 @@ def set_first_stage(hold: Hold, periods: Periods, now_ms: int) -> None:
 
 
 def start_period(periods: Periods, prefix: str, period: VerificationPeriod) -> Periods:
-    """Return the periods after `period` has begun for all keys below a prefix."""
+    """Return `periods` with `period` started for all keys below `prefix`. No running period is shortened."""
     changed = {**periods, prefix: _find_enclosing(periods, prefix) or period}
     for name, each in changed.items():
         if name.startswith(prefix):
@@ -70,13 +69,13 @@ def start_period(periods: Periods, prefix: str, period: VerificationPeriod) -> P
 def start_after_loss(
     periods: Periods, number: int, now_ms: int, cause: wire.VerificationCause, reason: str | None
 ) -> Periods:
-    """Return the periods after a store has found that it may have lost any record."""
+    """Return `periods` with a verification period started for all keys, because the store may have lost records."""
     period = VerificationPeriod(number, now_ms, now_ms + wire.RETAIN_MS_MAX, cause, reason)
     return start_period(periods, "", period)
 
 
 def fill_gaps(periods: Periods, prefixes: tuple[str, ...], period: VerificationPeriod) -> Periods:
-    """Return the periods after `period` has begun for those keys below the prefixes that have none, or only the founder's."""
+    """Return `periods` with `period` started below `prefixes`, wherever none runs or only the one from the cluster's founding."""
     changed = dict(periods)
     for name in (*periods, *prefixes):
         running = find_period(periods, name, period.started_ms)
@@ -87,7 +86,7 @@ def fill_gaps(periods: Periods, prefixes: tuple[str, ...], period: VerificationP
 
 
 def end_period(periods: Periods, prefix: str, deadline_ms: int, now_ms: int) -> Periods:
-    """Return the periods after those of all keys below a prefix were made to end by `deadline_ms`."""
+    """Return `periods` changed so that verification of all keys below `prefix` ends by `deadline_ms`."""
     changed = dict(periods)
     if (enclosing := _find_enclosing(periods, prefix)) is not None:
         changed[prefix] = enclosing
@@ -100,7 +99,7 @@ def end_period(periods: Periods, prefix: str, deadline_ms: int, now_ms: int) -> 
 def apply_operator_request(
     periods: Periods, operation: SetVerification, number: int, now_ms: int
 ) -> Periods:
-    """Return the periods after an operator has started the period `number`, or shortened others."""
+    """Return `periods` with an operator's request to start or end verification applied. A new period gets the id `number`."""
     deadline_ms = now_ms + operation.duration_ms
     if operation.action == "end":
         return end_period(periods, operation.prefix, deadline_ms, now_ms)
@@ -112,7 +111,7 @@ def apply_operator_request(
 def start_for_import(
     periods: Periods, prefix: str, operator: str, number: int, now_ms: int
 ) -> Periods:
-    """Return the periods after one batch of an import. All batches share a period, which counts from the last."""
+    """Return `periods` with verification started for an import. Each later batch extends the same period."""
     period = find_period(periods, prefix, now_ms)
     if period is None or period.cause != "import":
         period = VerificationPeriod(number, now_ms, now_ms, "import", None, operator)
@@ -121,7 +120,7 @@ def start_for_import(
 
 
 def drop_needless_periods(periods: Periods, now_ms: int) -> Periods:
-    """Return the periods in order, without those that say the same as the enclosing one."""
+    """Return `periods` sorted by prefix, without entries that have the same effect as the period of an enclosing prefix."""
     kept: dict[str, VerificationPeriod] = {}
     for prefix, period in sorted(periods.items()):
         running = period if period.deadline_ms > now_ms else None

@@ -136,7 +136,7 @@ share_text: Final[Callable[[str], str]] = lru_cache(maxsize=1_024)(str)
 """Return an equal string that recent callers share, so that a million keys of one owner store its name once."""
 
 share_number: Final[Callable[[int], int]] = lru_cache(maxsize=1_024)(int)
-"""The same for their TTL."""
+"""Return an equal integer that recent callers share, so that a million keys with one TTL store that number once."""
 
 
 @lru_cache(maxsize=1_024)  # a lock's value is formatted when it begins, and soon again when it ends

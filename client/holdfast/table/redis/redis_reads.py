@@ -20,7 +20,7 @@ Version = tuple[int, int]
 FREE: Final[Version] = (0, 0)
 
 RESERVED: Final[Version] = (-1, 0)
-"""The version of a key without a holder that is kept for a waiter, which needs further keys."""
+"""The version of an unheld key that is reserved for a multi-key request, which still waits for its other keys."""
 
 LISTING_EVENTS_MAX: Final = 2_048
 """The number of events searched for changes to a listing, in about 3 ms. An older listing counts as changed."""

@@ -88,7 +88,7 @@ def _send_result_and_grant_waiters(
 
 
 def mark_attempt(state: State, origin: Origin, operation: MarkAttempt, out: OutcomeList) -> None:
-    """Record what the holder of an attempt reports. A `lookup` mark that arrives after the `body` mark changes nothing."""
+    """Record the progress of a running `once` attempt. A `lookup` mark that arrives after the `body` mark changes nothing."""
     hold = _find_hold_owned_by_session(state, operation.session, operation.token)
     refusal = check_mark(operation) or (
         _refuse_ended_hold(state, operation) if hold is None else check_mark_fits(hold, operation)
@@ -102,7 +102,7 @@ def mark_attempt(state: State, origin: Origin, operation: MarkAttempt, out: Outc
 
 
 def check_mark_fits(hold: Hold, operation: MarkAttempt) -> Refused | None:
-    """Refuse a mark that contradicts what is known of the hold."""
+    """Refuse a progress mark if the hold is no `once` attempt, or if the attempt's kind or stage does not allow that mark."""
     if hold.terms.attempt is None:
         return field_conflict_refusal(
             "token", "only an attempt can be marked, and this hold is none"

@@ -30,7 +30,7 @@ FORBIDDEN_CHARACTERS: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 def relax_for_retry(limits: Limits) -> Limits:
-    """Return limits that accept whatever any earlier limits could have accepted, for the retry of a request."""
+    """Return `limits` with the widest ranges for TTL, wait and key count, so that a lowered limit cannot refuse a retry."""
     most = wire.INTEGER_MAX
     return dataclasses.replace(
         limits,

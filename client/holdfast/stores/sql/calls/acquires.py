@@ -64,7 +64,7 @@ _DRAW_IF_UNUSED: Final = DRAW_TOKEN_IF_UNUSED.add_columns(STORED_PERIODS)
 
 
 class _KeyReads:
-    """Locks the keys of an acquire, and then reads all that may decide it.
+    """The first queries of an acquire, which lock its key rows and read the `once` records, waiters and generation of its keys.
 
     On PostgreSQL one query first asks whether there is anything to read, which for most keys there is not.
     """

@@ -1,4 +1,4 @@
-"""The writes in the life of an attempt: its grant, its marks, and its end without a result.
+"""The SQL writes for a `once` attempt: when it is granted, when it reports progress, and when it ends without a result.
 
 The lock table's rules decide (`table/once/doubts.py`). The caller has locked the key's row in `holdfast_locks`.
 """
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 class HeldAttempt(NamedTuple):
-    """An attempt whose hold lasts, and the moment at which it was read. The other fields are those of `KeyRecord`."""
+    """A running `once` attempt, with the database time at which its row was read. `KeyRecord` describes the other fields."""
 
     key: str
     hold: Hold
@@ -95,7 +95,7 @@ def begin_attempt(
 
 
 def describe_repeated_grant(connection: Connection, granted: Granted) -> Granted:
-    """Add the inherited doubt and the generation to the repeated grant of an attempt."""
+    """Complete the grant for a retried `once` acquire with the doubt that the attempt took over and the key's generation."""
     key = granted.keys[0]
     attempt = find_attempt(once_rows.send_attempt_query(connection, granted.token), [key])
     if attempt is None:
@@ -105,7 +105,7 @@ def describe_repeated_grant(connection: Connection, granted: Granted) -> Granted
 
 
 def find_attempt(rows: Rows, keys: Sequence[str]) -> HeldAttempt | None:
-    """Return a hold of the keys, which lasts, if it is an attempt. `rows` are those of `once_rows.send_attempt_query`."""
+    """Return the running `once` attempt on one of `keys`, or None. `rows` is the result of `once_rows.send_attempt_query`."""
     own = [each for each in rows if each.key in keys]
     return next(iter(_decode_held_attempts(own, [each.token for each in own])), None)
 
@@ -119,7 +119,7 @@ def _decode_held_attempts(rows: Rows, tokens: Collection[int]) -> list[HeldAttem
 
 
 def write_mark(connection: Connection, attempt: HeldAttempt, operation: MarkAttempt) -> None:
-    """Write a mark that fits the attempt."""
+    """Store a progress mark in the row of a running attempt. The caller has validated the mark with `check_mark_fits`."""
     key, hold, found, moment, completed_by = attempt
     if (doubt := doubts.apply_mark(moment, hold, operation)) is not None:
         if found and found.token == doubt.token and key_rows.has_failed_or_expired(found):
@@ -131,7 +131,7 @@ def write_mark(connection: Connection, attempt: HeldAttempt, operation: MarkAtte
 def end_attempt(
     connection: Connection, attempt: HeldAttempt, outcome: ReleaseOutcome | None, error: str | None
 ) -> None:
-    """Write what a released attempt leaves of its key, whose row has just been freed."""
+    """Update the record of a key whose attempt was released without a result: the key is now in doubt, done as before, or free."""
     key, hold, found, moment, completed_by = attempt
     hold.error = error
     closure = doubts.find_doubt_after_attempt(moment, hold, "released", outcome)
@@ -143,7 +143,7 @@ def end_attempt(
 
 
 def end_attempts_without_outcome(connection: Connection, freed: Sequence[Row[Any]]) -> None:
-    """End the attempts among the rows that a statement of `build_release_updates` has returned."""
+    """Record the end of the `once` attempts among the `holdfast_locks` rows that a plain release or a session close has freed."""
     failed = {each.key: each.token for each in freed if each.session == FAILED_FLAG}
     if failed:
         rows = once_rows.send_records_query(connection, list(failed))

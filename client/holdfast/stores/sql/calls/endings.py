@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 
 class _LockedHold(NamedTuple):
-    """The keys of a hold, or none if it has ended, with its session and its attempt as they are once those keys are locked."""
+    """A hold's keys, session row and `once` attempt, read after locking the key rows. `keys` is empty if the hold has ended."""
 
     keys: list[str]
     session: Row[Any] | None
@@ -100,7 +100,7 @@ def end_hold(
 
 
 def mark_attempt(connection: Connection, operation: MarkAttempt) -> None:
-    """Record what the holder of an attempt reports."""
+    """Record the progress of a running `once` attempt: `lookup`, `body`, `pending` or `not_done`."""
     session, token = operation.session, operation.token
     keys, holder, attempt = _lock_hold(connection, session, token)
     if not keys:
@@ -234,7 +234,7 @@ def _replay_completion(connection: Connection, session: str, token: int, done: D
 
 
 def _build_ended_hold_refusal(connection: Connection, session: str, ended: Ended | None) -> Refusal:
-    """Build the refusal for a hold whose stored request says `ended`. One that seems released may have expired."""
+    """Build the `not_held` refusal for an ended hold. A hold that looks released is reported as expired if its session expired."""
     holder = read_session(connection, session)
     if ended == "released" and holder is not None:
         ended = holder.ended or ended

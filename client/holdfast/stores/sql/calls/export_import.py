@@ -108,7 +108,7 @@ def _begin_transfer(connection: Connection) -> None:
 
 
 def export_records(connection: Connection, query: RecordsQuery) -> RecordPageView:
-    """Return one page of an export. Rows with nothing to move count towards its limit, which bounds the work."""
+    """Return one page of `once` records for export. Rows with nothing to export count towards the limit, which bounds the work."""
     _begin_transfer(connection)
     renewed = []
     if has_generations_table(connection):
@@ -129,7 +129,7 @@ def export_records(connection: Connection, query: RecordsQuery) -> RecordPageVie
 
 
 def _list_keys(connection: Connection, table: Table, query: RecordsQuery) -> list[str]:
-    """Return the keys of a page in one table, and the next one."""
+    """Return the keys of `table` for one export page, plus one more key if another page follows."""
     prefix, after, limit = query
     start = table.c.key >= prefix if after is None or after < prefix else table.c.key > after
     listing = sa.select(table.c.key).where(start).order_by(table.c.key).limit(limit + 1)
@@ -137,7 +137,7 @@ def _list_keys(connection: Connection, table: Table, query: RecordsQuery) -> lis
 
 
 def import_records(connection: Connection, operation: ImportRecords) -> Imported:
-    """Raise the tokens above the floor of another store, add its records, and start a verification period."""
+    """Import the records of another store, raise the token counter above that store's tokens, and start a verification period."""
     _begin_transfer(connection)
     floor = max([operation.floor, *[each.generation or 0 for each in operation.records]])
     if not token_counter.raise_token_floor(connection, floor):

@@ -113,7 +113,7 @@ def read_session(connection: Connection, session: str) -> Row[Any] | None:
 
 
 def send_session_query(connection: Connection, session: str) -> Rows:
-    """Send the query of `read_session`."""
+    """Send the query for a session's row and the database's time. On a pipeline, the query runs when its rows are read."""
     return send(connection, SELECT_SESSIONS, {"some_sessions": [session]})
 
 

@@ -1,4 +1,4 @@
-"""Connections that are opened as an application's SQLAlchemy engine opens its own.
+"""Opening of Holdfast's own database connections with the settings and hooks of an application's SQLAlchemy engine.
 
 Holdfast never uses that engine's pool: a renewal must not wait behind the application's queries, and Holdfast's settings must not
 reach them. Each connection is detached from an empty copy of the pool, which runs the engine's `connect_args`, `creator` and
@@ -59,7 +59,7 @@ def connect_like(engine: Engine, given: Engine) -> None:
 
 
 def _apply_defaults(connection: Any, named: dict[str, Any]) -> None:
-    """Apply those of Holdfast's own driver arguments that still can be applied to an open connection.
+    """Apply Holdfast's TCP timeouts and prepared-statement setting to a connection that the application's engine has opened.
 
     Without the TCP timeouts, a server that has vanished would block the renewals for many minutes.
     """
@@ -82,7 +82,7 @@ def _apply_defaults(connection: Any, named: dict[str, Any]) -> None:
 
 
 def read_connection_parameters(given: Engine) -> dict[str, Any]:
-    """Return the libpq parameters of a new connection of a psycopg engine. A hook may give other ones next time."""
+    """Open a connection through a psycopg engine and return its libpq parameters, which the engine's hooks may vary per call."""
     if given.dialect.is_async:
         return _probe_async_engine(given)[0]
     with closing(_open_detached(given)) as connection:

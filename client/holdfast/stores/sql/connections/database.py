@@ -70,7 +70,7 @@ SETTINGS: Final = {
     "jit": "off",  # or the penalty for an unavoidable scan would have its statement compiled
 }
 TRANSACTION_ATTEMPTS_MAX: Final = 3
-"""The maximum number of attempts per transaction. An insert conflict normally needs a single retry."""
+"""The maximum number of tries per transaction. An insert conflict normally needs a single retry."""
 TRANSIENT_SQLSTATES: Final = frozenset({"40001", "40P01", "55P03", "57014"})
 """The retryable PostgreSQL SQLSTATEs: serialization failure, deadlock, lock not available and statement canceled."""
 
@@ -84,7 +84,7 @@ class _TablesNotChecked(Exception):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Prepared:
-    """The result of one check of the tables: where they are, and which of the added ones the role may use."""
+    """The result of checking a store's tables: their server or file, their schema, and the role's access to the `once` tables."""
 
     database_id: object
     lost_connections: int
@@ -93,7 +93,7 @@ class _Prepared:
 
 
 _Preparation: TypeAlias = "tuple[_Prepared, Callable[[], object]]"
-"""The result of a check, and what to call once it is committed."""
+"""The result of checking a store's tables, and the callback to run after that transaction has committed."""
 
 
 class DiskFull(Refusal):
@@ -227,7 +227,7 @@ class Database:
             return self._prepared
 
     def _prepare_without_queueing(self, connection: Connection) -> _Preparation | None:
-        """Prepare PostgreSQL, or return None if that needs a turn at the creation lock.
+        """Check or create the PostgreSQL tables. Return None if they still need changes after waiting for another client.
 
         Clients that start together would otherwise wait for each other's round trips, although at most one has work to do.
         """
@@ -238,7 +238,7 @@ class Database:
         return self._confirm_database(connection)
 
     def _confirm_database(self, connection: Connection) -> _Preparation | None:
-        """Return what `_prepare_database` would if it would change nothing, or else None. This takes no lock."""
+        """Check the PostgreSQL tables without locking or writing. Return None if `_prepare_database` must change anything."""
         database_id, lost = self._identify_database(connection), self._lost_connections
         placement = self._placement = namespaces.find_placement(
             connection, tables.TABLE_SET, self._address.schema, self._get_earlier_placement()
@@ -296,7 +296,7 @@ class Database:
         read_only: bool = False,
         keeps: bool = False,
     ) -> T:
-        """Run `work` on the tables that `prepared` describes. None is for the work that prepares them."""
+        """Run `work` in one transaction, without retries. `prepared` is the last check of the tables, if `work` needs one."""
         connection = self._take_kept_connection(prepared if keeps else None)
         connection = connection or self._connect(prepared, read_only=read_only)
         is_kept = False
@@ -316,7 +316,7 @@ class Database:
         return outcome
 
     def _take_kept_connection(self, prepared: _Prepared | None) -> Connection | None:
-        """Return a connection that was kept under `prepared`. Those that do not fit go back to the pool."""
+        """Return a cached idle connection that was last used with the table check `prepared`, or None. Close outdated ones."""
         while self._kept:
             try:
                 connection, kept_under = self._kept.pop()

@@ -37,13 +37,13 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast")
 
 PAUSE_SECONDS: Final = 5.0
-"""How long the path is not used after a failure. On a slow database it would time out, and double the load."""
+"""How long the fast path stays off after a failure. On a slow database each call would time out and run twice."""
 
 _read_grant_fields: Final = attrgetter(*entries.GrantWithCheckpointsEntry.__struct_fields__[1:])
 
 
 class DirectCalls:
-    """Runs the first attempts of acquires, releases, completions and marks for calling threads."""
+    """The fast path that runs the first try of an acquire, release, complete or mark without going through the event loop."""
 
     def __init__(
         self,
@@ -61,7 +61,10 @@ class DirectCalls:
         self._paused_until = -math.inf
 
     def exchange(self, entry: Entry, seconds: float) -> tuple[Entry | None, float] | None:
-        """Return the response to a request, or None if it is unknown, with the time of sending. Return None if nothing was done."""
+        """Run a request and return its response and send time, or None if the request was left untouched for the event loop.
+
+        The response is None if the outcome is unknown or the acquire is queued.
+        """
         sent_at = self._now()
         if sent_at < self._paused_until or not self._pool.is_ready:
             return None

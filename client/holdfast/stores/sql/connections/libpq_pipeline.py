@@ -1,4 +1,4 @@
-"""The queue of `pipeline.py` on libpq's pipeline mode, through psycopg's low-level interface.
+"""Batching of SQL statements into one round trip with libpq's pipeline mode, through psycopg's low-level interface.
 
 SQLAlchemy compiles each statement once, and psycopg converts the values. Executing through both costs several times as much
 CPU as the server needs for the statement.
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 COMPILED_STATEMENTS_MAX: Final = 1_024
 PREPARED_STATEMENTS_MAX: Final = 100
-"""The most statements that one connection prepares. One with a list of keys counts once for each length."""
+"""The maximum number of prepared statements per connection. A statement with a list of keys counts once for each list length."""
 
 _DIALECT: Final = psycopg_dialect.dialect(paramstyle="numeric_dollar")  # type: ignore[no-untyped-call]
 _FAILED: Final = int(pq.ExecStatus.FATAL_ERROR)
@@ -77,7 +77,7 @@ def _compile(
 
 
 class _QueuedStatement:
-    """A statement in the queue, and afterwards its rows."""
+    """A statement queued in a pipeline. Iterating over it runs the pipeline if necessary, and yields the statement's rows."""
 
     __slots__ = ("compiled", "connection", "pipeline", "result", "values")
 
@@ -97,7 +97,7 @@ class _QueuedStatement:
 
 
 class LibpqPipeline:
-    """The queue of one psycopg connection."""
+    """A queue of SQL statements that one psycopg connection sends to PostgreSQL in a single round trip."""
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
         self._pgconn: PGconn = connection.pgconn
@@ -113,7 +113,7 @@ class LibpqPipeline:
     def send(
         self, connection: Connection, statement: Executable, values: Mapping[str, Any]
     ) -> _QueuedStatement:
-        """Queue a statement, and return its rows, which run the queue when they are read."""
+        """Queue a statement and return its rows lazily: reading them sends all queued statements."""
         schemas = connection.get_execution_options().get("schema_translate_map")
         lists = [(name, len(each)) for name, each in values.items() if type(each) in (list, tuple)]
         compiled = _compile(statement, schemas and schemas.get(None), tuple(lists))
@@ -147,7 +147,10 @@ class LibpqPipeline:
         return self._transformer.load_rows(0, result.ntuples, make_row)
 
     def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:
-        """Run the queue. Raise an error that has rolled the transaction back, or return that of its commit."""
+        """Send all queued statements, followed by COMMIT if `commits`, and read their results.
+
+        An error that certainly rolled the transaction back is raised. A failed or unanswered COMMIT is returned as an error.
+        """
         queue, self._queue = self._queue, []
         if not queue:
             return None
@@ -247,7 +250,7 @@ def _build_driver_error(result: PGresult) -> psycopg.Error:
 
 
 def _wrap_error(connection: Connection, cause: Exception, *, is_disconnect: bool) -> DBAPIError:
-    """Do what SQLAlchemy does with a driver's error. After a disconnect, the other connections of the pool are suspect too."""
+    """Wrap a driver error in SQLAlchemy's `DBAPIError`. After a disconnect, also discard the connection and its whole pool."""
     if is_disconnect:
         connection.invalidate(cause)
         connection.engine.dispose()

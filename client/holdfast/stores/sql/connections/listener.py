@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast")
 
 RECONNECT_SECONDS: Final = 1.0
-"""The delay between attempts to open the LISTEN connection. Waiters poll in the meantime."""
+"""The delay between tries to open the LISTEN connection. Waiters poll in the meantime."""
 
 
 class NotificationListener:

@@ -55,13 +55,13 @@ def send_commit(connection: Connection) -> DBAPIError | None:
 
 
 def has_committed(connection: Connection) -> bool:
-    """Return whether a successful `send_commit` has left nothing to commit."""
+    """Return whether `send_commit` has already committed the transaction, so that no separate COMMIT is needed."""
     pipeline: LibpqPipeline | None = connection.info.get(_PIPELINE)
     return pipeline is not None and pipeline.is_idle
 
 
 def enable_pipelines(engine: Engine) -> None:
-    """Give each connection of an engine a queue, if its driver has one. Call it after `poolers.apply_connection_settings`."""
+    """Enable statement pipelining on a psycopg engine, if libpq has it. Call this after `poolers.apply_connection_settings`."""
     if engine.driver != "psycopg":
         return
     from holdfast.stores.sql.connections import libpq_pipeline

@@ -23,7 +23,7 @@ _POOLED: Final = "holdfast_pooled"
 _TRANSACTIONS: Final = "holdfast_transactions"
 
 TRANSACTIONS_PER_REVIEW: Final = 100
-"""How often a direct connection spends a statement on seeing whether a reload of the configuration has asked for `remote_apply`."""
+"""The number of transactions after which an unpooled connection rechecks whether the server is configured for `remote_apply`."""
 
 _STARTED: Final = "CAST(EXTRACT(EPOCH FROM pg_postmaster_start_time()) * 1000000 AS BIGINT)"
 # A session's own value hides the configured one, which `reset_val` still shows.
@@ -75,7 +75,7 @@ def apply_connection_settings(engine: Engine, settings: Mapping[str, str]) -> No
 
 
 def begin_transaction(connection: Connection) -> None:
-    """Apply the settings that are due at the start of a transaction."""
+    """Apply Holdfast's settings to a new transaction behind a pooler. Otherwise, periodically recheck `synchronous_commit`."""
     info = connection.info
     if info[_POOLED] is not None:
         info[_SERVER] = connection.exec_driver_sql(info[_POOLED]).one()[0]

@@ -134,7 +134,7 @@ def _forget_connection(connection: DBAPIConnection) -> None:
 
 
 def _begin_use(use: _Use) -> None:
-    """Record a use once no other thread is forking. Each side announces itself before it looks, so one sees the other."""
+    """Mark a connection as in use, once no other thread is forking. Both sides set their flag first, so one sees the other."""
     own = _connections.get()
 
     def try_begin() -> bool:

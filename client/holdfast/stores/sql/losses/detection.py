@@ -54,7 +54,7 @@ _SQLITE_STATE: Final = (
 
 
 class Loss(NamedTuple):
-    """Why records may be missing."""
+    """A detected possible loss of `once` records: the cause for the verification period, and an explanation for operators."""
 
     cause: VerificationCause
     reason: str
@@ -66,7 +66,7 @@ _RECORDS_LOST: Final = Loss("missing_tables", "holdfast_records was dropped or e
 
 
 class _Findings(NamedTuple):
-    """What a check has read. `here` is the marker that describes the database as it is now."""
+    """The facts that a check for lost data has read: `stored` is the saved marker, and `here` describes the present database."""
 
     stored: StoredMarker | None
     here: Marker
@@ -76,7 +76,7 @@ class _Findings(NamedTuple):
 
 
 class LossDetector:
-    """The checks of one client for data that its database has lost."""
+    """One client's detector of data that the database has lost through a restore, a failover or dropped tables."""
 
     def __init__(self, shown: str, fence_floor: int) -> None:
         self._shown = shown
@@ -89,7 +89,10 @@ class LossDetector:
     # -- in every transaction
 
     def watch(self, connection: Connection) -> None:
-        """Begin a transaction under the last check. SQLite has no round trips, so a change raises `LossSuspected` here."""
+        """Make a new transaction raise `LossSuspected` if the store's marker has changed since the last check for lost data.
+
+        SQLite is compared at once. PostgreSQL is compared by a later statement, such as a grant, which saves a round trip.
+        """
         checked, file = self._checked, self._file
         if checked is None:
             raise LossSuspected
@@ -113,7 +116,7 @@ class LossDetector:
             raise LossSuspected
 
     def note_outcome(self, outcome: object) -> None:
-        """Tell the witnesses of the token in the outcome of a committed transaction, before the caller acts on it."""
+        """Remember the token of a committed grant or import outside the database, so that a later loss of it can be detected."""
         if self._checked is not None and isinstance(outcome, Granted | Imported):
             token = outcome.token if isinstance(outcome, Granted) else outcome.floor
             self._note(Witness(self._checked.id, token))
@@ -132,7 +135,7 @@ class LossDetector:
     # -- while the database is prepared
 
     def confirm(self, connection: Connection, database_id: object) -> Callable[[], None] | None:
-        """Return what `check` would on PostgreSQL if it would change nothing, or else None. This only reads, and needs no lock.
+        """Check PostgreSQL for lost data, read-only. Return a callback for after the commit, or None if `check` has to write.
 
         If another client's check replaces the marker meanwhile, the next grant sees that in the stamp.
         """
@@ -155,7 +158,7 @@ class LossDetector:
         created: frozenset[str] = frozenset(),
         is_displaced: bool = False,
     ) -> Callable[[], None]:
-        """Start a period if records may be missing, and raise the tokens as needed. Call the result after the commit.
+        """Check for lost data, start a verification period and skip tokens as needed, and return a callback for after the commit.
 
         Args:
             connection: The transaction that prepares the database, which keeps out those of other clients.
@@ -230,7 +233,7 @@ def _inspect(
 
 
 def _find_loss(connection: Connection, found: _Findings) -> Loss | None:
-    """Return the loss that the database itself shows, if any."""
+    """Compare the stored marker with the present database, and return the data loss that a difference indicates, or None."""
     if found.stored is None:
         return _find_loss_without_marker(connection, found)
     (before, is_copy), here = found.stored, found.here
@@ -266,7 +269,7 @@ def _find_loss_of_server(connection: Connection, before: Server, now: Server) ->
 
 
 def _find_loss_without_marker(connection: Connection, found: _Findings) -> Loss | None:
-    """Tell a store that has lost its marker from a new one, and from one of an earlier release."""
+    """Return the data loss of a store that has no marker row, or None if the store is new or was created by an earlier release."""
     created = found.created
     has_keys = inspection.has_key_rows(connection)
     if found.here.server is not None:
@@ -286,7 +289,7 @@ def _find_loss_without_marker(connection: Connection, found: _Findings) -> Loss 
 
 
 def _find_step_back(found: _Findings, witnesses: Sequence[Witness]) -> Loss | None:
-    """Return the loss that a witness proves, unless a period has started since its token."""
+    """Return a loss if the database lacks a token that it is known to have issued since the last detected loss, or else None."""
     here = found.here
     for name, token in witnesses:
         if token < here.loss_token or token == 0:

@@ -1,4 +1,4 @@
-"""The evidence of a loss that a database itself gives to an ordinary role. `detection.py` weighs it."""
+"""Queries by which an unprivileged role finds signs of a restore, a failover or emptied tables. `detection.py` evaluates them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast")
 
 TAG: Final = "holdfast_records_tag"
-"""An empty index on SQLite, which has no oids. It is dropped with its table, and no earlier release creates it."""
+"""The name of an empty SQLite index whose absence shows that `holdfast_records` was dropped. No earlier release creates it."""
 HAS_TAG_SQL: Final = f"SELECT 1 FROM sqlite_master WHERE name = '{TAG}'"  # noqa: S608 - a constant
 
 _UNAVAILABLE: Final = ("42501", "42883", "0A000", "55000", "XX000")
@@ -53,18 +53,18 @@ def describe_server(connection: Connection, started_us: int) -> Server:
 
 
 def identify_database(connection: Connection) -> int:
-    """Return the oid of the PostgreSQL database. A copy has another one, and a renamed database has not."""
+    """Return the oid of the current PostgreSQL database, which changes when the database is copied but not when it is renamed."""
     return int(connection.execute(_DATABASE).scalar_one())
 
 
 def allow_scans(connection: Connection) -> None:
-    """Let the rest of the transaction read whole tables. A check that timed out would be repeated for ever."""
+    """Allow long sequential scans in this transaction, because a check for lost data that timed out would repeat for ever."""
     if connection.dialect.name == "postgresql":
         connection.execute(_ALLOW_SCANS)
 
 
 def has_started_from_base_backup(connection: Connection) -> bool:
-    """Return whether the server began by replaying a log that ends exactly with a segment.
+    """Return whether PostgreSQL started from a base backup, judged by its WAL replay having ended exactly at a segment boundary.
 
     A base backup ends by switching to a new segment. The log of a crashed server ends anywhere, and a clean start replays none.
     """
@@ -83,7 +83,7 @@ def _ask_server(connection: Connection, query: str) -> Any:
 
 
 def identify_records_table(connection: Connection) -> tuple[int | None, int | None, str | None]:
-    """Return the `records`, `records_file` and `records_path` of a marker, as they are now."""
+    """Return the current oid, file number and file path of `holdfast_records`. On SQLite the "oid" is 1 if the table is tagged."""
     if connection.dialect.name == "sqlite":
         return connection.exec_driver_sql(HAS_TAG_SQL).scalar(), None, None
     row = connection.execute(_RECORDS, {"name": qualify_name(connection, records.name)}).first()
@@ -91,14 +91,14 @@ def identify_records_table(connection: Connection) -> tuple[int | None, int | No
 
 
 def tag_records_table(connection: Connection) -> None:
-    """Give `holdfast_records` an identity on SQLite."""
+    """Create an empty index on SQLite's `holdfast_records`. If the index is missing later, the table was dropped in between."""
     connection.exec_driver_sql(
         f"CREATE INDEX IF NOT EXISTS {TAG} ON {records.name} (token) WHERE 0"
     )
 
 
 def was_records_table_truncated(connection: Connection) -> bool:
-    """Return whether `holdfast_records` got its new file from TRUNCATE. VACUUM FULL keeps older rows, and counts them."""
+    """Return whether the data file of `holdfast_records` was replaced by TRUNCATE, rather than by a harmless VACUUM FULL."""
     if not can_use_records_table(connection):
         return True
     rewrite = connection.execute(_REWRITE, {"name": qualify_name(connection, records.name)}).one()

@@ -1,4 +1,4 @@
-"""The origin: a PostgreSQL domain beside the tables, whose default is the oid of the first `holdfast_store` in its schema.
+"""Detection of recreated tables through the "origin": a PostgreSQL domain that stores the oid of the first `holdfast_store` table.
 
 It outlasts dropped tables and sequences, and is part of a dump without data. So it tells empty tables that have replaced others
 from those of a new store. Nothing depends on it, it never changes, and every role can read it.
@@ -30,7 +30,7 @@ _IS_REPLACED: Final = sa.text(
 
 
 def build_creation(schema: str) -> str:
-    """Return the statement that creates a missing origin. It belongs to the tables' owner, whose restores must replace it."""
+    """Return the SQL that creates the domain `holdfast_origin` if missing, owned by the tables' owner for the sake of restores."""
     table = f"{quote(schema)}.{store.name}".replace("'", "''")
     return f"""\
         DO $holdfast$ DECLARE first record; BEGIN
@@ -46,7 +46,7 @@ def build_creation(schema: str) -> str:
 
 
 def create(connection: Connection, schema: str) -> None:
-    """Create the origin, if it is missing and the role is allowed to."""
+    """Create the domain `holdfast_origin`, if it is missing and the role has the privileges."""
     try:
         with connection.begin_nested():
             statement = build_creation(schema)
@@ -60,5 +60,5 @@ def create(connection: Connection, schema: str) -> None:
 
 
 def were_tables_replaced(connection: Connection) -> bool:
-    """Return whether the origin names another `holdfast_store` than the present one."""
+    """Return whether `holdfast_store` was recreated: its oid differs from the oid that the domain `holdfast_origin` records."""
     return bool(connection.scalar(_IS_REPLACED, {"store": qualify_name(connection, store.name)}))

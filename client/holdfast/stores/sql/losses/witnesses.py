@@ -1,4 +1,4 @@
-"""Witnesses: what is known outside a database of how far its store has come, so that a step back can be noticed.
+"""Witnesses: copies of a store's latest token that are kept outside the database, to detect a return to an older state.
 
 Invariant: a witness is told of a token only after its commit. So no witness is ahead of a store that has lost nothing.
 """
@@ -23,14 +23,14 @@ _LINE_BYTES: Final = 64
 
 
 class Witness(NamedTuple):
-    """The store with the marker `id` has issued `token`."""
+    """A record, kept outside the database, that the store whose marker has this `id` has issued `token`."""
 
     id: str
     token: int
 
 
 class WitnessFile:
-    """The witness of a SQLite database, in a file beside it, which outlasts its clients.
+    """A file beside a SQLite database that records the latest issued token, so that new clients notice a restored older copy.
 
     The file is one line of fixed length, which is overwritten in place and has a checksum. Only its creation is synced, because
     an outdated witness is still true.
@@ -42,7 +42,7 @@ class WitnessFile:
         self._has_warned = False
 
     def read(self) -> Witness | None:
-        """Return the witness, or None if the file is missing, damaged or cannot be read."""
+        """Return the store id and token in the file, or None if the file is missing, damaged or unreadable."""
         try:
             with self.path.open("rb", buffering=0) as file:
                 line = file.read(_LINE_BYTES)
@@ -56,7 +56,7 @@ class WitnessFile:
         return witness if _encode(witness) == line else None
 
     def create(self, name: str) -> bool:
-        """Durably create a file that claims no token, unless there is one. Return whether the file is there now."""
+        """Durably create the witness file for the store id `name` with token 0, if missing. Return whether the file exists now."""
         if self.path.exists():
             return True
         try:
@@ -74,7 +74,7 @@ class WitnessFile:
         return self.path.exists()
 
     def write(self, witness: Witness) -> None:
-        """Overwrite the witness, unless the file has a later one. No lock is taken, since a stopped process must block nobody."""
+        """Write a token to the file, unless the file has a later one. No lock is taken, so a stopped process blocks nobody."""
         found = self.read()
         if found is not None and found.id == witness.id and found.token >= witness.token:
             return

@@ -38,7 +38,7 @@ def read_generation(connection: Connection, key: str) -> int | None:
 
 
 def send_generation_query(connection: Connection, key: str) -> Rows:
-    """Send the query of `read_generation`."""
+    """Send the query for the generation of a key. No row is returned if the key still has its first idempotency key."""
     has_table = has_generations_table(connection)
     return send(connection, _GENERATION_OF_KEY, {"a_key": key}) if has_table else ()
 
@@ -52,7 +52,7 @@ def read_generations(connection: Connection, keys: Collection[str]) -> dict[str,
 
 
 def start_generation(connection: Connection, key: str, generation: int) -> None:
-    """Give a key a new generation."""
+    """Store a new generation for a key, so that its later attempts send a new idempotency key to the provider."""
     require_generations_table(connection)
     values = {"generation": generation, "expires_ms": now_ms() + RETAIN_MS}
     statement = insert_into(connection.dialect.name, generations).values(key=key, **values)

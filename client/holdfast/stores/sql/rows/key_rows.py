@@ -38,7 +38,7 @@ def create_and_lock_rows(connection: Connection, keys: Sequence[str]) -> dict[st
 
 
 def send_row_locks(connection: Connection, keys: Sequence[str]) -> Rows:
-    """Send the statement of `create_and_lock_rows`."""
+    """Send the upsert that creates or locks the `holdfast_locks` rows of the keys, in key order, and return the rows."""
     values = {f"key_{at}": key for at, key in enumerate(sorted(keys))}
     return send(connection, build_lock_upsert(connection.dialect.name, len(keys)), values)
 

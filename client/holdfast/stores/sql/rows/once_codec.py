@@ -34,14 +34,14 @@ if TYPE_CHECKING:
     from sqlalchemy import Row
 
 PENDING_PREFIX: Final = "\x01"
-"""Precedes the digest of a pending key. No request can have such a digest, so earlier releases are refused the key."""
+"""The prefix of a pending key's stored digest. No request has such a digest, so clients of earlier releases are refused the key."""
 
 NOTE_SEPARATOR: Final = "\x02"
-"""Stands between a digest and a note, as JSON. Release 0.2.0, which may look up a pending key, is then refused the key too."""
+"""The separator between a stored digest and a payment's JSON note. The suffix also keeps lookups of release 0.2.0 off the key."""
 
 
 class DatabaseMoment(msgspec.Struct, frozen=True):
-    """A time of the database's clock, as the lock table's rules take it (`table.moment.Moment`)."""
+    """A reading of the database's clock, in the form of the `Moment` that the lock table's `once` rules take."""
 
     cluster_time_ms: int
     recoveries: tuple[str, ...] = ()
@@ -49,12 +49,12 @@ class DatabaseMoment(msgspec.Struct, frozen=True):
 
     @property
     def wall_ms(self) -> int:
-        """The same time, because the database has one clock."""
+        """The wall time, which equals `cluster_time_ms` because a database has only one clock."""
         return self.cluster_time_ms
 
 
 class KeyRecord(msgspec.Struct):
-    """The state of a key that has a row.
+    """A decoded row of `holdfast_records`: the running attempt, the doubt or the stored result of one key.
 
     Attributes:
         key: The key.
@@ -83,7 +83,7 @@ class KeyRecord(msgspec.Struct):
 
     @property
     def listed_closure(self) -> Closure | None:
-        """What a list of closed keys shows. A doubt stays listed while an attempt recovers it."""
+        """The record to show for this key in a list of closed keys. A doubt stays listed while an attempt recovers it."""
         return self.closure if self.hold is None else self.hold.doubt
 
 
@@ -112,7 +112,7 @@ class _RunningAttempt(msgspec.Struct, omit_defaults=True):
 
 
 class _Details(msgspec.Struct, omit_defaults=True):
-    """The JSON in `result`. Without `ended`, the key's row in `holdfast_locks` tells how the doubt began."""
+    """The JSON in the `result` column of an unfinished key. If `ended` is None, `holdfast_locks` tells how the attempt ended."""
 
     doubt: DoubtDetails | None = None
     ended: Ended | None = None
@@ -124,7 +124,7 @@ _decode: Final = msgspec.json.Decoder(_Details).decode
 
 
 def decode_record(row: Row[Any], *, is_held: bool) -> KeyRecord:
-    """Decode a row. `is_held` tells whether the hold with its token lasts."""
+    """Decode a row of `holdfast_records`. `is_held` tells whether the lock with the row's token is still held."""
     record = _decode_as_stored(row, is_held=is_held)
     if row.loss_ms is not None and (doubt := record.listed_closure) and doubt.details:
         since_ms = max(doubt.details.body_ended_ms, min(row.loss_ms, row.now))
@@ -183,7 +183,7 @@ def _decode_hold(row: Row[Any], running: _RunningAttempt, doubt: Closure | None)
 def encode_attempt(
     hold: Hold, found: Previous | None, completed_by: str | None
 ) -> dict[str, object]:
-    """Return the columns of a running attempt. A lookup of an unused key claims no digest."""
+    """Return the `holdfast_records` columns for a running attempt. A mere lookup of an unused key stores no argument digest."""
     attempt, doubt = cast("Attempt", hold.terms.attempt), hold.doubt
     done, note = hold.reopened, hold.note or (None if doubt is None else doubt.note)
     running = _RunningAttempt(

@@ -97,13 +97,13 @@ def send_records_query(connection: Connection, keys: Sequence[str]) -> Rows:
 
 
 def send_attempt_query(connection: Connection, token: int) -> Rows:
-    """Send the query for the record of a hold that lasts, which needs no other table."""
+    """Send the query for the `holdfast_records` row of the running attempt with this token."""
     is_usable = can_use_records_table(connection)
     return send(connection, _SELECT_BY_TOKEN, {"a_token": token}) if is_usable else ()
 
 
 def decode_records(rows: Rows, held: Collection[int] | None) -> dict[str, KeyRecord]:
-    """Decode records by key.
+    """Decode rows of `holdfast_records` into a dict by key.
 
     A transaction that has read the holders gives the tokens that it found `held`, because a lease may have run out since.
     """
@@ -158,7 +158,7 @@ def _scan_prefix(
 def acquire_refusal_from_record(
     request: StoreAcquireRequest, found: Mapping[str, KeyRecord], *, is_waiting: bool
 ) -> Refusal | None:
-    """Return the refusal that the records of its keys cause for an acquire. Only a closed key refuses one that already waits."""
+    """Refuse an acquire whose key is done or in doubt. A new attempt is also refused if one with other arguments is running."""
     attempt = request.attempt
     for key in request.keys:
         if (record := found.get(key)) is None:

@@ -59,7 +59,7 @@ def read_live_request(connection: Connection, session: str, request_id: int) -> 
 
 
 def send_request_query(connection: Connection, session: str, request_id: int) -> Rows:
-    """Send the query of `read_live_request`."""
+    """Send the query for a session's row joined with the stored outcome of one of the session's requests."""
     return send(
         connection, SELECT_REQUEST_FOR_SHARE, {"a_session": session, "a_request": request_id}
     )
@@ -92,7 +92,7 @@ def replay_outcome(
 
 
 def encode_grant(granted: Granted) -> str:
-    """Encode the parts of a grant that a repeat cannot read from the tables."""
+    """Encode a grant's previous holds and horizon as JSON, because a retried acquire could no longer read them from the tables."""
     previous = [
         (None, None) if each is None else (each.token, each.ended, each.resolved, each.failed)
         for each in granted.previous

@@ -41,17 +41,17 @@ _STAMP: Final = select(markers.current_stamp()).where(is_reserved_row(MARKER, MA
 _JSON: Final = select(requests.c.outcome).where(_IS_ROW)
 
 STORED_PERIODS: Final = (_or_default(_STAMP, " ") + _or_default(_JSON, "{}")).label("periods")
-"""A scalar expression without parameters, for `decode_periods`."""
+"""A SQL expression for the marker's current stamp followed by the verification periods, as text for `decode_periods`."""
 
 DRAW_TOKEN_AND_READ_PERIODS: Final = {
     "postgresql": NEXT_COUNTER_VALUE["postgresql", "token"].add_columns(STORED_PERIODS),
     "sqlite": NEXT_COUNTER_VALUE["sqlite", "token"].returning(STORED_PERIODS),
 }
-"""The statement of a grant, by dialect. It must follow the read of the records, whose lock keeps them from being truncated."""
+"""The query for a grant's token and the periods, by dialect. Run it after reading `holdfast_records`, which blocks a TRUNCATE."""
 
 
 def decode_periods(connection: Connection, stored: str) -> Periods:
-    """Decode the value of `STORED_PERIODS`. Raise `LossSuspected` if the store must be checked before the periods count."""
+    """Decode the verification periods. Raise `LossSuspected` if the store's marker changed since the last check for lost data."""
     stamp, _, periods = stored.partition(" ")
     if stamp != connection.info.get(markers.CHECKED_STAMP, stamp):
         raise markers.LossSuspected
@@ -64,18 +64,18 @@ def _decode(periods: str) -> Periods:
 
 
 def list_periods(connection: Connection) -> PeriodsView:
-    """Return the periods that still matter."""
+    """Return the store's current verification periods."""
     stored, now = connection.execute(select(STORED_PERIODS, now_ms())).one()
     return build_periods_view(decode_periods(connection, stored), now)
 
 
 def require_checked_store(connection: Connection) -> None:
-    """Raise `LossSuspected` if the store has changed since the client checked it."""
+    """Raise `LossSuspected` if the store's marker has changed since this client last checked for lost data."""
     decode_periods(connection, connection.execute(select(STORED_PERIODS)).scalar_one())
 
 
 def set_verification(connection: Connection, operation: SetVerification) -> None:
-    """Start or shorten the period of the keys below a prefix."""
+    """Start or shorten the verification period of the keys below a prefix."""
     require_checked_store(connection)
     change_periods(
         connection,

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
 
 DRAWN_MAX: Final = 1_000_000
-"""The most tokens that are skipped by drawing them, which takes less than a second."""
+"""The most tokens that a role without the right to `setval` skips by calling `nextval`, which takes less than a second."""
 
 
 def qualify_name(connection: Connection, name: str) -> str:

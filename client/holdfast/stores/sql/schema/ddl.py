@@ -1,4 +1,4 @@
-"""The SQL script with which an owner creates a set of tables for roles that may not, derived from the table definitions."""
+"""Generation of the SQL script with which a database owner creates Holdfast's tables for roles that lack DDL privileges."""
 
 from __future__ import annotations
 

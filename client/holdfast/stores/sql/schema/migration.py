@@ -57,7 +57,7 @@ _UNIQUE_KEYS: Final = text(
 
 
 def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
-    """Create what is missing. Return whether the store is new, and the names of the tables and sequences that were made.
+    """Create the missing tables and sequences. Return whether the store is new, and the names of the objects created.
 
     Empty tables that an owner has made for a new store, with `holdfast sql-schema`, count as made now.
     """
@@ -81,7 +81,7 @@ def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
 
 
 def are_tables_ready(connection: Connection) -> bool:
-    """Return whether `prepare_tables` would find nothing to do on PostgreSQL."""
+    """Return whether all PostgreSQL tables and sequences exist, with their primary keys and the current schema version."""
     if len(_list_objects(connection)) < len(tables.TABLE_SET.privileges):
         return False
     is_current = connection.scalar(select(tables.store.c.version)) == tables.VERSION
@@ -98,7 +98,7 @@ def _list_tables_without_key(connection: Connection) -> list[Table]:
 
 
 def _require_primary_keys(connection: Connection, where: str) -> None:
-    """Raise `Unsuitable` if a table lacks its key. Adding it here would make a restore fail that is still running."""
+    """Raise `Unsuitable` if a table lacks its primary key. Adding the key here would break a restore that is still running."""
     if not (keyless := _list_tables_without_key(connection)):
         return
     repairs = "; ".join(
@@ -169,7 +169,7 @@ def _build_prefix(connection: Connection) -> str:
 
 
 def read_access(connection: Connection) -> dict[str, bool | None]:
-    """Return whether the role may use each added table, or None for a missing one, as `connection.info` caches it."""
+    """Return, by table name, whether the role may use `holdfast_records` and `holdfast_generations`; None means missing."""
     if connection.dialect.name == "sqlite":
         return {}
     rows = connection.execute(_ACCESS, {"prefix": _build_prefix(connection)})

@@ -102,7 +102,7 @@ class Placement:
     is_displaced: bool = False
 
     def log_warning(self) -> None:
-        """Log what an operator should know of the choice, if anything."""
+        """Log the warning about the choice of the schema, if there is one."""
         if self.warning is not None:
             log.warning("%s", self.warning)
 
@@ -146,7 +146,7 @@ def choose_schema(
 
 
 def lock_or_await_creator(connection: Connection) -> bool:
-    """Take the lock of `choose_schema` if it is free, and return True. Otherwise wait for its holder, together with other waiters.
+    """Take the advisory lock for table creation and return True, or wait until its current holder is done and return False.
 
     After False, the transaction must end before the lock is asked for, or two waiters would deadlock.
     """
@@ -159,7 +159,7 @@ def lock_or_await_creator(connection: Connection) -> bool:
 def find_placement(
     connection: Connection, tables: TableSet, named: str | None, earlier: Placement | None
 ) -> Placement:
-    """Return the schema that `choose_schema` would choose now. This takes no lock, and logs nothing.
+    """Decide which PostgreSQL schema holds, or should hold, a set of tables. This takes no lock and logs nothing.
 
     `earlier` is the last choice of a running client. It stands unless the tables have moved to a schema that had none.
 
@@ -210,7 +210,7 @@ def find_schemas(connection: Connection, markers: Mapping[str, Collection[str]])
 
 
 def has_any_object(connection: Connection, tables: TableSet, named: str | None) -> bool:
-    """Return whether the tables or their remains are in the named schema, or in any if none is named."""
+    """Return whether the tables, or sequences or domains left over from them, exist in the schema `named` (None: in any schema)."""
     schemas = find_schemas(connection, tables.markers).keys() | _find_remains(connection, tables)
     return bool(schemas) if named is None else named in schemas
 

@@ -1,4 +1,4 @@
-"""Whether a database has a store, for commands that must not create one. A store whose tables were dropped still counts."""
+"""Probes for an existing lock store, for commands that must not create one. A store with dropped tables still counts."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def probe_postgres(address: StoreAddress) -> bool | None:
 
 
 def probe_sqlite(file: Path) -> bool | None:
-    """Return whether a SQLite file has a store, or None if it cannot be read. Unlike a client, this keeps its journal mode."""
+    """Return whether a SQLite file contains a lock store, or None if it is unreadable. The file's journal mode is not changed."""
     file = file.resolve()
     if Path(f"{file}{witnesses.SUFFIX}").exists():
         return True
