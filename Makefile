@@ -72,7 +72,7 @@ check: $(VENV)/.ready-to-develop ## check style, types, import layers, spelling 
 	if [ -n "$$failed" ]; then echo "make check: failed:$$failed" >&2; exit 1; fi
 
 docs: $(VENV)/.ready-to-develop ## build the manual into build/site; broken links and references fail
-	$(BIN)/python tools/manual.py
+	$(BIN)/python tools/pages/manual.py
 	PATH="$(abspath $(BIN)):$$PATH" zensical build --strict --clean
 	@echo "To read it: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site"
 

@@ -17,7 +17,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "capabilities.md"
 
 
 def test_capabilities_page_matches_generated_output() -> None:
-    """Renew it with `python tools/capabilities_page.py > docs/reference/capabilities.md`."""
+    """Renew it with `python tools/pages/capabilities_page.py > docs/reference/capabilities.md`."""
     assert PAGE.read_text() == render_reference_page()
 
 

@@ -53,7 +53,7 @@ def good() -> dict[str, Any]:
 
 
 def test_config_reference_matches_generated_output() -> None:
-    """Renew it with `python tools/configuration_page.py > docs/reference/configuration.md`."""
+    """Renew it with `python tools/pages/configuration_page.py > docs/reference/configuration.md`."""
     assert PAGE.read_text() == configuration_page.render_config_reference()
 
 

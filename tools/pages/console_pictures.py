@@ -1,6 +1,6 @@
 """Makes the pictures of docs/operations/console.md: a cluster with trouble in it, and what the console shows of it.
 
-    .venv/bin/python tools/console_pictures.py [DIRECTORY]
+    .venv/bin/python tools/pages/console_pictures.py [DIRECTORY]
 
 Needs Chromium and takes a minute. With DIRECTORY, every screen is put there instead, in light and dark and as on a phone, for
 people who change the console.
@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-ROOT: Final = Path(__file__).resolve().parent.parent
+ROOT: Final = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "tests"))
 
 import holdfast  # noqa: E402

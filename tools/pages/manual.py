@@ -21,7 +21,7 @@ from holdfast.cli.app import command
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-ROOT: Final = Path(__file__).resolve().parents[1]
+ROOT: Final = Path(__file__).resolve().parents[2]
 DOCS: Final = ROOT / "docs"
 OUT: Final = ROOT / "build" / "manual"
 OPENAPI: Final = ROOT / "coordinator" / "holdfast_coordinator" / "http" / "openapi.yaml"

@@ -7,7 +7,7 @@ from typing import Final
 PAGE_HEADER: Final = """\
 # Configuration
 
-<!-- Made by `python tools/configuration_page.py > docs/reference/configuration.md`. A test compares it with the code. -->
+<!-- Made by `python tools/pages/configuration_page.py > docs/reference/configuration.md`. A test compares it with the code. -->
 
 All nodes read the same YAML file, `cluster.yml` (`--config`, or `HOLDFAST_CONFIG`).
 
