@@ -1,7 +1,7 @@
 // Requests to a cluster, with retries and failover.
 //
 // Invariant: a retry repeats the same request, so callers pass only idempotent ones. A request without a definite response
-// throws `Unreachable` if no attempt can have taken effect, and `UnknownOutcome` otherwise.
+// throws `Unreachable` if no try can have taken effect, and `UnknownOutcome` otherwise.
 
 import * as http from "node:http";
 import * as https from "node:https";
@@ -13,7 +13,7 @@ import type { Problem } from "./wire.js";
 export const SILENCE_MS = 1_000;
 /** Repeats a waiting acquire before its 30 s at the cluster are over, which keeps its place in the queue. */
 const SILENCE_MS_MAX = 10_000;
-const OPEN_ATTEMPTS_MAX = 8;
+const OPEN_TRIES_MAX = 8;
 const BACKOFF_MS = 20;
 const BACKOFF_MS_MAX = 500;
 /** Above a page of closed keys with their kept arguments. */
@@ -41,7 +41,7 @@ export interface PostOptions {
   isBackground?: boolean;
 }
 
-/** A definite response. `mayHaveActed` says whether another attempt may have taken effect. */
+/** A definite response. `mayHaveActed` says whether another try may have taken effect. */
 export type Response<T> = { sentAt: number; mayHaveActed: boolean } & (
   { data: T; problem?: undefined } | { data?: undefined; problem: Problem }
 );
@@ -74,7 +74,7 @@ export class Transport {
     this.#tlsAgent = new https.Agent({ ...(tls as https.AgentOptions), keepAlive: true });
   }
 
-  /** Send a request to one node after another until a response is definite. Silent attempts stay open meanwhile. Without a body it is a GET. */
+  /** Send a request to one node after another until a response is definite. Silent tries stay open meanwhile. Without a body it is a GET. */
   async post<T>(
     path: string,
     body: () => object | undefined,
@@ -86,7 +86,7 @@ export class Transport {
     const ended: [Exchange, Ending][] = [];
     let { silenceMs = SILENCE_MS } = options;
     let latest: Exchange | undefined;
-    let nextAttemptAt = 0;
+    let nextTryAt = 0;
     let failures = 0;
     let mayHaveActed = false;
     let cause: Error | undefined;
@@ -117,17 +117,17 @@ export class Transport {
             BACKOFF_MS * 2 ** Math.floor(failures++ / count),
             BACKOFF_MS_MAX,
           );
-          nextAttemptAt = now() + (problem?.retry_after_ms ?? 0) + backoff * Math.random();
+          nextTryAt = now() + (problem?.retry_after_ms ?? 0) + backoff * Math.random();
         }
         for (const signal of signals) signal?.throwIfAborted();
         const isWrongAddress = failures >= count && !this.#hasResponded && !isUncertain();
         if (latest && (now() >= giveUpAt || isWrongAddress)) {
           throw buildFailure(path, isUncertain(), cause);
         }
-        if (now() >= nextAttemptAt) {
+        if (now() >= nextTryAt) {
           if (latest && open.has(latest)) silenceMs = Math.min(2 * silenceMs, SILENCE_MS_MAX);
           const [oldest] = open;
-          if (oldest && open.size >= OPEN_ATTEMPTS_MAX) {
+          if (oldest && open.size >= OPEN_TRIES_MAX) {
             mayHaveActed ||= oldest.isSent;
             open.delete(oldest);
             oldest.request.destroy();
@@ -138,9 +138,9 @@ export class Transport {
             wake();
           });
           open.add((latest = exchange));
-          nextAttemptAt = now() + silenceMs;
+          nextTryAt = now() + silenceMs;
         }
-        const timer = setTimeout(wake, Math.max(1, Math.min(nextAttemptAt, giveUpAt) - now()));
+        const timer = setTimeout(wake, Math.max(1, Math.min(nextTryAt, giveUpAt) - now()));
         if (isBackground) timer.unref();
         await new Promise<void>((resolve) => (resume = resolve));
         clearTimeout(timer);

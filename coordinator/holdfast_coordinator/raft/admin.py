@@ -36,7 +36,7 @@ COMMIT_TIMEOUT_SECONDS = 3.0
 BACKUP_SYNC_TIMEOUT_SECONDS = 3.0
 """Time that a backup waits for the applied entries to become durable on this node."""
 
-BACKUP_ATTEMPTS = 3
+BACKUP_TRIES = 3
 """The maximum number of snapshots for one backup; a snapshot that is already in progress may cover too few entries."""
 
 
@@ -188,7 +188,7 @@ class AdminCommands:
         await self._wait_until(
             lambda: journal.durable_index >= applied, BACKUP_SYNC_TIMEOUT_SECONDS
         )
-        for _ in range(BACKUP_ATTEMPTS):
+        for _ in range(BACKUP_TRIES):
             if resources.snapshot_index >= applied:
                 break
             await self.take_snapshot()

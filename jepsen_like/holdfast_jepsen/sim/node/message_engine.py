@@ -46,7 +46,7 @@ SEGMENT_BYTES = 32 * 1024
 """The size of a journal segment, small enough that a run fills several."""
 RESERVE_BYTES = 4 * 1024
 HOUSEKEEPING_SECONDS = 1.0
-BACKUP_ATTEMPTS = 3
+BACKUP_TRIES = 3
 NEVER = 1 << 62
 TIMER_SLACK_NS = 2_000
 """The delay of a timer after its deadline, because pysyncobj compares times with a strict "greater than"."""
@@ -291,7 +291,7 @@ class MessageEngine:
         store, compactor = self.store, self.compactor
         if store is None or compactor is None or self.server.needs_repair:
             return None
-        for _ in range(BACKUP_ATTEMPTS):
+        for _ in range(BACKUP_TRIES):
             if store.newest is not None and store.newest.index >= wanted:
                 break
             await compactor.take_snapshot_now()

@@ -69,7 +69,7 @@ SETTINGS: Final = {
     "enable_seqscan": "off",
     "jit": "off",  # or the penalty for an unavoidable scan would have its statement compiled
 }
-TRANSACTION_ATTEMPTS_MAX: Final = 3
+TRANSACTION_TRIES_MAX: Final = 3
 """The maximum number of tries per transaction. An insert conflict normally needs a single retry."""
 TRANSIENT_SQLSTATES: Final = frozenset({"40001", "40P01", "55P03", "57014"})
 """The retryable PostgreSQL SQLSTATEs: serialization failure, deadlock, lock not available and statement canceled."""
@@ -189,7 +189,7 @@ class Database:
 
         With `keeps_connection`, a pipelined connection stays out of the pool for the next such call, which saves CPU.
         """
-        for _ in range(TRANSACTION_ATTEMPTS_MAX):
+        for _ in range(TRANSACTION_TRIES_MAX):
             prepared = self._prepared or self._prepare_once(None)
             try:
                 return self._run_transaction_once(
@@ -200,7 +200,7 @@ class Database:
             except IntegrityError as error:
                 log.debug("retrying the transaction after a conflict: %s", error.orig)
         raise base.overloaded_refusal(
-            f"the transaction conflicted with others {TRANSACTION_ATTEMPTS_MAX} times; retry"
+            f"the transaction conflicted with others {TRANSACTION_TRIES_MAX} times; retry"
         )
 
     def has_postgres_store(self) -> bool:
