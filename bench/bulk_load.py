@@ -23,9 +23,10 @@ from typing import Final
 from measuring import say
 
 from holdfast.once.serialization.digest import DIGEST_CHARACTERS
-from holdfast.table import Entry, Machine
 from holdfast.table.entities import Closure
 from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Entry
 from holdfast_coordinator.node.node_store import CHANGES_BEFORE_SNAPSHOT
 from holdfast_coordinator.raft.snapshot import attachments, snapshots
 from holdfast_coordinator.record_store.generation import StoreGeneration

@@ -33,7 +33,8 @@ import uvloop
 from measuring import Tape, answer, cpu_seconds, family, parser, say
 
 import holdfast
-from holdfast.table import Acquire, Entry, Machine, OpenSession, Origin
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Acquire, Entry, OpenSession, Origin
 from holdfast_coordinator import config as cluster_config
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_coordinator.raft.storage.seeding import InitialState, seed_data_directories

@@ -35,35 +35,7 @@ import msgspec
 import redis.asyncio
 
 from holdfast.portable import PortableDoubt, PortableRecord
-from holdfast.table import (
-    Acquire,
-    Attempt,
-    Barrier,
-    Cancel,
-    Checkpoint,
-    CloseSession,
-    Complete,
-    CompleteKeys,
-    Entry,
-    ForceRelease,
-    Limits,
-    Machine,
-    Malformed,
-    OpenSession,
-    Operation,
-    Origin,
-    Quota,
-    Release,
-    ReleaseWithOutcome,
-    RenewSession,
-    Resolve,
-    ResolveDone,
-    Terms,
-    Withdraw,
-    decode_entry,
-    encode_entry,
-    encode_operation,
-)
+from holdfast.table.formats.codec import decode_entry, encode_entry, encode_operation
 from holdfast.table.formats.levels import (
     ATTEMPTS_LEVEL,
     DOUBT_DETAILS_LEVEL,
@@ -73,22 +45,45 @@ from holdfast.table.formats.levels import (
     REDIS_KEYS_LEVEL,
     STORED_RECORDS_LEVEL,
 )
+from holdfast.table.limits.definitions import Limits, Quota
 from holdfast.table.limits.limit_rules import build_set_limits
+from holdfast.table.machine import Machine
 from holdfast.table.operations import (
+    Acquire,
+    Attempt,
+    Barrier,
+    Cancel,
+    Checkpoint,
+    CloseSession,
+    Complete,
+    CompleteKeys,
+    Entry,
     FlushRedisScripts,
+    ForceRelease,
     ImportRecords,
     LoadRedisScript,
+    Malformed,
     MarkAttempt,
     MarkWithNote,
+    OpenSession,
+    Operation,
+    Origin,
     RedisListing,
     RedisRead,
     RedisTransaction,
     RedisWrite,
+    Release,
     ReleaseWithError,
+    ReleaseWithOutcome,
+    RenewSession,
     ReopenSession,
+    Resolve,
+    ResolveDone,
     ResolveWithNewIdempotencyKey,
     SetRedisDatabases,
     SetVerification,
+    Terms,
+    Withdraw,
 )
 from holdfast.wire import build_error_result
 from holdfast_coordinator.local_cluster import LocalCluster

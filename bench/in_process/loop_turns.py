@@ -15,7 +15,8 @@ import json
 import time
 from typing import Any
 
-from holdfast.table import Acquire, Entry, Limits, OpenSession, Origin, Terms
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.operations import Acquire, Entry, OpenSession, Origin, Terms
 from holdfast_coordinator.http import start_http
 from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.server import boot_time_ns

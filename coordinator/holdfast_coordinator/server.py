@@ -17,8 +17,8 @@ from collections.abc import Callable, Mapping, Sequence
 import structlog
 
 from holdfast.runtime.boot_clock import boot_ns
-from holdfast.table import FormatLevelRange, Limits
-from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL, FormatLevelRange
+from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.config.certificates import CertificateError
 from holdfast_coordinator.http import HttpListenError, HttpServer, Metrics, start_http

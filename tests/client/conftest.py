@@ -23,7 +23,9 @@ from holdfast.protocol.routes import PATHS
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
-from holdfast.table import Acquire, Cancel, Granted, Limits, OpenSession, Release
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.operations import Acquire, Cancel, OpenSession, Release
+from holdfast.table.outcomes import Granted
 from holdfast.testing.clock import VirtualClock, VirtualTime
 from holdfast_jepsen.raw_calls import raw_call
 from kit.waiting import WITHIN_SECONDS

@@ -17,7 +17,7 @@ import holdfast
 import holdfast.testing
 from holdfast.fencing.idempotency import idempotency_uuid
 from holdfast.stores.memory import node as memory_node
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from kit.waiting import until
 
 from .sites import STYLES, Site, Stall

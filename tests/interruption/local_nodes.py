@@ -9,7 +9,7 @@ import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any, cast
 
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import Acquire, OpenSession, Release
 from holdfast.table.outcomes import Granted
 from holdfast_coordinator.http import start_http

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from holdfast.protocol.cluster.node_report import CertificateReport, Heartbeat, ReconcilerSummary
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.http.server.metrics import Metrics
 from holdfast_coordinator.node.diagnostics.report import ProcessHealth
 from holdfast_coordinator.node.node import Node

@@ -6,7 +6,7 @@ import pytest
 
 from holdfast.stores import granted_holds as granted
 from holdfast.stores.granted_holds import GrantedHolds
-from holdfast.table import Granted
+from holdfast.table.outcomes import Granted
 
 
 def hold(token: int, *keys: str) -> Granted:

@@ -20,7 +20,6 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from reference.strategies import sends
 
-from holdfast.table import Limits, Operation
 from holdfast.table.formats import stored_records
 from holdfast.table.formats.levels import (
     ATTEMPTS_LEVEL,
@@ -29,8 +28,9 @@ from holdfast.table.formats.levels import (
     PAYMENTS_LEVEL,
     STORED_RECORDS_LEVEL,
 )
+from holdfast.table.limits.definitions import Limits
 from holdfast.table.once import attempts, done_records, generations, verification
-from holdfast.table.operations import ReopenSession
+from holdfast.table.operations import Operation, ReopenSession
 from holdfast.table.queries import scanning
 from holdfast_jepsen.sim.table import life_cycle, transfers
 from holdfast_jepsen.sim.table.operations import (

@@ -4,26 +4,22 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.table import (
+from holdfast.table.formats.codec import decode_operation, encode_operation
+from holdfast.table.formats.levels import BOUNDED_REFUSALS_LEVEL, HIGHEST_LEVEL
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX, Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Entry,
     ForceRelease,
-    ForceReleased,
     ForceReleaseWithin,
-    Limits,
-    Machine,
     OpenSession,
     Operation,
     Origin,
-    Outcome,
-    Refused,
     Terms,
-    check_invariants,
-    decode_operation,
-    encode_operation,
 )
-from holdfast.table.formats.levels import BOUNDED_REFUSALS_LEVEL, HIGHEST_LEVEL
-from holdfast.table.limits.definitions import REPORTED_CYCLE_EDGES_MAX, REPORTED_HOLDERS_MAX
+from holdfast.table.outcomes import ForceReleased, Outcome, Refused
 
 ALICE, BOB = "a" * 32, "b" * 32
 SHARED = Terms("shared")

@@ -4,24 +4,24 @@ from dataclasses import replace
 
 import pytest
 
-from holdfast.table import (
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits, Quota
+from holdfast.table.limits.limit_rules import build_set_limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Attempt,
     Checkpoint,
     Complete,
     Entry,
-    Limits,
-    Machine,
     OpenSession,
     Origin,
-    Quota,
+    RedisTransaction,
+    RedisWrite,
     Release,
     RenewSession,
     Terms,
-    check_invariants,
 )
-from holdfast.table.limits.limit_rules import build_set_limits
-from holdfast.table.operations import RedisTransaction, RedisWrite
 from holdfast.table.outcomes import Applied, Checkpointed, Completed, Granted, Released, Renewed
 
 

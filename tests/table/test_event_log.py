@@ -8,28 +8,30 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.table import (
+from holdfast.table.event_log import (
+    GENESIS_HASH,
+    EventLog,
+    EventRecord,
+    NoLongerKept,
+    SealedEventBlock,
+    compute_block_hash,
+    decode_block,
+)
+from holdfast.table.invariants import InvariantViolation, check_invariants
+from holdfast.table.limits.definitions import EVENT_BLOCK_KEYS, EVENT_BLOCK_RECORDS, Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Complete,
     Entry,
-    EventLog,
-    EventRecord,
     ForceRelease,
-    InvariantViolation,
-    Limits,
-    Machine,
-    NoLongerKept,
     OpenSession,
     Operation,
     Origin,
     Release,
     Resolve,
-    SealedEventBlock,
     Terms,
-    check_invariants,
 )
-from holdfast.table.event_log import GENESIS_HASH, compute_block_hash, decode_block
-from holdfast.table.limits.definitions import EVENT_BLOCK_KEYS, EVENT_BLOCK_RECORDS
 
 KEYS = ("a", "b", "key-with-a-longer-name", "é")
 

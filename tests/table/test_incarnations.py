@@ -8,8 +8,13 @@ import pytest
 
 from holdfast import wire
 from holdfast.fencing import MemoryGuard, Stale
-from holdfast.table import (
-    INCARNATION_MAX,
+from holdfast.table.event_log import NoLongerKept
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.incarnations import INCARNATION_MAX, begin_incarnation, incarnation_of
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits, Quota
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Attempt,
     Barrier,
@@ -17,25 +22,16 @@ from holdfast.table import (
     Complete,
     Entry,
     ForceRelease,
-    Granted,
-    Limits,
-    Machine,
-    NoLongerKept,
+    ImportRecords,
     OpenSession,
     Operation,
     Origin,
-    Outcome,
-    Quota,
-    Refused,
     Release,
     RenewSession,
+    SetVerification,
     Terms,
-    begin_incarnation,
-    check_invariants,
-    incarnation_of,
 )
-from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
-from holdfast.table.operations import ImportRecords, SetVerification
+from holdfast.table.outcomes import Granted, Outcome, Refused
 
 BASE = 1 << 40
 WALL_MS = 1_700_000_000_000

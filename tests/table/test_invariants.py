@@ -7,30 +7,27 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from holdfast.table import (
+from holdfast.table.containers.swept_heap import LazyDeletionHeap
+from holdfast.table.entities import Closure, DoubtDetails, Hold, SharedHoldGroup, VerificationPeriod
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
+from holdfast.table.invariants import InvariantViolation, check_invariants
+from holdfast.table.limits.definitions import Limits, Quota
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Attempt,
     Checkpoint,
     Complete,
     Entry,
     ForceRelease,
-    InvariantViolation,
-    Limits,
-    Machine,
+    MarkAttempt,
     OpenSession,
     Operation,
     Origin,
-    Quota,
-    Refused,
     Release,
-    StoredCheckpoint,
     Terms,
-    check_invariants,
 )
-from holdfast.table.containers.swept_heap import LazyDeletionHeap
-from holdfast.table.entities import Closure, DoubtDetails, Hold, SharedHoldGroup, VerificationPeriod
-from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
-from holdfast.table.operations import MarkAttempt
+from holdfast.table.outcomes import Refused, StoredCheckpoint
 from holdfast.table.state import State
 
 LIMITS = Limits(quotas=(Quota(prefix="", holds=100, waiters=100), Quota(owner="o", sessions=9)))

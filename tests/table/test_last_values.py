@@ -5,19 +5,18 @@ from __future__ import annotations
 import pytest
 
 from holdfast import wire
-from holdfast.table import (
+from holdfast.table.containers.swept_heap import SWEEP_BATCH_SIZE, LazyDeletionHeap
+from holdfast.table.event_log import EventLog
+from holdfast.table.limits.definitions import EVENT_BLOCK_RECORDS, Limits
+from holdfast.table.operations import (
     Acquire,
     Cancel,
     Checkpoint,
     Complete,
-    EventLog,
     ForceRelease,
-    Limits,
     OpenSession,
     Terms,
 )
-from holdfast.table.containers.swept_heap import SWEEP_BATCH_SIZE, LazyDeletionHeap
-from holdfast.table.limits.definitions import EVENT_BLOCK_RECORDS
 from holdfast.table.rules.validation import (
     check_acquire,
     check_cancel,

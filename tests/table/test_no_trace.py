@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.table import (
+from holdfast.table.limits.definitions import Limits, Quota
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Barrier,
     Cancel,
@@ -17,19 +19,16 @@ from holdfast.table import (
     Complete,
     Entry,
     ForceRelease,
-    Limits,
-    Machine,
     Malformed,
     OpenSession,
     Operation,
     Origin,
-    Quota,
-    Refused,
     Release,
     RenewSession,
     Resolve,
     Terms,
 )
+from holdfast.table.outcomes import Refused
 
 LIMITS = Limits(
     keys_held_max=24,

@@ -5,32 +5,27 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from holdfast import wire
-from holdfast.table import (
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, STORED_RECORDS_LEVEL
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Attempt,
     Cancel,
     Checkpoint,
     Complete,
-    Completed,
     Entry,
     ForceRelease,
-    ForceReleased,
-    Granted,
-    Limits,
-    Machine,
     OpenSession,
     Operation,
     Origin,
-    Outcome,
-    Refused,
     Release,
-    Renewed,
     RenewSession,
     Resolve,
     Terms,
-    check_invariants,
 )
-from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, STORED_RECORDS_LEVEL
+from holdfast.table.outcomes import Completed, ForceReleased, Granted, Outcome, Refused, Renewed
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 
 

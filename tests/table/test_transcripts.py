@@ -30,48 +30,40 @@ from msgspec.structs import asdict
 from holdfast import wire
 from holdfast.portable import PortableDoubt, PortableRecord
 from holdfast.protocol.record_calls import build_periods_view
-from holdfast.table import (
+from holdfast.table.event_log import EventRecord
+from holdfast.table.formats.codec import decode_entry, encode_entry
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits, Quota
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Attempt,
     Barrier,
     Cancel,
     Checkpoint,
-    ClosedView,
     CloseSession,
     Complete,
     Entry,
-    EventRecord,
     ForceRelease,
-    Limits,
-    Machine,
+    ImportRecords,
     Malformed,
+    MarkAttempt,
+    MarkWithNote,
     OpenSession,
     Operation,
     Origin,
-    Outcome,
-    Previous,
-    Quota,
-    Refused,
     Release,
+    ReleaseWithError,
     ReleaseWithOutcome,
     RenewSession,
     Resolve,
     ResolveDone,
-    StoredCheckpoint,
-    Terms,
-    Withdraw,
-    check_invariants,
-    decode_entry,
-    encode_entry,
-)
-from holdfast.table.operations import (
-    ImportRecords,
-    MarkAttempt,
-    MarkWithNote,
-    ReleaseWithError,
     ResolveWithNewIdempotencyKey,
     SetVerification,
+    Terms,
+    Withdraw,
 )
+from holdfast.table.outcomes import ClosedView, Outcome, Previous, Refused, StoredCheckpoint
 from holdfast.wire import NO_ATTEMPT_DETAILS, DoubtView
 
 STORIES = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))

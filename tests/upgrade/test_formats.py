@@ -14,17 +14,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from holdfast.cli.app import command
-from holdfast.table import (
-    Entry,
-    Limits,
-    Machine,
-    check_invariants,
-    decode_entry,
-    encode_entry,
-    incarnation_of,
-    peek_format_level,
-)
-from holdfast.table.formats.codec import EMPTY_ENTRY
+from holdfast.table.formats.codec import EMPTY_ENTRY, decode_entry, encode_entry, peek_format_level
 from holdfast.table.formats.levels import (
     ATTEMPTS_LEVEL,
     DOUBT_DETAILS_LEVEL,
@@ -33,8 +23,16 @@ from holdfast.table.formats.levels import (
     PAYMENTS_LEVEL,
     STORED_RECORDS_LEVEL,
 )
-from holdfast.table.limits.definitions import LIMITS_ADDED_LATER, hash_limits, with_former_defaults
-from holdfast.table.operations import Malformed
+from holdfast.table.incarnations import incarnation_of
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import (
+    LIMITS_ADDED_LATER,
+    Limits,
+    hash_limits,
+    with_former_defaults,
+)
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Entry, Malformed
 from holdfast.wire import DoubtView
 from holdfast_coordinator import config
 from holdfast_coordinator.node import compaction

@@ -8,24 +8,14 @@ from typing import Any
 import msgpack
 import pytest
 
-from holdfast.table import (
-    Acquire,
-    Checkpoint,
-    Entry,
-    FormatLevelRange,
-    Limits,
-    Machine,
-    OpenSession,
-    Operation,
-    Origin,
-    Refused,
-    SnapshotUnreadable,
-    decode_entry,
-    encode_entry,
-    peek_format_level,
-)
 from holdfast.table.formats import levels
-from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.formats.codec import decode_entry, encode_entry, peek_format_level
+from holdfast.table.formats.levels import HIGHEST_LEVEL, FormatLevelRange
+from holdfast.table.formats.snapshot import SnapshotUnreadable
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Acquire, Checkpoint, Entry, OpenSession, Operation, Origin
+from holdfast.table.outcomes import Refused
 from holdfast_coordinator.node.batcher import LogEntryBatcher
 from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.peer_levels import (

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from holdfast.errors import HoldfastError
-from holdfast.table import FormatLevelRange, check_invariants
+from holdfast.table.formats.levels import FormatLevelRange
+from holdfast.table.invariants import check_invariants
 from holdfast_coordinator.node.node import Node
 from holdfast_jepsen.checker import linearizability, ordering
 from holdfast_jepsen.rng import Rng

@@ -21,9 +21,9 @@ import msgspec
 from configuration_page_text import PAGE_FOOTER, PAGE_HEADER, SECTION_INTROS
 
 from holdfast import wire
-from holdfast.table import INCARNATION_MAX, Limits
 from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_LEVEL
-from holdfast.table.limits.definitions import KEYS_PER_ACQUIRE_CEILING
+from holdfast.table.incarnations import INCARNATION_MAX
+from holdfast.table.limits.definitions import KEYS_PER_ACQUIRE_CEILING, Limits
 from holdfast_coordinator import config
 from holdfast_coordinator.config import bounds, setting_paths
 from holdfast_coordinator.config.exposure import INSECURE

@@ -22,7 +22,7 @@ from holdfast.wire import Code
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from holdfast.table import Limits
+    from holdfast.table.limits.definitions import Limits
     from holdfast.table.operations import Operation
 
 

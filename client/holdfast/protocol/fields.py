@@ -16,7 +16,7 @@ from holdfast.table.limits.definitions import KEY_CHARS_WITHIN_BYTE_LIMIT
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from holdfast.table import Limits
+    from holdfast.table.limits.definitions import Limits
 
 LIST_LIMIT_DEFAULT: Final = 100
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast.protocol import bodies
-    from holdfast.table import Limits
+    from holdfast.table.limits.definitions import Limits
     from holdfast.table.outcomes import ClosedBy
     from holdfast.table.queries.top import RankBy
 

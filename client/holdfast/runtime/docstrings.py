@@ -1,6 +1,6 @@
 """Shared docstrings: the blocking API takes its documentation from the asynchronous one.
 
-A twin keeps its own first line, which editors read from the source. `tools/pages/manual_docstrings.py` brings the rest into the manual.
+A twin keeps its own first line, which editors read from the source. `tools/pages/manual_docstrings.py` adds the rest to the manual.
 """
 
 from __future__ import annotations

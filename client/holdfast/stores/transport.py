@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 
-from holdfast import table, wire
+from holdfast import wire
 from holdfast.connection.transport import DirectExchange, NoResponse, Response
 from holdfast.errors import ClientClosed, Unsuitable
 from holdfast.protocol import bodies, operations, record_calls
@@ -34,16 +34,30 @@ from holdfast.stores.base import (
     Store,
     StoreAcquireRequest,
 )
+from holdfast.table import outcomes
+from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import (
+    DEFAULT_TERMS,
+    Acquire,
+    Cancel,
+    Checkpoint,
+    CloseSession,
+    Complete,
     CompleteKeys,
     ImportRecords,
     MarkAttempt,
+    OpenSession,
+    Operation,
+    Release,
     ReleaseWithError,
     ReleaseWithOutcome,
+    RenewSession,
     Resolve,
     ResolveDone,
     ResolveWithNewIdempotencyKey,
     SetVerification,
+    SingleLockQuery,
+    Terms,
 )
 from holdfast.table.outcomes import Completed, Marked, Resolved, VerificationChanged
 
@@ -55,7 +69,7 @@ log = logging.getLogger("holdfast")
 
 ResponseBody = msgspec.Struct | GrantBody | dict[str, Any]
 
-LIMITS: Final = table.Limits()
+LIMITS: Final = Limits()
 
 STILL_HELD_MESSAGE: Final = "nothing was recorded, and the lock is still held"
 UNSUPPORTED_CALL_MESSAGE: Final = (
@@ -121,31 +135,31 @@ class StoreTransport:
                 return single_node_status(self._store.name, await self._store.read_clock_ms())
         self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)
 
-    async def _run_operation(self, operation: table.Operation) -> table.Outcome:
+    async def _run_operation(self, operation: Operation) -> outcomes.Outcome:
         store = self._store
         match operation:
-            case table.OpenSession(session, ttl_ms, owner):
+            case OpenSession(session, ttl_ms, owner):
                 left_ms = await store.open_session(session, ttl_ms, owner)
-                return table.SessionOpened(session, ttl_ms, left_ms, created=True)
-            case table.RenewSession(session):
-                return table.Renewed(await store.renew_session(session))
-            case table.CloseSession(session):
-                return table.Closed(tuple(await store.close_session(session)))
-            case table.Acquire():
+                return outcomes.SessionOpened(session, ttl_ms, left_ms, created=True)
+            case RenewSession(session):
+                return outcomes.Renewed(await store.renew_session(session))
+            case CloseSession(session):
+                return outcomes.Closed(tuple(await store.close_session(session)))
+            case Acquire():
                 return await store.acquire(self._build_store_acquire_request(operation))
-            case table.Release(session, token):
+            case Release(session, token):
                 outcome = operation.outcome if isinstance(operation, ReleaseWithOutcome) else None
                 error = operation.error if isinstance(operation, ReleaseWithError) else None
                 await store.release(session, token, outcome, error and wire.to_error_label(error))
-                return table.Released(token)
+                return outcomes.Released(token)
             case MarkAttempt():
                 await self._require_result_store(STILL_HELD_MESSAGE).mark_attempt(operation)
                 return Marked(operation.token)
-            case table.Cancel(session, int(request_id)):
-                return table.Cancelled(await store.cancel_acquire(session, request_id))
-            case table.Cancel():
+            case Cancel(session, int(request_id)):
+                return outcomes.Cancelled(await store.cancel_acquire(session, request_id))
+            case Cancel():
                 raise _invalid_request_id_error()
-            case table.Complete():
+            case Complete():
                 return await self._complete_hold_with_result(operation)
             case Resolve():
                 return await self._resolve_closed_key(operation)
@@ -154,11 +168,11 @@ class StoreTransport:
                 return VerificationChanged()
             case ImportRecords():
                 return await self._require_transfer_store().import_records(operation)
-            case table.Checkpoint():
+            case Checkpoint():
                 self._raise_unsupported(f"keeps no checkpoints: {STILL_HELD_MESSAGE}")
         self._raise_unsupported(UNSUPPORTED_CALL_MESSAGE)
 
-    async def _complete_hold_with_result(self, operation: table.Complete) -> Completed:
+    async def _complete_hold_with_result(self, operation: Complete) -> Completed:
         store = self._require_result_store(STILL_HELD_MESSAGE)
         keys = operation.keys if isinstance(operation, CompleteKeys) else None
         done = DoneResult(operation.result, operation.retain_ms)
@@ -188,7 +202,7 @@ class StoreTransport:
             )
         return Resolved(change is not None)
 
-    def _build_store_acquire_request(self, operation: table.Acquire) -> StoreAcquireRequest:
+    def _build_store_acquire_request(self, operation: Acquire) -> StoreAcquireRequest:
         if operation.terms.attempt is not None:
             self._require_result_store("it cannot run `once`, and no attempt was started")
         return convert_acquire(operation) or self._raise_unsupported(
@@ -197,7 +211,7 @@ class StoreTransport:
 
     async def _read_locks(self, body: bodies.ReadLocksBody) -> LockState | LockPage:
         read = operations.parse_read_locks_request(body, wire.LIST_LIMIT_MAX)
-        if isinstance(read, operations.SingleLockQuery):
+        if isinstance(read, SingleLockQuery):
             return await self._store.read_lock(read.key)
         found = await self._store.list_locks(read.prefix, read.after, read.limit + 1)
         page = found[: read.limit]
@@ -224,10 +238,10 @@ class StoreTransport:
         raise Unsuitable(f"{self._store.name} {limitation}. {FULL_STORES_HINT}.")
 
 
-def convert_acquire(operation: table.Acquire) -> StoreAcquireRequest | None:
+def convert_acquire(operation: Acquire) -> StoreAcquireRequest | None:
     """Convert an acquire to the request of a store, or return None if it has an option that no store supports."""
     terms = operation.terms
-    if terms is not table.DEFAULT_TERMS and terms != table.Terms(attempt=terms.attempt):
+    if terms is not DEFAULT_TERMS and terms != Terms(attempt=terms.attempt):
         return None
     if not isinstance(operation.request_id, int):
         raise _invalid_request_id_error()
@@ -244,10 +258,10 @@ def convert_acquire(operation: table.Acquire) -> StoreAcquireRequest | None:
 
 
 def build_outcome_body(
-    call: WriteCallDefinition, outcome: table.Outcome, *, is_attempt: bool = False
+    call: WriteCallDefinition, outcome: outcomes.Outcome, *, is_attempt: bool = False
 ) -> ResponseBody:
     """Build the response body for a successful outcome. A grant reaches the session without conversion."""
-    if type(outcome) is table.Granted:
+    if type(outcome) is outcomes.Granted:
         return GrantBody(
             outcome, outcome.keys, outcome.mode, outcome.limit, outcome.session, is_attempt
         )

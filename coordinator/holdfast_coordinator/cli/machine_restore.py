@@ -33,7 +33,7 @@ from holdfast.cli.output import print_notice
 from holdfast.protocol.cluster.node_report import NodeReportView
 from holdfast.protocol.decoding import decode_response
 from holdfast.runtime.whole_file import create_whole_file
-from holdfast.table import INCARNATION_MAX
+from holdfast.table.incarnations import INCARNATION_MAX
 from holdfast_coordinator.cli import config_loading
 from holdfast_coordinator.cli.commands.restore import PERIOD_NOTICE, open_backup
 from holdfast_coordinator.cli.progress import ByteProgress

@@ -20,8 +20,8 @@ import msgspec
 
 from holdfast import wire
 from holdfast.reading import placeholders, small_files
-from holdfast.table import INCARNATION_MAX
 from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.incarnations import INCARNATION_MAX
 from holdfast.table.limits.definitions import FORMER_DEFAULTS, with_former_defaults
 from holdfast_coordinator import access
 from holdfast_coordinator.access import AccessConfigError, AccessSettings, IdentityRegistry

@@ -9,9 +9,8 @@ import dataclasses
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast import wire
-from holdfast.table import Limits
 from holdfast.table.formats.levels import HIGHEST_LEVEL, LOWEST_LEVEL
-from holdfast.table.limits.definitions import KEYS_PER_ACQUIRE_CEILING
+from holdfast.table.limits.definitions import KEYS_PER_ACQUIRE_CEILING, Limits
 from holdfast_coordinator.config import values
 from holdfast_coordinator.config.types import (
     ConfigError,

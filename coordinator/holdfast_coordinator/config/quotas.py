@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.table import Quota
+from holdfast.table.limits.definitions import Quota
 from holdfast_coordinator.config import values
 from holdfast_coordinator.config.types import ConfigError, TenantRateLimit, check_name, check_range
 

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Final, Literal
 import msgspec
 
 from holdfast import wire
-from holdfast.table import Limits
 from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.access import IdentityRegistry
 from holdfast_coordinator.config import certificates, values
 from holdfast_coordinator.config.certificates import CertificateError, CertificateFiles

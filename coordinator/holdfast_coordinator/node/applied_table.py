@@ -17,8 +17,9 @@ from collections import deque
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table import Entry, Machine
 from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Entry
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterable

@@ -15,9 +15,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from holdfast.table import Limits, Machine, Quota, decode_entry
-from holdfast.table.formats.codec import EMPTY_ENTRY
+from holdfast.table.formats.codec import EMPTY_ENTRY, decode_entry
 from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
+from holdfast.table.limits.definitions import Limits, Quota
+from holdfast.table.machine import Machine
 from holdfast_coordinator.process.allocator import tune_allocator
 from holdfast_coordinator.raft.errors import AttachmentsDamaged
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload

@@ -14,8 +14,11 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
-from holdfast.table import encode_operation
-from holdfast.table.formats.codec import EncodedOperation, replace_undecodable_operation
+from holdfast.table.formats.codec import (
+    EncodedOperation,
+    encode_operation,
+    replace_undecodable_operation,
+)
 from holdfast_coordinator.node.batcher import count_operations_that_fit
 from holdfast_coordinator.node.submissions import FutureSubmission
 

@@ -19,8 +19,7 @@ import structlog
 
 from holdfast import wire
 from holdfast.protocol.cluster.administration import FoundingStatus
-from holdfast.table import encode_operation
-from holdfast.table.formats.codec import pack_entry_of_encoded_operations
+from holdfast.table.formats.codec import encode_operation, pack_entry_of_encoded_operations
 from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL
 from holdfast.table.operations import Operation, SetVerification
 from holdfast.table.outcomes import Refused

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from holdfast.table import Limits
-from holdfast.table.limits.definitions import hash_limits
+from holdfast.table.limits.definitions import Limits, hash_limits
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -18,7 +18,8 @@ from holdfast.table.limits.limit_rules import build_set_limits
 from holdfast.table.outcomes import Applied
 
 if TYPE_CHECKING:
-    from holdfast.table import Limits, Machine
+    from holdfast.table.limits.definitions import Limits
+    from holdfast.table.machine import Machine
     from holdfast_coordinator.config import ClusterConfig
     from holdfast_coordinator.node.node import Node
 

@@ -22,10 +22,16 @@ from typing import Any, Final, cast
 import structlog
 
 from holdfast._version import __version__
-from holdfast.table import FormatLevelRange, Limits, Machine, decode_entry, peek_format_level
 from holdfast.table.containers.steps import Steps
-from holdfast.table.formats.codec import EMPTY_ENTRY
-from holdfast.table.formats.levels import MEMBERSHIP_CHANGES_LEVEL, SUPPORTED_LEVELS, required_level
+from holdfast.table.formats.codec import EMPTY_ENTRY, decode_entry, peek_format_level
+from holdfast.table.formats.levels import (
+    MEMBERSHIP_CHANGES_LEVEL,
+    SUPPORTED_LEVELS,
+    FormatLevelRange,
+    required_level,
+)
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, Barrier, Operation, Origin, RenewSession
 from holdfast.table.outcomes import Detached, Outcome, Passed, Queued, Refused
 from holdfast_coordinator.node import peer_levels

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from holdfast.table import Machine
+    from holdfast.table.machine import Machine
 
 log = structlog.get_logger("holdfast.node")
 

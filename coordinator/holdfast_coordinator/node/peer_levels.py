@@ -30,7 +30,7 @@ from holdfast_coordinator.node.throttle import CONDITIONS, NO_BACKLOG, BacklogRe
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
 
-    from holdfast.table import Limits
+    from holdfast.table.limits.definitions import Limits
     from holdfast_coordinator.node.throttle import Condition
 
 MESSAGE_VERSION: Final = 2

@@ -28,7 +28,7 @@ from holdfast.table.redis.redis_keys import is_unlock_latch
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
-    from holdfast.table import Machine
+    from holdfast.table.machine import Machine
     from holdfast.table.operations import Operation, RedisWrite
     from holdfast_coordinator.node.types import Submission
 

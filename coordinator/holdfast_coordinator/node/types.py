@@ -16,7 +16,7 @@ from holdfast_coordinator.raft.ports import SnapshotPayloadReader, StorageStatus
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from holdfast.table import Machine
+    from holdfast.table.machine import Machine
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Outcome, Refused
     from holdfast_coordinator.node.diagnostics.report import NodeReport

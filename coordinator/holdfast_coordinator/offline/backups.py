@@ -18,11 +18,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from holdfast import table, wire
+from holdfast import wire
+from holdfast.table import incarnations
 from holdfast.table.containers.steps import run_all_steps
 from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
+from holdfast.table.formats.snapshot import SnapshotUnreadable
+from holdfast.table.invariants import InvariantViolation, check_invariants
 from holdfast.table.limits import limit_rules
-from holdfast.table.limits.definitions import LIMIT_NAMES
+from holdfast.table.limits.definitions import LIMIT_NAMES, Limits
+from holdfast.table.machine import Machine
 from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.node.compaction import serialize_history_settings
 from holdfast_coordinator.raft.errors import EngineFailure
@@ -36,11 +40,9 @@ PROBE_TIMEOUT_SECONDS: Final = 1.0
 """Connection timeout after which a node is assumed to be stopped."""
 
 _MAXIMUM_LIMIT_VALUES: Final[dict[str, Any]] = {
-    each.name: wire.INTEGER_MAX
-    for each in dataclasses.fields(table.Limits)
-    if type(each.default) is int
+    each.name: wire.INTEGER_MAX for each in dataclasses.fields(Limits) if type(each.default) is int
 }
-NO_LIMITS: Final = table.Limits(**_MAXIMUM_LIMIT_VALUES)
+NO_LIMITS: Final = Limits(**_MAXIMUM_LIMIT_VALUES)
 """Lock table limits at their maximum, for loading a backup whose original limits are unknown."""
 
 
@@ -100,7 +102,7 @@ def read_origin(path: Path, on_progress: Progress | None = None) -> Origin:
     backup = _read_backup(path, on_progress, rescue=True)
     info, machine = backup.header.info, _load_state_machine(backup, NO_LIMITS)
     index = max(info.index, seeding.START_INDEX_MIN)
-    return Origin(index, info.term, table.incarnation_of(machine), info.digest.hex())
+    return Origin(index, info.term, incarnations.incarnation_of(machine), info.digest.hex())
 
 
 def inspect_backup(path: Path, on_progress: Progress | None = None) -> dict[str, Any]:
@@ -115,7 +117,7 @@ def inspect_backup(path: Path, on_progress: Progress | None = None) -> dict[str,
         "format": header.format_version,
         "bytes": snapshots.HEADER_BYTES + header.info.length,
         "sha256": header.info.digest.hex(),
-        "incarnation": table.incarnation_of(machine),
+        "incarnation": incarnations.incarnation_of(machine),
         **dataclasses.asdict(machine.counts()),
     }
 
@@ -147,9 +149,9 @@ def restore(
     _require_newer_incarnation(config, machine)
 
     def begin_incarnation() -> bytes:
-        if table.incarnation_of(machine) < config.incarnation:  # once for all directories
+        if incarnations.incarnation_of(machine) < config.incarnation:  # once for all directories
             machine.event_log.keep_unarchived()
-            table.begin_incarnation(machine, config.incarnation, keep_holds=keep_holds)
+            incarnations.begin_incarnation(machine, config.incarnation, keep_holds=keep_holds)
             _check_backup_invariants(backup, machine)
         return machine.snapshot_beside_store()
 
@@ -196,7 +198,7 @@ def _copy_store(
         )
 
 
-def _describe_changed_limits(before: table.Limits, after: table.Limits) -> dict[str, str]:
+def _describe_changed_limits(before: Limits, after: Limits) -> dict[str, str]:
     changed = {
         name: f"{getattr(before, name)} -> {getattr(after, name)}"
         for name in LIMIT_NAMES
@@ -214,8 +216,8 @@ def restore_without_backup(
             f"{config.file}: $.incarnation is 0; set it above every value used before, on every machine. (A cluster that "
             "never ran needs no restore: holdfast found)"
         )
-    machine = table.Machine(config.machine_limits)
-    table.begin_incarnation(machine, config.incarnation, keep_holds=False)
+    machine = Machine(config.machine_limits)
+    begin_incarnation(machine, config.incarnation, keep_holds=False)
     seed = seeding.InitialState(
         config.cluster_id, EMPTY_ORIGIN.index, EMPTY_ORIGIN.term, machine.snapshot()
     )
@@ -236,7 +238,7 @@ def _write_data_dirs(
     config: ClusterConfig,
     nodes: tuple[str, ...],
     data_dir: Path | None,
-    machine: table.Machine,
+    machine: Machine,
     seed: seeding.InitialState,
 ) -> RestoreResult:
     directories = resolve_data_dirs(config, nodes, data_dir)
@@ -302,26 +304,26 @@ def _read_backup(path: Path, on_progress: Progress | None, *, rescue: bool = Fal
         raise BackupError(f"{path}: {error}") from error
 
 
-def _load_state_machine(backup: _Backup, limits: table.Limits) -> table.Machine:
+def _load_state_machine(backup: _Backup, limits: Limits) -> Machine:
     try:
-        machine = table.Machine.restore(backup.state, limits)
-    except table.SnapshotUnreadable as error:
+        machine = Machine.restore(backup.state, limits)
+    except SnapshotUnreadable as error:
         raise BackupError(f"{backup.path}: {error}") from error
     _check_backup_invariants(backup, machine)
     return machine
 
 
-def _check_backup_invariants(backup: _Backup, machine: table.Machine) -> None:
+def _check_backup_invariants(backup: _Backup, machine: Machine) -> None:
     try:
-        table.check_invariants(machine, reads_store=not backup.manifest)
-    except table.InvariantViolation as violation:
+        check_invariants(machine, reads_store=not backup.manifest)
+    except InvariantViolation as violation:
         raise BackupError(
             f"{backup.path}: the backup's state is inconsistent, or does not fit the limits of cluster.yml: {violation}"
         ) from violation
 
 
-def _require_newer_incarnation(config: ClusterConfig, machine: table.Machine) -> None:
-    before = table.incarnation_of(machine)
+def _require_newer_incarnation(config: ClusterConfig, machine: Machine) -> None:
+    before = incarnations.incarnation_of(machine)
     if config.incarnation > before:
         return
     raise BackupError(

@@ -13,8 +13,7 @@ from typing import Any
 
 import msgspec
 
-from holdfast.table import decode_entry
-from holdfast.table.formats.codec import EMPTY_ENTRY
+from holdfast.table.formats.codec import EMPTY_ENTRY, decode_entry
 from holdfast_coordinator.raft.core import messages
 from holdfast_coordinator.raft.errors import EngineFailure
 from holdfast_coordinator.raft.storage.verification import read_verified_journal

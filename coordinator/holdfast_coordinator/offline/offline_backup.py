@@ -22,8 +22,7 @@ from typing import IO, Any, Final
 
 import msgspec
 
-from holdfast.table import Limits
-from holdfast.table.limits.definitions import hash_limits, with_former_defaults
+from holdfast.table.limits.definitions import Limits, hash_limits, with_former_defaults
 from holdfast_coordinator.node.compaction import LockTableReplayer, serialize_limits
 from holdfast_coordinator.offline.backups import BackupError, Progress
 from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION

@@ -20,8 +20,8 @@ from holdfast_coordinator.record_store.history_writer import HistoryWriter
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from holdfast.table import Machine
     from holdfast.table.event_log import EventQuery, SealedEventBlock
+    from holdfast.table.machine import Machine
     from holdfast_coordinator.record_store.database import Database
 
 DEFAULT_RETENTION_MS: Final = 30 * 24 * 3600 * 1000

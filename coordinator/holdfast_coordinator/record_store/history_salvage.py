@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from holdfast.table import Machine
     from holdfast.table.event_log import SealedEventBlock
+    from holdfast.table.machine import Machine
 
 REWRITE_BYTES_MAX: Final = 1 << 30
 """The maximum uncompressed bytes that one salvage rewrites, which bounds its time and disk space. Newer segments have priority."""

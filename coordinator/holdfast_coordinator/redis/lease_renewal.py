@@ -16,7 +16,7 @@ from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast.table.table import remaining_lease_ms
 
 if TYPE_CHECKING:
-    from holdfast.table import Machine
+    from holdfast.table.machine import Machine
     from holdfast_coordinator.node.types import NodePort
 
 SCANS_PER_LEASE: Final = 24

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from holdfast.table import Refused, decode_entry
+from holdfast.table.formats.codec import decode_entry
 from holdfast.table.once import done_records
+from holdfast.table.outcomes import Refused
 from holdfast.wire import Code
 from holdfast_jepsen.model.reference import views
 from holdfast_jepsen.model.reference.machine import ReferenceModel
@@ -17,7 +18,10 @@ from holdfast_jepsen.model.reference.wait_graph import is_valid_cycle
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from holdfast.table import Entry, Limits, LockTableStatistics, Machine, Origin, Outcome
+    from holdfast.table.limits.definitions import Limits
+    from holdfast.table.machine import LockTableStatistics, Machine
+    from holdfast.table.operations import Entry, Origin
+    from holdfast.table.outcomes import Outcome
 
 SWEEP_INTERVAL_ENTRIES: Final = 16
 """The number of log entries between removals of finished requests from the reference model."""

@@ -16,7 +16,7 @@ from holdfast.table.outcomes import UNCLEAN
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from holdfast.table import EventRecord
+    from holdfast.table.event_log import EventRecord
     from holdfast_jepsen.history import History, Operation
 
 

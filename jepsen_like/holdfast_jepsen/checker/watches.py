@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from holdfast.table import EventRecord
+    from holdfast.table.event_log import EventRecord
     from holdfast_jepsen.history import History
 
 ENDED = {"release": "released", "complete": "completed", "force": "forced"}

@@ -11,7 +11,7 @@ import itertools
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from holdfast.table import EventRecord
+from holdfast.table.event_log import EventRecord
 from holdfast_jepsen.checker import linearizability, ordering, watches
 from holdfast_jepsen.history import History
 from holdfast_jepsen.units import SECOND

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any
 
-    from holdfast.table import EventRecord
+    from holdfast.table.event_log import EventRecord
     from holdfast_jepsen.sim.client import SimClient
     from holdfast_jepsen.sim.node.server import NodeSettings
     from holdfast_jepsen.sim.world import World

@@ -14,10 +14,11 @@ from unittest import mock
 
 from holdfast import verifying
 from holdfast.protocol.history.export import export_event_log
-from holdfast.table import Machine, check_invariants
 from holdfast.table.entities import Closure, RedisKey, SharedHoldGroup
 from holdfast.table.formats.record_store import UNCLEAN_END, decode_record
+from holdfast.table.invariants import check_invariants
 from holdfast.table.limits.definitions import INCARNATION_BITS
+from holdfast.table.machine import Machine
 from holdfast.table.outcomes import UNCLEAN
 from holdfast_coordinator.offline import backups
 from holdfast_coordinator.raft.snapshot import snapshots

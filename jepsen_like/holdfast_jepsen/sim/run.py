@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from holdfast.table import check_invariants
 from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.invariants import check_invariants
 from holdfast_jepsen.checker import (
     ledger,
     linearizability,

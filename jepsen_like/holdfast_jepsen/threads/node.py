@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast.runtime.clock import Clock
-    from holdfast.table import Machine
+    from holdfast.table.machine import Machine
     from holdfast.table.operations import Operation
     from holdfast_jepsen.threads.scheduler import Scheduler
 

@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from holdfast.table import DEFAULT_TERMS, Terms
+from holdfast.table.operations import DEFAULT_TERMS, Terms
 from holdfast_jepsen.units import MILLISECOND
 from holdfast_jepsen.workload import ledger, once, payments
 from holdfast_jepsen.workload.careless import CARELESS, disconnect_during_acquire

@@ -19,7 +19,7 @@ from holdfast.connection.failures import BUSY_CODES
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import HoldfastError, LockLost, UnknownOutcome, Unreachable
 from holdfast.sessions.lease import safe_lease_deadline
-from holdfast.table import DEFAULT_TERMS, Terms
+from holdfast.table.operations import DEFAULT_TERMS, Terms
 from holdfast.wire import MS_PER_SECOND
 from holdfast_jepsen.history import Belief, History, Lease
 from holdfast_jepsen.rng import Rng

@@ -14,8 +14,8 @@ from holdfast.protocol import bodies, grants, stream_entries
 from holdfast.protocol.calls import CALLS_BY_TYPE
 from holdfast.results.granted import GrantBody, parse_grant_body
 from holdfast.stores.transport import build_outcome_body, success_response
-from holdfast.table import Granted, Previous, StoredCheckpoint
 from holdfast.table.operations import Acquire, Attempt, Terms
+from holdfast.table.outcomes import Granted, Previous, StoredCheckpoint
 from holdfast.wire import AttemptDetails
 from holdfast_coordinator.http.stream import frames
 

@@ -13,7 +13,7 @@ from holdfast.keys.key_validation import invalid_key_reason
 from holdfast.protocol import bodies
 from holdfast.protocol import operations as requests
 from holdfast.protocol.problems import Problem
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 
 COMPOSED, DECOMPOSED = "Zo\u00eb", "Zoe\u0308"
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import yaml
 
-from holdfast.table import Limits, Quota
+from holdfast.table.limits.definitions import Limits, Quota
 from holdfast_coordinator import config
 from holdfast_coordinator.config import (
     Address,

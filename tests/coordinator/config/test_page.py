@@ -11,7 +11,7 @@ import pytest
 import yaml
 from configuration_page import LIMIT_RANGES, SETTINGS, UndocumentedSetting, ValueRange
 
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.config import (
     ENV_SECRET,
     ENV_SECRET_FILE,

@@ -13,8 +13,10 @@ import yaml
 
 from holdfast.protocol.cluster.node_report import DiskSyncTimes
 from holdfast.reading.certificate_dates import earliest_expiry_ms
-from holdfast.table import Entry, Limits, Machine
 from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Entry
 from holdfast_coordinator import config
 from holdfast_coordinator.config import ClusterConfig
 from holdfast_coordinator.node.diagnostics.vitals import (

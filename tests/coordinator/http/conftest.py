@@ -12,19 +12,11 @@ import msgspec
 import pytest
 
 from holdfast.protocol.cluster.node_report import CertificateReport, DiskSyncTimes, PeerReport
-from holdfast.table import (
-    Barrier,
-    Entry,
-    Limits,
-    Machine,
-    Operation,
-    Origin,
-    Outcome,
-    Queued,
-    Refused,
-    Withdraw,
-)
 from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Barrier, Entry, Operation, Origin, Withdraw
+from holdfast.table.outcomes import Outcome, Queued, Refused
 from holdfast_coordinator.http import HttpServer, start_http
 from holdfast_coordinator.node.diagnostics.report import NodeReport, ProcessHealth
 from holdfast_coordinator.node.types import (

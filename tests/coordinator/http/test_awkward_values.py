@@ -13,7 +13,7 @@ import pytest
 from holdfast.protocol import bodies, stream_wire
 from holdfast.protocol.calls import CALLS
 from holdfast.protocol.problems import Problem
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.http.stream import frames
 from holdfast_coordinator.node.admission import RETRY_AFTER_MS_MIN, AdmissionController
 

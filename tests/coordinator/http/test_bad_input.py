@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from holdfast import wire
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.config import HttpLimits
 
 SESSION = "0123456789abcdef"

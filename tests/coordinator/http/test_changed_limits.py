@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from holdfast.protocol import stream_wire as numbers
-from holdfast.table import Quota
+from holdfast.table.limits.definitions import Quota
 from holdfast.table.limits.limit_rules import build_set_limits
 
 from .stream.test_stream import connected

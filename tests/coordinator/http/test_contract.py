@@ -20,8 +20,8 @@ from schemathesis.specs.openapi.checks import positive_data_acceptance
 
 from holdfast import wire
 from holdfast.reading.spelling import find_invisible_character
-from holdfast.table import EventRecord, Limits
-from holdfast.table.event_log import Kind
+from holdfast.table.event_log import EventRecord, Kind
+from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import Mode, OnUnclean, ReleaseOutcome
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import create_app, read_openapi_document, start_http

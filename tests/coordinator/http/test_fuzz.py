@@ -19,8 +19,8 @@ from holdfast.protocol import bodies, queries, record_calls
 from holdfast.protocol import operations as requests
 from holdfast.protocol.calls import CALLS
 from holdfast.protocol.problems import Problem
-from holdfast.table import Limits
 from holdfast.table.formats.codec import decode_operation, encode_operation
+from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http.auth import authentication
 from holdfast_coordinator.http.routes import handler_context

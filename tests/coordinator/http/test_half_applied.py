@@ -13,7 +13,8 @@ from holdfast_coordinator.node.applied_table import HalfAppliedError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.table import Machine, Refused
+    from holdfast.table.machine import Machine
+    from holdfast.table.outcomes import Refused
     from holdfast_coordinator.node.types import Unknown
 
     from .conftest import Caller, FakeNode

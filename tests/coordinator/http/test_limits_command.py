@@ -18,7 +18,8 @@ from click.testing import CliRunner, Result
 
 from holdfast.cli.app import command
 from holdfast.cli.cluster import admin_api
-from holdfast.table import Limits, Quota, Refused
+from holdfast.table.limits.definitions import Limits, Quota
+from holdfast.table.outcomes import Refused
 from holdfast_coordinator.cli.commands import limits
 from holdfast_coordinator.node.types import AdminRefused, Unknown
 

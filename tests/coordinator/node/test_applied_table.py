@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from holdfast.table import Acquire, CloseSession, OpenSession, Operation, RenewSession
+from holdfast.table.operations import Acquire, CloseSession, OpenSession, Operation, RenewSession
 from holdfast.table.outcomes import Closed, Granted, Renewed
 from holdfast_coordinator.node.applied_table import TURN_NS_MAX, HalfAppliedError
 from holdfast_coordinator.node.node import Node

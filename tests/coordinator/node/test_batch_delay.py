@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from holdfast.table import decode_entry, encode_operation
+from holdfast.table.formats.codec import decode_entry, encode_operation
 from holdfast.table.operations import Barrier, Origin
 from holdfast.table.outcomes import Outcome, Passed, Queued, Renewed
 from holdfast_coordinator.node.batch_delay import (

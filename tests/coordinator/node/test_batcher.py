@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from holdfast.table import decode_entry, encode_operation
+from holdfast.table.formats.codec import decode_entry, encode_operation
 from holdfast.table.limits.definitions import KEYS_PER_ACQUIRE_CEILING
 from holdfast.table.operations import Acquire, Barrier, Entry
 from holdfast_coordinator.node.batcher import (

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import msgpack
 import pytest
 
-from holdfast.table import decode_entry, encode_operation
+from holdfast.table.formats.codec import decode_entry, encode_operation
 from holdfast.table.operations import Acquire, Barrier, Operation, Withdraw
 from holdfast_coordinator.node.batcher import LogEntryBatcher
 from holdfast_coordinator.node.forwarding import (

@@ -7,8 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from holdfast.table import Limits, Quota
-from holdfast.table.limits.definitions import with_former_defaults
+from holdfast.table.limits.definitions import Limits, Quota, with_former_defaults
 from holdfast_coordinator.node.limits_keeper import find_outdated_limits, lift_former_defaults
 
 FORMER = with_former_defaults(Limits())

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from holdfast.table import Limits
 from holdfast.table.formats.levels import HIGHEST_LEVEL, MEMBERSHIP_CHANGES_LEVEL
+from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.node.types import AdminRefused
 from holdfast_coordinator.raft.membership.configuration import Member

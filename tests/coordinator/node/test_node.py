@@ -9,7 +9,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import (
     Acquire,
     OpenSession,

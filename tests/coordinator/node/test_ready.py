@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.node.diagnostics.lag import LAG_MS_MAX
 from holdfast_coordinator.node.node import Node
 from holdfast_jepsen.doubles.scripted_engine import ScriptedEngine, ScriptedLog

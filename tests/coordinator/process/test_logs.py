@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import structlog
 
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.config import ConfigError, load
 from holdfast_coordinator.node.diagnostics.readiness import (
     ReadinessLog,

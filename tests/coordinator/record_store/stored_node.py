@@ -1,7 +1,10 @@
 """A node's files and lock table without Raft: entries go to a journal, and snapshots move the records to a real store."""
 
-from holdfast.table import Acquire, Complete, Entry, Limits, Machine, Origin, encode_entry
+from holdfast.table.formats.codec import encode_entry
 from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Acquire, Complete, Entry, Origin
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.node_store import NodeStore
 from holdfast_coordinator.raft.core.messages import ENTRY_APPLICATION, ENTRY_NO_OP

@@ -12,8 +12,9 @@ from holdfast.protocol.history import history_search
 from holdfast.protocol.history.export import export_event_log
 from holdfast.protocol.history.history_search import HistorySearch
 from holdfast.protocol.problems import Problem
-from holdfast.table import EventRecord, Limits, Machine, NoLongerKept
-from holdfast.table.event_log import ArchiveDamaged, EventQuery
+from holdfast.table.event_log import ArchiveDamaged, EventQuery, EventRecord, NoLongerKept
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
 from holdfast.verifying import Tampered, verify
 from holdfast.wire import INTEGER_MAX
 from holdfast_coordinator.record_store import history_layout, history_writer

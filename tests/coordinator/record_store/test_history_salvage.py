@@ -20,8 +20,8 @@ from holdfast.protocol.history.history_search import HistorySearch
 from holdfast.protocol.history.history_views import explanation_view
 from holdfast.protocol.problems import Problem
 from holdfast.protocol.views import build_closed_key_view
-from holdfast.table import Limits
 from holdfast.table.event_log import ArchiveDamaged, EventQuery
+from holdfast.table.limits.definitions import Limits
 from holdfast.verifying import Incomplete, Tampered, verify
 from holdfast.wire import INTEGER_MAX
 from holdfast_coordinator.raft.snapshot import attachments

@@ -5,15 +5,11 @@ import random
 import pytest
 
 from coordinator.record_store.stored_node import StoredNode, read_whole_state
-from holdfast.table import (
-    Limits,
-    Machine,
-    Resolve,
-    ResolveDone,
-    Terms,
-    check_invariants,
-)
 from holdfast.table.formats.stored_records import StoreNotAttached
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Resolve, ResolveDone, Terms
 from holdfast.table.outcomes import Granted
 
 

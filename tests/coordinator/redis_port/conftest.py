@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING, Any, cast
 import aiohttp
 import pytest
 
-from holdfast.table import (
+from holdfast.table.formats.levels import HIGHEST_LEVEL, required_level
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Barrier,
     Entry,
-    Limits,
-    Machine,
     Operation,
     Origin,
-    Outcome,
-    Refused,
-    check_invariants,
+    RedisTransaction,
+    RedisWrite,
 )
-from holdfast.table.formats.levels import HIGHEST_LEVEL, required_level
-from holdfast.table.operations import RedisTransaction, RedisWrite
+from holdfast.table.outcomes import Outcome, Refused
 from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.http.server.rate_limits import RateLimiter
 from holdfast_coordinator.local_cluster import LocalCluster

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 from structlog.testing import capture_logs
 
-from holdfast.table import Acquire, Barrier, Granted, Limits, Quota, Release
-from holdfast.table.operations import SetRedisDatabases
+from holdfast.table.limits.definitions import Limits, Quota
+from holdfast.table.operations import Acquire, Barrier, Release, SetRedisDatabases
+from holdfast.table.outcomes import Granted
 from holdfast_coordinator.redis import databases
 from holdfast_coordinator.redis.protocol import NULL_ARRAY, OK
 from kit.waiting import until

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.table import Barrier, Limits, Machine, Quota
+from holdfast.table.limits.definitions import Limits, Quota
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Barrier
 from holdfast_coordinator.redis.lease_renewal import renew_locks_without_ttl
 from holdfast_coordinator.redis.protocol import OK
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.table import Refused
+from holdfast.table.outcomes import Refused
 from holdfast_coordinator.node.types import Unknown
 from kit.requirements import cannot_run
 from kit.web_servers import ROOT

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from holdfast.table import Limits, Refused
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.outcomes import Refused
 from holdfast_coordinator.config import TenantRateLimit
 from holdfast_coordinator.node.types import Unknown
 from holdfast_coordinator.redis.protocol import OK

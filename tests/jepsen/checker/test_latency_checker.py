@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from holdfast.table import RenewSession
+from holdfast.table.operations import RenewSession
 from holdfast_jepsen.sim.checker.latency import LatencyChecker
 from holdfast_jepsen.units import MILLISECOND, SECOND
 

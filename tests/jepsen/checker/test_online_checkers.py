@@ -7,18 +7,11 @@ from typing import Any
 
 import pytest
 
-from holdfast.table import (
-    Acquire,
-    Entry,
-    Granted,
-    Limits,
-    Machine,
-    OpenSession,
-    Origin,
-    Previous,
-    Release,
-    begin_incarnation,
-)
+from holdfast.table.incarnations import begin_incarnation
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Acquire, Entry, OpenSession, Origin, Release
+from holdfast.table.outcomes import Granted, Previous
 from holdfast_jepsen.checker.previous_holds import PreviousHoldChecker
 from holdfast_jepsen.history import History
 from holdfast_jepsen.rng import Rng

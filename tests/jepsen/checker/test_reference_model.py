@@ -4,17 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.table import (
-    Acquire,
-    Entry,
-    Limits,
-    Machine,
-    Origin,
-    Outcome,
-    Refused,
-    Release,
-    encode_entry,
-)
+from holdfast.table.formats.codec import encode_entry
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Acquire, Entry, Origin, Release
+from holdfast.table.outcomes import Outcome, Refused
 from holdfast_jepsen.checker.reference_model import ReferenceModelChecker
 
 Answers = list[tuple[Origin, Outcome]]

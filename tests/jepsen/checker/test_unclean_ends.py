@@ -6,7 +6,7 @@ import argparse
 
 import pytest
 
-from holdfast.table import EventRecord
+from holdfast.table.event_log import EventRecord
 from holdfast_jepsen.checker import unclean_ends
 from holdfast_jepsen.history import History, Operation
 from holdfast_jepsen.mutation import branches

@@ -9,7 +9,9 @@ from unittest import mock
 import pytest
 
 from holdfast.errors import LockLost, LossCode
-from holdfast.table import Acquire, Entry, Limits, Machine, OpenSession, Origin
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Acquire, Entry, OpenSession, Origin
 from holdfast.table.queries import top as product_top
 from holdfast.table.queries import views as product_views
 from holdfast.table.queries.scanning import IN_USE, KeyPageScan

@@ -15,7 +15,7 @@ import aiohttp
 import pytest
 from live_runs import live
 
-from holdfast.table import EventRecord
+from holdfast.table.event_log import EventRecord
 from holdfast_jepsen.history import Belief, History, Lease, Operation
 from holdfast_jepsen.live import mutant
 from holdfast_jepsen.live import verdict as judge

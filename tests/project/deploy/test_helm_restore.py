@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from deploy_files import KIT, ROOT, cannot_run
 
 from holdfast.cli.app import command
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast.wire import KEY_BYTES_MAX
 from holdfast_coordinator.config import ENV_SECRET
 from holdfast_coordinator.config.types import HistorySettings, SnapshotThresholds

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.process.service_manager import PINGS_PER_WATCHDOG, SystemdNotifier

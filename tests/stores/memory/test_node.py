@@ -10,23 +10,20 @@ from unittest.mock import ANY
 import pytest
 
 from holdfast.stores.memory.node import ExpiryTimer, MemoryNode, QueuedAcquire
-from holdfast.table import (
+from holdfast.table.operations import (
     Acquire,
     Cancel,
     CloseSession,
     Complete,
-    Granted,
     OpenSession,
-    Previous,
-    Refused,
     Release,
-    Renewed,
     RenewSession,
 )
+from holdfast.table.outcomes import Granted, Previous, Refused, Renewed
 from holdfast.testing.clock import START_SECONDS, VirtualClock, VirtualTime
 
 if TYPE_CHECKING:
-    from holdfast.table import Outcome
+    from holdfast.table.outcomes import Outcome
 
 ONE, TWO, THREE = "session-number-1", "session-number-2", "session-number-3"
 

@@ -17,8 +17,8 @@ from holdfast.stores.sql import obsolete_rows, sweeping
 from holdfast.stores.sql.calls import acquires, endings, session_calls
 from holdfast.stores.sql.rows import generations, once_rows
 from holdfast.stores.sql.schema import migration, tables
-from holdfast.table import Granted
 from holdfast.table.operations import Attempt
+from holdfast.table.outcomes import Granted
 from kit.waiting import until
 from stores.sql.sweeps import run_batch
 

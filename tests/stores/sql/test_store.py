@@ -19,7 +19,7 @@ from holdfast.stores.sql.calls import reads as looking
 from holdfast.stores.sql.rows import outcomes
 from holdfast.stores.sql.schema import migration, tables
 from holdfast.stores.sql.store import SqlStore
-from holdfast.table import Granted, Previous
+from holdfast.table.outcomes import Granted, Previous
 from kit.waiting import block_until, until
 from stores.sql.sweeps import run_round
 

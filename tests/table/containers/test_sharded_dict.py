@@ -2,11 +2,12 @@
 
 import random
 
-from holdfast.table import Acquire, Entry, Machine, Origin, Release, check_invariants
 from holdfast.table.containers import sharded_dict
 from holdfast.table.containers.sharded_dict import ShardedDict
 from holdfast.table.formats.levels import HIGHEST_LEVEL
-from holdfast.table.operations import RedisTransaction, RedisWrite
+from holdfast.table.invariants import check_invariants
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Acquire, Entry, Origin, RedisTransaction, RedisWrite, Release
 
 
 def test_sharded_dict_iterates_in_insertion_order_for_ascending_tokens():

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.table import (
+from holdfast.table.containers.steps import STEPS_BEFORE_PAUSE
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     CloseSession,
     Complete,
     Entry,
     ForceRelease,
-    Limits,
-    Machine,
     OpenSession,
     Operation,
     Origin,
-    Outcome,
     Release,
     Terms,
-    check_invariants,
 )
-from holdfast.table.containers.steps import STEPS_BEFORE_PAUSE
+from holdfast.table.outcomes import Outcome
 
 MANY = 3_000
 HOLDER, WAITER = "h" * 32, "w" * 32

@@ -9,7 +9,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from holdfast.portable import PortableDoubt, PortableRecord
-from holdfast.table import (
+from holdfast.table.formats import codec
+from holdfast.table.formats.codec import (
+    EncodedOperation,
+    _decode_operations_separately,
+    decode_entry,
+    decode_operation,
+    encode_entry,
+    encode_operation,
+    pack_entry_of_encoded_operations,
+    replace_undecodable_operation,
+)
+from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.invariants import check_invariants
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Attempt,
     Barrier,
@@ -19,37 +33,21 @@ from holdfast.table import (
     Complete,
     Entry,
     ForceRelease,
-    Machine,
+    ImportRecords,
     Malformed,
+    MarkAttempt,
     OpenSession,
     Origin,
-    Refused,
     Release,
+    ReleaseWithError,
     RenewSession,
     Resolve,
-    Terms,
-    Withdraw,
-    check_invariants,
-    decode_entry,
-    decode_operation,
-    encode_entry,
-    encode_operation,
-)
-from holdfast.table.formats import codec
-from holdfast.table.formats.codec import (
-    EncodedOperation,
-    _decode_operations_separately,
-    pack_entry_of_encoded_operations,
-    replace_undecodable_operation,
-)
-from holdfast.table.formats.levels import HIGHEST_LEVEL
-from holdfast.table.operations import (
-    ImportRecords,
-    MarkAttempt,
-    ReleaseWithError,
     ResolveWithNewIdempotencyKey,
     SetVerification,
+    Terms,
+    Withdraw,
 )
+from holdfast.table.outcomes import Refused
 
 texts = st.text(st.characters(), max_size=8)
 integers = st.integers(-(2**53), 2**53)

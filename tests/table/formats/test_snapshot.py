@@ -11,24 +11,24 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from holdfast.table import (
+from holdfast.table.formats import snapshot
+from holdfast.table.formats.snapshot import SnapshotUnreadable
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Cancel,
     Checkpoint,
     Complete,
     Entry,
     ForceRelease,
-    Limits,
-    Machine,
     OpenSession,
     Origin,
     Release,
     RenewSession,
     Resolve,
-    SnapshotUnreadable,
     Terms,
 )
-from holdfast.table.formats import snapshot
 
 WALK = """
 import random

@@ -4,41 +4,41 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.table import (
+from holdfast.table.formats.packing import pack
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import REPORTED_FORCED_TOKENS_MAX, Limits, Quota
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Barrier,
     Cancel,
     Checkpoint,
-    Checkpointed,
     CloseSession,
     Complete,
-    Completed,
     Entry,
     ForceRelease,
-    Granted,
-    Limits,
-    LockView,
-    Machine,
     OpenSession,
     Operation,
     Origin,
+    Release,
+    RenewSession,
+    Resolve,
+    Terms,
+    Withdraw,
+)
+from holdfast.table.outcomes import (
+    Checkpointed,
+    Completed,
+    Granted,
+    LockView,
     Outcome,
     Previous,
     Queued,
-    Quota,
     Refused,
-    Release,
     Renewed,
-    RenewSession,
-    Resolve,
     SessionOpened,
     StoredCheckpoint,
-    Terms,
-    Withdraw,
-    check_invariants,
 )
-from holdfast.table.formats.packing import pack
-from holdfast.table.limits.definitions import REPORTED_FORCED_TOKENS_MAX
 
 SMALL = Limits(
     ttl_ms_min=10,

@@ -6,19 +6,11 @@ import itertools
 
 import pytest
 
-from holdfast.table import (
-    Acquire,
-    Entry,
-    Granted,
-    Limits,
-    Machine,
-    Origin,
-    Queued,
-    Quota,
-    Release,
-    check_invariants,
-)
-from holdfast.table.operations import RedisTransaction, RedisWrite
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits, Quota
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Acquire, Entry, Origin, RedisTransaction, RedisWrite, Release
+from holdfast.table.outcomes import Granted, Queued
 
 
 class Tenant:

@@ -6,24 +6,25 @@ import pytest
 
 from holdfast import wire
 from holdfast.portable import PortableDoubt, PortableRecord
-from holdfast.table import (
+from holdfast.table.formats.levels import PAYMENTS_LEVEL
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Attempt,
     Complete,
     Entry,
     ForceRelease,
-    Granted,
-    Limits,
-    Machine,
+    ImportRecords,
+    MarkWithNote,
     OpenSession,
     Origin,
     Release,
     ResolveDone,
     Terms,
-    check_invariants,
 )
-from holdfast.table.formats.levels import PAYMENTS_LEVEL
-from holdfast.table.operations import ImportRecords, MarkWithNote
+from holdfast.table.outcomes import Granted
 
 HOUR_MS = 3_600_000
 

@@ -9,27 +9,28 @@ from msgspec.structs import astuple, replace
 
 from holdfast import wire
 from holdfast.portable import RECORDS_PER_IMPORT_MAX, PortableDoubt, PortableRecord
-from holdfast.table import (
+from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.formats.packing import pack
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.once import verification
+from holdfast.table.once.import_rules import WITH_RECORD
+from holdfast.table.operations import (
     Acquire,
     Attempt,
     Checkpoint,
     Complete,
     Entry,
-    Limits,
-    Machine,
+    ImportRecords,
     OpenSession,
     Origin,
     Release,
     ReleaseWithOutcome,
     Resolve,
+    SetVerification,
     Terms,
-    check_invariants,
 )
-from holdfast.table.formats.levels import HIGHEST_LEVEL
-from holdfast.table.formats.packing import pack
-from holdfast.table.once import verification
-from holdfast.table.once.import_rules import WITH_RECORD
-from holdfast.table.operations import ImportRecords, SetVerification
 from holdfast.table.queries import scanning
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 from holdfast_jepsen.sim.table import life_cycle, transfers

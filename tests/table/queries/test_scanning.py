@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from holdfast.table import (
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     CloseSession,
     Complete,
     Entry,
-    Limits,
-    Machine,
     OpenSession,
     Operation,
     Origin,

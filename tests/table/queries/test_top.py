@@ -6,12 +6,12 @@ from itertools import pairwise
 
 import pytest
 
-from holdfast.table import (
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     CloseSession,
     Entry,
-    Limits,
-    Machine,
     OpenSession,
     Operation,
     Origin,

@@ -6,12 +6,12 @@ import pytest
 
 from holdfast.protocol.history.history_details import ExplanationSearch
 from holdfast.protocol.history.history_views import DurationsView, GrantStatistics, explanation_view
-from holdfast.table import (
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Complete,
     Entry,
     ForceRelease,
-    Machine,
     OpenSession,
     Operation,
     Origin,

@@ -4,24 +4,20 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.table import (
+from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.invariants import check_invariants
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Entry,
-    Granted,
-    Machine,
     OpenSession,
     Operation,
     Origin,
-    Outcome,
-    Queued,
-    Refused,
     Release,
-    Renewed,
     ReplaceHold,
     SetLease,
-    check_invariants,
 )
-from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.outcomes import Granted, Outcome, Queued, Refused, Renewed
 
 
 class Table:

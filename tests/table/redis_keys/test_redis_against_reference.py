@@ -8,9 +8,10 @@ from collections import Counter
 
 import pytest
 
-from holdfast.table import Acquire, ForceRelease
 from holdfast.table.operations import (
     KEEP_TTL,
+    Acquire,
+    ForceRelease,
     RedisListing,
     RedisRead,
     RedisTransaction,

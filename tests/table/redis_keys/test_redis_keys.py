@@ -7,16 +7,24 @@ import tracemalloc
 
 import pytest
 
-from holdfast import table
-from holdfast.table import Acquire, Entry, ForceRelease, Granted, Limits, Machine, Origin
+from holdfast.table import operations
+from holdfast.table.formats.codec import decode_entry, encode_entry
 from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.incarnations import begin_incarnation
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
 from holdfast.table.operations import (
+    Acquire,
+    Entry,
+    ForceRelease,
     LoadRedisScript,
+    Origin,
     RedisTransaction,
     RedisWrite,
     SetRedisDatabases,
 )
-from holdfast.table.outcomes import Applied
+from holdfast.table.outcomes import Applied, Granted
 from holdfast.table.queries.top import TopKeysSearch, trace_wait_chain
 
 
@@ -31,15 +39,13 @@ class Log:
         entry = Entry(
             1, elapsed_ms, ((Origin("n1", 1, self._sequence), operation),), level=HIGHEST_LEVEL
         )
-        return [
-            each for _, each in self.machine.apply(table.decode_entry(table.encode_entry(entry)))
-        ]
+        return [each for _, each in self.machine.apply(decode_entry(encode_entry(entry)))]
 
     def write(self, *writes):
         outcomes = self.apply(
             RedisTransaction(tuple(RedisWrite(*each) for each in writes), owner="worker")
         )
-        table.check_invariants(self.machine)
+        check_invariants(self.machine)
         return outcomes
 
 
@@ -72,7 +78,7 @@ def test_an_invalid_transaction_changes_nothing(writes):
     ("end", "ended"),
     [
         (lambda log: log.write(("k", None)), "released"),
-        (lambda log: log.apply(table.Barrier(), 500), "expired"),
+        (lambda log: log.apply(operations.Barrier(), 500), "expired"),
         (lambda log: log.apply(ForceRelease("k", 1, "stuck", "operator")), "forced"),
     ],
 )
@@ -89,7 +95,7 @@ def test_waiter_for_a_redis_key_is_granted_it_and_told_how_the_previous_lock_end
         ("granted", "me", None),
         ("ended", "me", ended),
     ]
-    table.check_invariants(log.machine)
+    check_invariants(log.machine)
 
 
 def test_retried_force_release_does_not_release_the_next_holder():
@@ -121,8 +127,8 @@ def test_key_without_ttl_stays_persistent_after_a_restore_with_different_limits(
     log.apply(SetRedisDatabases(True))
     machine = Machine.restore(log.machine.snapshot(), Limits(ttl_ms_max=10**9))
     assert machine.snapshot() == log.machine.snapshot()
-    table.begin_incarnation(machine, 1, keep_holds=keep_holds)
-    table.check_invariants(machine)
+    begin_incarnation(machine, 1, keep_holds=keep_holds)
+    check_invariants(machine)
     keyspace = machine.state.redis
     deadlines = {each.key: each.deadline_ms for each in keyspace}
     assert deadlines == ({"endless": None, "timed": 1_400} if keep_holds else {})

@@ -6,7 +6,7 @@ import operator
 
 from hypothesis import strategies as st
 
-from holdfast.table import (
+from holdfast.table.operations import (
     Acquire,
     Barrier,
     Cancel,
@@ -15,13 +15,14 @@ from holdfast.table import (
     Complete,
     ForceRelease,
     Malformed,
+    MarkAttempt,
     OpenSession,
     Operation,
     Release,
     RenewSession,
     Resolve,
+    ResolveWithNewIdempotencyKey,
 )
-from holdfast.table.operations import MarkAttempt, ResolveWithNewIdempotencyKey
 from holdfast_jepsen.sim.table.operations import (
     ACTS,
     CONTEXTS,

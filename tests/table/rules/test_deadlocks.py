@@ -14,20 +14,10 @@ from typing import Any
 
 import pytest
 
-from holdfast.table import (
-    Acquire,
-    Entry,
-    Machine,
-    OpenSession,
-    Operation,
-    Origin,
-    Outcome,
-    Queued,
-    Refused,
-    Release,
-    Terms,
-    check_invariants,
-)
+from holdfast.table.invariants import check_invariants
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Acquire, Entry, OpenSession, Operation, Origin, Release, Terms
+from holdfast.table.outcomes import Outcome, Queued, Refused
 from holdfast.table.rules import deadlocks as blocking
 
 KEYS = ("a", "b", "c", "d", "e")

@@ -6,26 +6,25 @@ from unittest.mock import ANY
 
 import pytest
 
-from holdfast.table import (
+from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Barrier,
     Entry,
     ForceRelease,
-    Limits,
-    Machine,
     OpenSession,
     Operation,
     Origin,
-    Outcome,
     Release,
     RenewSession,
     ReplaceHold,
     Resolve,
     Terms,
-    check_invariants,
 )
-from holdfast.table.formats.levels import HIGHEST_LEVEL
-from holdfast.table.outcomes import Granted, Queued, Refused, Released, Renewed, Resolved
+from holdfast.table.outcomes import Granted, Outcome, Queued, Refused, Released, Renewed, Resolved
 
 ALICE, BOB, OWN = "a" * 32, "b" * 32, "c" * 32
 

@@ -18,23 +18,18 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 from holdfast.stores.waiting import wait_for_event
-from holdfast.table import (
+from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.limits.definitions import Limits, with_former_defaults
+from holdfast.table.machine import Machine
+from holdfast.table.operations import (
     Acquire,
     Entry,
-    Granted,
-    Limits,
-    Machine,
     Operation,
     Origin,
-    Outcome,
-    Queued,
-    Refused,
     ReleaseWithOutcome,
     Withdraw,
 )
-from holdfast.table.formats.levels import HIGHEST_LEVEL
-from holdfast.table.limits.definitions import with_former_defaults
-from holdfast.table.outcomes import Imported
+from holdfast.table.outcomes import Granted, Imported, Outcome, Queued, Refused
 from holdfast.wire import INTEGER_MAX, MS_PER_SECOND
 
 if TYPE_CHECKING:

@@ -57,7 +57,7 @@ from holdfast.stores.transport import (
     single_node_status,
     success_response,
 )
-from holdfast.table import NoLongerKept as Dropped
+from holdfast.table.event_log import NoLongerKept as Dropped
 from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
 from holdfast.wire import Code
 
@@ -68,8 +68,8 @@ if TYPE_CHECKING:
     from holdfast.protocol.requests import Request
     from holdfast.results.records import Record
     from holdfast.runtime.clock import Clock
-    from holdfast.table import Machine
     from holdfast.table.event_log import EventRecord as LogRecord
+    from holdfast.table.machine import Machine
     from holdfast.table.outcomes import LockView
 
 T = TypeVar("T")

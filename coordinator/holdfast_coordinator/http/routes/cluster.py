@@ -28,7 +28,7 @@ from holdfast_coordinator.http.server.problem_responses import translate_admin_r
 from holdfast_coordinator.node.diagnostics.readiness import why_not_ready
 
 if TYPE_CHECKING:
-    from holdfast.table import Machine
+    from holdfast.table.machine import Machine
 
 STATE_HASH_ITEMS_MAX: Final = 20_000
 """Maximum number of lock table records for which a state hash is computed.

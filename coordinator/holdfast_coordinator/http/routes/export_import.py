@@ -17,7 +17,7 @@ from holdfast.protocol.views import (
     RecordPageView,
     VerificationChangedView,
 )
-from holdfast.table import encode_operation
+from holdfast.table.formats.codec import encode_operation
 from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
 from holdfast.table.outcomes import Imported, VerificationChanged
 from holdfast.table.queries.scanning import KeyPageScan
@@ -36,7 +36,7 @@ from holdfast_coordinator.http.routes.handler_context import (
 )
 
 if TYPE_CHECKING:
-    from holdfast.table import Machine
+    from holdfast.table.machine import Machine
     from holdfast.table.once.verification import Periods
 
 IMPORT_BYTES_MAX: Final = 2 * wire.BODY_BYTES_MAX

@@ -21,8 +21,8 @@ from holdfast.protocol import bodies, queries, views
 from holdfast.protocol.calls import problem_for_outcome
 from holdfast.protocol.problems import Problem, bad_request, problem_from_refusal
 from holdfast.protocol.views import ConfigReloadedView
-from holdfast.table import Limits
 from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
+from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import Acquire
 from holdfast.table.outcomes import Granted, Outcome
 from holdfast.table.rules.validation import relax_for_retry
@@ -43,7 +43,7 @@ from holdfast_coordinator.node.types import NodePort, Unknown
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Mapping
 
-    from holdfast.table import Machine
+    from holdfast.table.machine import Machine
     from holdfast.table.operations import Operation
     from holdfast.table.state import State
     from holdfast_coordinator.access import Identity

@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from holdfast.protocol.history.history_search import IncrementalSearch
-    from holdfast.table import EventLog, Machine
+    from holdfast.table.event_log import EventLog
+    from holdfast.table.machine import Machine
 
 MEDIA_JSON_LINES: Final = "application/jsonl"
 

@@ -24,7 +24,7 @@ from holdfast_coordinator.node.diagnostics.usage import QUOTA_KINDS, QUOTA_LIMIT
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from holdfast.table import Limits, Quota
+    from holdfast.table.limits.definitions import Limits, Quota
 
 _HTTP_LIMIT_NAMES: Final = frozenset(each.name for each in dataclasses.fields(HttpLimits))
 _NOT_REPLICATED: Final = "is not replicated: each node has its own. Change it in cluster.yml, then "

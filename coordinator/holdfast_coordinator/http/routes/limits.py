@@ -41,7 +41,8 @@ from holdfast_coordinator.http.routes.limit_changes import (
 from holdfast_coordinator.node.diagnostics import usage
 
 if TYPE_CHECKING:
-    from holdfast.table import Limits, Machine
+    from holdfast.table.limits.definitions import Limits
+    from holdfast.table.machine import Machine
 
 
 class LimitHandlers:

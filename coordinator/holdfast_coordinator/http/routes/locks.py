@@ -46,7 +46,7 @@ from holdfast_coordinator.http.routes.history import run_history_search
 from holdfast_coordinator.http.server.rate_limits import enforce_rate_limits
 
 if TYPE_CHECKING:
-    from holdfast.table import Machine
+    from holdfast.table.machine import Machine
     from holdfast_coordinator.access import Identity
     from holdfast_coordinator.http.server.rate_limits import RateLimiter
 

@@ -51,8 +51,8 @@ from holdfast_coordinator.http.routes.overview_views import (
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from holdfast.table import Machine
     from holdfast.table.entities import Session
+    from holdfast.table.machine import Machine
     from holdfast_coordinator.access import Identity
 
 SESSION_REF_CACHE_SIZE: Final = 2_048

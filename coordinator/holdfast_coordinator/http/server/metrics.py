@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from prometheus_client.metrics_core import Metric
 
-    from holdfast.table import Machine
+    from holdfast.table.machine import Machine
     from holdfast_coordinator.node.diagnostics.report import NodeReport, ProcessHealth
     from holdfast_coordinator.node.types import ClusterStatus, NodePort
 

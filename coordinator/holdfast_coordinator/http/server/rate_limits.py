@@ -17,7 +17,7 @@ from holdfast.wire import Code
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from holdfast.table import Machine
+    from holdfast.table.machine import Machine
     from holdfast.table.operations import Acquire
     from holdfast_coordinator.config import TenantRateLimit
 

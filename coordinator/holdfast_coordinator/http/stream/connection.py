@@ -42,7 +42,7 @@ from holdfast_coordinator.node.types import Submission
 if TYPE_CHECKING:
     from typing import Any
 
-    from holdfast.table import Machine
+    from holdfast.table.machine import Machine
     from holdfast.table.operations import Operation
     from holdfast_coordinator.http.routes.handler_context import HandlerContext
     from holdfast_coordinator.http.server.chunked_response import StreamTimeouts

@@ -46,7 +46,7 @@ from holdfast.wire import MS_PER_SECOND, NO_ATTEMPT_DETAILS
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from holdfast.table import Limits
+    from holdfast.table.limits.definitions import Limits
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.node.types import ClusterStatus, Unknown

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from holdfast.table import incarnation_of
+from holdfast.table.incarnations import incarnation_of
 from holdfast.table.once.verification import Periods, find_period
 from holdfast.wire import CLUSTER_REPLACED_DETAIL
 
 if TYPE_CHECKING:
-    from holdfast.table import Machine
     from holdfast.table.entities import VerificationPeriod
+    from holdfast.table.machine import Machine
     from holdfast_coordinator.node.types import NodePort
 
 log = structlog.get_logger("holdfast.records")

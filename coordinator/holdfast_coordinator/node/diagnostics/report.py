@@ -17,7 +17,7 @@ from holdfast.protocol.cluster.node_report import (
 from holdfast_coordinator.config import HistorySettings
 
 if TYPE_CHECKING:
-    from holdfast.table import Machine
+    from holdfast.table.machine import Machine
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,8 @@ from holdfast.table.once.attempts import KEPT_BYTES_MIN, KEPT_BYTES_PER_KEY
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from holdfast.table import Limits, Machine, Quota
+    from holdfast.table.limits.definitions import Limits, Quota
+    from holdfast.table.machine import Machine
     from holdfast_coordinator.config import HistorySettings
 
 QUOTA_LIMIT_PREFIX: Final = "quota."

@@ -6,14 +6,15 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from holdfast.table import Acquire, Detached, Origin, Queued, Refused
+from holdfast.table.operations import Acquire, Origin
+from holdfast.table.outcomes import Detached, Queued, Refused
 from holdfast_jepsen.model.reference import attempts
 from holdfast_jepsen.model.reference.periods import period_of
 from holdfast_jepsen.model.reference.records import ModelRequest, ModelSession, refused
 from holdfast_jepsen.model.reference.wait_graph import build_wait_edges, would_deadlock
 
 if TYPE_CHECKING:
-    from holdfast.table import Holder
+    from holdfast.table.outcomes import Holder
     from holdfast_jepsen.model.reference.table import Table
 
 

@@ -12,7 +12,8 @@ from holdfast_jepsen.model.reference import doubts
 from holdfast_jepsen.model.reference.records import refused
 
 if TYPE_CHECKING:
-    from holdfast.table import Refused, Terms
+    from holdfast.table.operations import Terms
+    from holdfast.table.outcomes import Refused
     from holdfast_jepsen.model.reference.records import ModelClosure, ModelRequest
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any
 
-from holdfast.table import Limits, Quota
+from holdfast.table.limits.definitions import Limits, Quota
 from holdfast.table.outcomes import Applied
 from holdfast_jepsen.model.reference.records import refused
 
 if TYPE_CHECKING:
-    from holdfast.table import Outcome
     from holdfast.table.operations import SetLimits
+    from holdfast.table.outcomes import Outcome
     from holdfast_jepsen.model.reference.table import Table
 
 

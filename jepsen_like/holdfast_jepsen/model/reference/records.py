@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from holdfast.table import DEFAULT_TERMS, Origin, Previous, Refused, StoredCheckpoint, Terms
+from holdfast.table.operations import DEFAULT_TERMS, Origin, Terms
+from holdfast.table.outcomes import Previous, Refused, StoredCheckpoint
 
 
 @dataclass(eq=False)

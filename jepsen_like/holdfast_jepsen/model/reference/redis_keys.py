@@ -12,8 +12,8 @@ from holdfast.table.outcomes import Applied
 from holdfast_jepsen.model.reference.records import ModelRedisKey, ModelRequest, refused
 
 if TYPE_CHECKING:
-    from holdfast.table import Outcome
     from holdfast.table.operations import RedisRead, RedisTransaction, RedisWrite
+    from holdfast.table.outcomes import Outcome
     from holdfast_jepsen.model.reference.table import Table
 
 LEVEL = 6

@@ -8,15 +8,17 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from holdfast.table import EventRecord, Resolve, Resolved
-from holdfast.table.operations import ResolveWithNewIdempotencyKey
+from holdfast.table.event_log import EventRecord
+from holdfast.table.operations import Resolve, ResolveWithNewIdempotencyKey
+from holdfast.table.outcomes import Resolved
 from holdfast.wire import NOTE_BYTES_MAX
 from holdfast_jepsen.model.reference import doubts
 from holdfast_jepsen.model.reference.records import ModelClosure, refused
 from holdfast_jepsen.model.reference.table import STORE_LEVEL
 
 if TYPE_CHECKING:
-    from holdfast.table import Outcome, ResolveDone
+    from holdfast.table.operations import ResolveDone
+    from holdfast.table.outcomes import Outcome
     from holdfast_jepsen.model.reference.table import Table
 
 

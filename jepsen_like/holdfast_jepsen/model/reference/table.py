@@ -8,18 +8,17 @@ from typing import Any
 import msgspec
 
 from holdfast import wire
-from holdfast.table import (
+from holdfast.table.event_log import EventRecord
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.operations import Origin, Terms
+from holdfast.table.outcomes import (
     ClosedView,
-    EventRecord,
     Granted,
     Holder,
-    Limits,
-    Origin,
     Outcome,
     Previous,
     Refused,
     StoredCheckpoint,
-    Terms,
 )
 from holdfast.wire import AttemptDetails
 from holdfast_jepsen.model.reference import attempts, doubts, periods

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from holdfast.portable import ImportOutcome, PortableDoubt, PortableRecord
-from holdfast.table import EventRecord
 from holdfast.table.entities import VerificationPeriod
+from holdfast.table.event_log import EventRecord
 from holdfast.table.outcomes import Imported
 from holdfast_jepsen.model.reference import attempts, doubts, periods
 from holdfast_jepsen.model.reference.records import ModelClosure, ModelHoldEnd, refused
 
 if TYPE_CHECKING:
-    from holdfast.table import Outcome, Refused
     from holdfast.table.operations import ImportRecords
+    from holdfast.table.outcomes import Outcome, Refused
     from holdfast_jepsen.model.reference.table import Table
 
 

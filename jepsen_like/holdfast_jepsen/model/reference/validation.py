@@ -7,22 +7,25 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
 from holdfast.portable import RECORDS_PER_IMPORT_MAX, PortableDoubt, PortableRecord
-from holdfast.table import (
+from holdfast.table.operations import (
     Acquire,
     Cancel,
     Checkpoint,
     Complete,
     ForceRelease,
+    ImportRecords,
+    MarkAttempt,
+    MarkWithNote,
     OpenSession,
     Operation,
     Resolve,
     ResolveDone,
+    SetVerification,
     Terms,
 )
-from holdfast.table.operations import ImportRecords, MarkAttempt, MarkWithNote, SetVerification
 
 if TYPE_CHECKING:
-    from holdfast.table import Limits
+    from holdfast.table.limits.definitions import Limits
 
 FORBIDDEN_CATEGORIES: Final = ("Cc", "Cs")
 """The Unicode categories that text fields must not contain: control characters and surrogates."""

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from holdfast.table import (
+from holdfast.table.operations import Origin
+from holdfast.table.outcomes import (
     Blocker,
     ClosedView,
     Explanation,
     LockView,
-    Origin,
     Outcome,
     Refused,
     WaiterView,

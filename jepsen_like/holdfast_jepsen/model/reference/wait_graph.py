@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from holdfast_jepsen.model.reference.records import ModelRequest, WaitEdge
 
 if TYPE_CHECKING:
-    from holdfast.table import DeadlockEdge
+    from holdfast.table.outcomes import DeadlockEdge
     from holdfast_jepsen.model.reference.table import Table
 
 

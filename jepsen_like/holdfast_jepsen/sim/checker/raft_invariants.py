@@ -16,7 +16,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from holdfast.table import EventRecord
+from holdfast.table.event_log import EventRecord
 from holdfast.table.outcomes import Granted, Queued
 from holdfast.table.redis.redis_keys import SESSION_PREFIX
 from holdfast_coordinator.raft.core import message_filter as shield
@@ -38,7 +38,7 @@ from holdfast_jepsen.units import SECOND
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from holdfast.table import Origin
+    from holdfast.table.operations import Origin
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.raft.membership.configuration import Configuration
     from holdfast_jepsen.checker.reference_model import ReferenceModelChecker

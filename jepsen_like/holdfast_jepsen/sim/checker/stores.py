@@ -25,8 +25,8 @@ from holdfast_jepsen.units import MILLISECOND
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from holdfast.table import EventRecord, Machine
-    from holdfast.table.event_log import EventLog
+    from holdfast.table.event_log import EventLog, EventRecord
+    from holdfast.table.machine import Machine
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.node.server import Server
     from holdfast_jepsen.sim.nodes import Nodes

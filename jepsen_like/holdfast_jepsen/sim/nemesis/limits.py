@@ -18,7 +18,7 @@ from holdfast_jepsen.units import MILLISECOND
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.table import Limits
+    from holdfast.table.limits.definitions import Limits
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.nemesis.context import FaultContext
     from holdfast_jepsen.sim.node.server import Server

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from holdfast.protocol.requests import Request
-    from holdfast.table import Limits, Machine
+    from holdfast.table.limits.definitions import Limits
+    from holdfast.table.machine import Machine
     from holdfast.table.operations import Operation
     from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.node.node import Node

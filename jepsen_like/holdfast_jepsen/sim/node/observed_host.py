@@ -9,9 +9,9 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
-from holdfast.table import EventRecord, check_invariants
-from holdfast.table.event_log import compute_block_hash
+from holdfast.table.event_log import EventRecord, compute_block_hash
 from holdfast.table.formats import record_store
+from holdfast.table.invariants import check_invariants
 from holdfast.table.outcomes import Applied, Granted, Marked
 from holdfast_coordinator.raft.ports import UNFINISHED, PartlyAppliedMarker
 

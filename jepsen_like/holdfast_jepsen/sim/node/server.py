@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from holdfast.protocol.problems import Problem
-from holdfast.table import FormatLevelRange, Limits
-from holdfast.table.formats.levels import LOWEST_LEVEL, SUPPORTED_LEVELS
+from holdfast.table.formats.levels import LOWEST_LEVEL, SUPPORTED_LEVELS, FormatLevelRange
+from holdfast.table.limits.definitions import Limits
 from holdfast.table.operations import Acquire
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.node.node import Node

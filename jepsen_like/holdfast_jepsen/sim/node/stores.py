@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, cast
 from unittest import mock
 
-from holdfast.table import Machine
+from holdfast.table.machine import Machine
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_coordinator.raft.snapshot import attachments, compactor, received_parts, snapshots
 from holdfast_coordinator.raft.snapshot.backup_reader import BackupReader
@@ -27,7 +27,7 @@ from holdfast_jepsen.doubles.memory_paths import MemoryPath, TreeDirectory, Tree
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from holdfast.table import Limits
+    from holdfast.table.limits.definitions import Limits
 
 CLUSTER: Final = "simulated"
 DISK_BYTES: Final = 1 << 30

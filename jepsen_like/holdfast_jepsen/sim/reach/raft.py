@@ -9,7 +9,7 @@ import functools
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.node.batcher import LogEntryBatcher
 from holdfast_coordinator.node.orphans import OrphanCleaner
 from holdfast_coordinator.node.submissions import SubmissionTracker

@@ -28,7 +28,7 @@ from holdfast_jepsen.workload.redis_port import REDIS_PORT
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.table import Limits
+    from holdfast.table.limits.definitions import Limits
     from holdfast.table.state import State
 
 CLIENTS: Final = 2

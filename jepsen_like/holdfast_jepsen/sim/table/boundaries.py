@@ -10,23 +10,21 @@ import dataclasses
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.table import (
+from holdfast.table.operations import (
+    KEEP_TTL,
     Acquire,
     Cancel,
     Checkpoint,
     Complete,
     ForceReleaseWithin,
     OpenSession,
-    ReplaceHold,
-    SetLease,
-)
-from holdfast.table.operations import (
-    KEEP_TTL,
     QuotaValues,
     RedisListing,
     RedisRead,
     RedisTransaction,
     RedisWrite,
+    ReplaceHold,
+    SetLease,
     SetLimits,
 )
 from holdfast_jepsen.model.reference import redis_keys, views
@@ -35,7 +33,7 @@ from holdfast_jepsen.sim.table.operations import KEYS, OWNERS, SESSIONS, WIDE, A
 if TYPE_CHECKING:
     import random
 
-    from holdfast.table import Operation
+    from holdfast.table.operations import Operation
     from holdfast_jepsen.model.reference.machine import ReferenceModel
 
 ELAPSED_MS: Final = (*(0,) * 6, 1, 20, 20, 60, 200, 500, 9_000)

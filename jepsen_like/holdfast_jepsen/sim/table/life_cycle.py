@@ -10,7 +10,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
-from holdfast.table import (
+from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, PAYMENTS_LEVEL
+from holdfast.table.operations import (
     Acquire,
     Attempt,
     Cancel,
@@ -18,15 +19,16 @@ from holdfast.table import (
     Complete,
     CompleteKeys,
     ForceRelease,
+    MarkAttempt,
     OpenSession,
     Release,
+    ReleaseWithError,
     ReleaseWithOutcome,
     Resolve,
     ResolveDone,
+    ResolveWithNewIdempotencyKey,
     Terms,
 )
-from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, PAYMENTS_LEVEL
-from holdfast.table.operations import MarkAttempt, ReleaseWithError, ResolveWithNewIdempotencyKey
 from holdfast_jepsen.sim.table.operations import (
     CONTEXTS,
     DECLINES,
@@ -44,7 +46,7 @@ from holdfast_jepsen.sim.table.operations import (
 if TYPE_CHECKING:
     import random
 
-    from holdfast.table import Operation
+    from holdfast.table.operations import Operation
     from holdfast_jepsen.model.reference.machine import ReferenceModel
     from holdfast_jepsen.model.reference.records import ModelRequest
 

@@ -11,9 +11,8 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from holdfast.table import Limits
 from holdfast.table.formats.levels import STORED_RECORDS_LEVEL
-from holdfast.table.limits.definitions import FORMER_DEFAULTS
+from holdfast.table.limits.definitions import FORMER_DEFAULTS, Limits
 from holdfast.table.operations import SetLimits
 from holdfast_coordinator.node.limits_keeper import LimitsKeeper
 from holdfast_jepsen.rng import Rng

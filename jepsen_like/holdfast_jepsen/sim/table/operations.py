@@ -10,7 +10,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from holdfast import wire
-from holdfast.table import (
+from holdfast.table.limits.definitions import Limits, Quota
+from holdfast.table.operations import (
     DEFAULT_TERMS,
     Acquire,
     Attempt,
@@ -21,26 +22,22 @@ from holdfast.table import (
     Complete,
     CompleteKeys,
     ForceRelease,
-    Limits,
+    MarkAttempt,
+    MarkWithNote,
     OpenSession,
     Operation,
-    Quota,
+    QuotaValues,
     Release,
+    ReleaseWithError,
     ReleaseWithOutcome,
     RenewSession,
     ReplaceHold,
     Resolve,
     ResolveDone,
-    Terms,
-    Withdraw,
-)
-from holdfast.table.operations import (
-    MarkAttempt,
-    MarkWithNote,
-    QuotaValues,
-    ReleaseWithError,
     ResolveWithNewIdempotencyKey,
     SetLimits,
+    Terms,
+    Withdraw,
 )
 from holdfast_jepsen.model.reference.machine import ReferenceModel
 from holdfast_jepsen.model.reference.records import ModelRequest

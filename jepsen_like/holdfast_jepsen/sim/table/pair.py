@@ -9,28 +9,16 @@ from typing import get_args
 import msgspec
 
 from holdfast.portable import PortableRecord
-from holdfast.table import (
-    ClosedBy,
-    Completed,
-    Entry,
-    Granted,
-    Limits,
-    Machine,
-    OpenSession,
-    Operation,
-    Origin,
-    Outcome,
-    Refused,
-    begin_incarnation,
-    check_invariants,
-    decode_entry,
-    encode_entry,
-    incarnation_of,
-)
 from holdfast.table.entities import VerificationPeriod
+from holdfast.table.formats.codec import decode_entry, encode_entry
+from holdfast.table.incarnations import begin_incarnation, incarnation_of
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
 from holdfast.table.once import attempts, done_records, generations, verification
 from holdfast.table.once.import_rules import WITH_RECORD, read_portable_record
-from holdfast.table.outcomes import Imported
+from holdfast.table.operations import Entry, OpenSession, Operation, Origin
+from holdfast.table.outcomes import ClosedBy, Completed, Granted, Imported, Outcome, Refused
 from holdfast_jepsen.checker.reference_model import find_unverifiable_listings
 from holdfast_jepsen.doubles.memory_record_store import MemoryRecordStore
 from holdfast_jepsen.model.reference import periods, restores, transfer

@@ -13,9 +13,19 @@ from collections import deque
 from typing import TYPE_CHECKING, Any, Final, cast
 from unittest import mock
 
-from holdfast.table import Acquire, ForceRelease, Limits, Release, SetLease, check_invariants
 from holdfast.table.entities import Hold, RedisKey
-from holdfast.table.operations import RedisTransaction, RedisWrite, SetLimits, SetRedisDatabases
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.operations import (
+    Acquire,
+    ForceRelease,
+    RedisTransaction,
+    RedisWrite,
+    Release,
+    SetLease,
+    SetLimits,
+    SetRedisDatabases,
+)
 from holdfast.table.outcomes import Applied
 from holdfast_coordinator.redis import request_batcher
 from holdfast_jepsen.checker import redis_requests
@@ -32,7 +42,8 @@ from holdfast_jepsen.workload.redis_commands import KINDS, NAMES, THEMES, draw_b
 from holdfast_jepsen.workload.redis_port import UNKNOWN_OUTCOME_ERROR, RedisErrorReply
 
 if TYPE_CHECKING:
-    from holdfast.table import Operation, Outcome
+    from holdfast.table.operations import Operation
+    from holdfast.table.outcomes import Outcome
     from holdfast_coordinator.redis.requests import SharedRequestServices
     from holdfast_jepsen.history.redis_requests import Words
 

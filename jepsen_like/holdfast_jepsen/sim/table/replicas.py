@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from holdfast.table import Entry, Machine, Origin
 from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Entry, Origin
 from holdfast_coordinator.node.types import Submission, Unknown, overload_refusal
 from holdfast_jepsen.history.redis_requests import Proposal
 from holdfast_jepsen.sim.world import Actor
@@ -18,7 +19,9 @@ from holdfast_jepsen.units import MILLISECOND
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from holdfast.table import Limits, Operation, Outcome
+    from holdfast.table.limits.definitions import Limits
+    from holdfast.table.operations import Operation
+    from holdfast.table.outcomes import Outcome
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.world import World
 

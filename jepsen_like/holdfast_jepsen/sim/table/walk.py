@@ -28,8 +28,7 @@ from holdfast_jepsen.sim.table.pair import Pair
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast.table import Operation
-    from holdfast.table.operations import RedisRead
+    from holdfast.table.operations import Operation, RedisRead
 
 Focus = Literal["attempts", "limits", "redis"]
 

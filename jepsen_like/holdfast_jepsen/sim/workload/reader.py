@@ -16,7 +16,8 @@ from msgspec.structs import asdict
 
 from holdfast.protocol import views
 from holdfast.protocol.problems import Problem
-from holdfast.table import Machine, check_invariants
+from holdfast.table.invariants import check_invariants
+from holdfast.table.machine import Machine
 from holdfast_coordinator.raft.membership.configuration import split_snapshot_payload
 from holdfast_jepsen.history.history import Operation
 from holdfast_jepsen.units import MILLISECOND

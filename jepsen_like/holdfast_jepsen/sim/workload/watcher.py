@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast.table import EventRecord, NoLongerKept
+from holdfast.table.event_log import EventRecord, NoLongerKept
 from holdfast_jepsen.units import MILLISECOND
 
 if TYPE_CHECKING:

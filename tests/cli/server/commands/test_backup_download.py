@@ -11,7 +11,8 @@ from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 
 from holdfast.cli.app import command
-from holdfast.table import Limits, Machine
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
 from holdfast_coordinator.cli import backup_pipe
 from holdfast_coordinator.cli.backup_folder import lock_backup_folder
 from holdfast_coordinator.raft.snapshot.snapshots import write_snapshot

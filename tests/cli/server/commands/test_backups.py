@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from holdfast.table import Acquire, Entry, Limits, Machine, OpenSession, Origin
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Acquire, Entry, OpenSession, Origin
 from holdfast_coordinator.config import load
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.offline.bootstrap_check import (

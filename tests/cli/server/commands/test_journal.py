@@ -9,8 +9,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from holdfast.cli.app import command
-from holdfast.table import Entry, encode_entry
-from holdfast.table.operations import Acquire, Origin
+from holdfast.table.formats.codec import encode_entry
+from holdfast.table.operations import Acquire, Entry, Origin
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_APPLICATION,
     ENTRY_NO_OP,

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.table import Acquire, Entry, Limits, OpenSession, Origin, encode_entry
+from holdfast.table.formats.codec import encode_entry
 from holdfast.table.formats.levels import HIGHEST_LEVEL
-from holdfast.table.limits.definitions import hash_limits
-from holdfast.table.operations import Complete
+from holdfast.table.limits.definitions import Limits, hash_limits
+from holdfast.table.operations import Acquire, Complete, Entry, OpenSession, Origin
 from holdfast_coordinator.cli.progress import INTERVAL_SECONDS, begin_step
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.node.initial_limits import encode_limits

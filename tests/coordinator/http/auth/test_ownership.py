@@ -9,7 +9,8 @@ import msgspec
 import pytest
 from structlog.testing import capture_logs
 
-from holdfast.table import Limits, Machine
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
 from holdfast_coordinator.http.auth import ownership
 
 from ..access import EVERYTHING, access_of, bearer, credential, grant, identity

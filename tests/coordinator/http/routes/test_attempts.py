@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from holdfast.fencing.idempotency import idempotency_uuid
 from holdfast.protocol import stream_wire as numbers
 from holdfast.protocol.stream_entries import AcquireEntry
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast.wire import build_error_result
 from holdfast_coordinator.http.server import connections
 from holdfast_coordinator.http.stream import frames

@@ -5,7 +5,7 @@ import math
 import re
 from dataclasses import replace
 
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.http.server import backup_monitor
 from kit.command import run
 from kit.waiting import until

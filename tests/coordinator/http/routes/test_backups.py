@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from holdfast.table import Machine, Refused
+from holdfast.table.machine import Machine
+from holdfast.table.outcomes import Refused
 from holdfast_coordinator.node.types import AdminRefused
 from holdfast_coordinator.raft.snapshot import snapshots
 

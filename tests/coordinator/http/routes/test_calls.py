@@ -8,7 +8,8 @@ from unittest.mock import ANY
 import msgspec
 import pytest
 
-from holdfast.table import Acquire, Detached, Passed, Refused, Withdrawn
+from holdfast.table.operations import Acquire
+from holdfast.table.outcomes import Detached, Passed, Refused, Withdrawn
 from holdfast_coordinator.http import HttpListenError, new_session_id, start_http
 from holdfast_coordinator.node.types import Unknown
 

@@ -13,12 +13,14 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import holdfast
 from holdfast.cli.app import command
-from holdfast.table import Acquire, Limits, OpenSession
+from holdfast.table.limits.definitions import Limits
 from holdfast.table.once import doubt_summary
 from holdfast.table.operations import (
+    Acquire,
     Attempt,
     MarkAttempt,
     MarkWithNote,
+    OpenSession,
     ReleaseWithError,
     ResolveDone,
     Terms,

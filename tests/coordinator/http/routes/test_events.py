@@ -14,9 +14,10 @@ import structlog.testing
 from aiohttp import ClientPayloadError
 from aiohttp.web import StreamResponse
 
-from holdfast.table import Acquire, Limits, Machine, OpenSession, Release
 from holdfast.table.event_log import EventLog
-from holdfast.table.limits.definitions import EVENT_BLOCK_RECORDS
+from holdfast.table.limits.definitions import EVENT_BLOCK_RECORDS, Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Acquire, OpenSession, Release
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http import Metrics, start_http
 from holdfast_coordinator.http.server.chunked_response import TCP_USER_TIMEOUT, StreamTimeouts

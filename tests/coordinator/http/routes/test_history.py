@@ -12,10 +12,10 @@ import pytest
 
 import holdfast
 from holdfast.protocol.history.export import export_event_log
-from holdfast.table import Limits, Refused
 from holdfast.table.event_log import GENESIS_HASH
-from holdfast.table.limits.definitions import EVENT_BLOCK_RECORDS
+from holdfast.table.limits.definitions import EVENT_BLOCK_RECORDS, Limits
 from holdfast.table.operations import RedisTransaction, RedisWrite
+from holdfast.table.outcomes import Refused
 from holdfast.verifying import verify
 from holdfast_coordinator.http.routes import history
 from holdfast_coordinator.http.server.time_slices import TimeSliceScheduler

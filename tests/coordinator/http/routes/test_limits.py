@@ -10,8 +10,8 @@ import pytest
 import structlog
 from prometheus_client.parser import text_string_to_metric_families
 
-from holdfast.table import Limits, Quota, Refused
-from holdfast.table.limits.definitions import LIMIT_NAMES
+from holdfast.table.limits.definitions import LIMIT_NAMES, Limits, Quota
+from holdfast.table.outcomes import Refused
 from holdfast_coordinator.config import HttpLimits, TenantRateLimit
 from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.node.types import Unknown

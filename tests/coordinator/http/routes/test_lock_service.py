@@ -8,7 +8,8 @@ from unittest.mock import ANY
 
 import pytest
 
-from holdfast.table import Acquire, Limits, Quota, Terms
+from holdfast.table.limits.definitions import Limits, Quota
+from holdfast.table.operations import Acquire, Terms
 
 if TYPE_CHECKING:
     from .conftest import Caller, FakeNode, Reply

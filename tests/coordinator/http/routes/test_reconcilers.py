@@ -11,9 +11,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import holdfast
 from holdfast.once import heartbeat
-from holdfast.table import Acquire, CloseSession, Limits, OpenSession
+from holdfast.table.limits.definitions import Limits
 from holdfast.table.once import doubt_summary
-from holdfast.table.operations import ReleaseWithOutcome, Terms
+from holdfast.table.operations import Acquire, CloseSession, OpenSession, ReleaseWithOutcome, Terms
 
 from ..access import access_of, bearer, credential, grant, identity
 from ..conftest import FakeNode

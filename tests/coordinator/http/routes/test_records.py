@@ -10,8 +10,11 @@ from structlog.testing import capture_logs
 
 from holdfast.protocol import bodies, record_calls
 from holdfast.protocol.problems import Problem
-from holdfast.table import Entry, Limits, Machine, Origin, check_invariants
 from holdfast.table.formats.levels import HIGHEST_LEVEL
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Entry, Origin
 from holdfast.table.outcomes import Imported
 from holdfast_coordinator.config import HttpLimits
 from holdfast_coordinator.http.auth import audit

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from holdfast.protocol.problems import Problem
-from holdfast.table import Limits, Quota
+from holdfast.table.limits.definitions import Limits, Quota
 from holdfast_coordinator.config import TenantRateLimit
 from holdfast_coordinator.http import Metrics
 from holdfast_coordinator.http.server.rate_limits import RateLimiter

@@ -10,7 +10,7 @@ import pytest
 from holdfast.protocol import stream_entries
 from holdfast.protocol.calls import CALLS
 from holdfast.protocol.problems import Problem
-from holdfast.table import Limits
+from holdfast.table.limits.definitions import Limits
 from holdfast_coordinator.http.stream import frames
 
 

@@ -12,7 +12,8 @@ import pytest
 import holdfast
 from holdfast.connection.stream.stream_feed import StreamFeed
 from holdfast.protocol import stream_wire as numbers
-from holdfast.table import Acquire, Machine, OpenSession, Release
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Acquire, OpenSession, Release
 from holdfast_coordinator.http.server.chunked_response import StreamTimeouts
 from holdfast_coordinator.http.stream import frames
 from kit.waiting import until

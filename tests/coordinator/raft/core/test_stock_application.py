@@ -20,7 +20,9 @@ from stock_pysyncobj import PickledPeer, Replica
 from test_deviations import lead, lead_stock
 from test_stock_elections import Three
 
-from holdfast.table import Acquire, Entry, Granted, Machine, Origin, Refused
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Acquire, Entry, Origin
+from holdfast.table.outcomes import Granted, Refused
 from holdfast_coordinator.raft.core.messages import MessageError, PreVote, Vote, validate_log_entry
 from holdfast_coordinator.raft.engine import boot_clock
 from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 from recording_host import RecordingHost
 
-from holdfast.table import Limits, Quota
-from holdfast.table.limits.definitions import hash_limits
+from holdfast.table.limits.definitions import Limits, Quota, hash_limits
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_coordinator.node.initial_limits import InitialLimitsHost, encode_limits
 from holdfast_coordinator.raft.engine import Engine

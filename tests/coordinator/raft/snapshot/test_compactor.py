@@ -15,7 +15,9 @@ from typing import Any
 import pytest
 from snapshot_lives import Life, ListHost, MemoryDisk, Nodes, replayer
 
-from holdfast.table import Limits, Machine, encode_entry
+from holdfast.table.formats.codec import encode_entry
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, Entry, Origin, Release
 from holdfast_coordinator.node import compaction as machine_compaction
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig

@@ -9,7 +9,8 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.cli.app import command
-from holdfast.table import Limits, Machine
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, Entry, Origin
 from holdfast_coordinator.raft.snapshot.snapshots import file_name, write_snapshot
 from holdfast_coordinator.raft.storage.disk import OsDirectory

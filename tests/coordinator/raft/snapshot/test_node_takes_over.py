@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from holdfast.table import Machine
+from holdfast.table.machine import Machine
 from holdfast.table.operations import Acquire, OpenSession, Operation, Release
 from holdfast.table.outcomes import Granted, Outcome, Released, SessionOpened
 from holdfast_coordinator.node.node import Node

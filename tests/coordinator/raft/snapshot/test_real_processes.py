@@ -11,7 +11,9 @@ from typing import Any
 import aiohttp
 import pytest
 
-from holdfast.table import Limits, Machine, check_invariants
+from holdfast.table.invariants import check_invariants
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
 from holdfast_coordinator.local_cluster import LocalCluster
 from holdfast_coordinator.node import compaction
 from holdfast_coordinator.raft.snapshot.attachments import split_manifest

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from holdfast.table import Acquire, Limits, OpenSession, Release
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.operations import Acquire, OpenSession, Release
 from holdfast_coordinator.redis.protocol import NULL_ARRAY, OK
 
 from ..conftest import OneNode, Port, said, set_elsewhere

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from holdfast.table import Acquire, ForceRelease, Granted, OpenSession, Release
+from holdfast.table.operations import Acquire, ForceRelease, OpenSession, Release
+from holdfast.table.outcomes import Granted
 from holdfast_coordinator.access import (
     AccessSettings,
     IdentitySettings,

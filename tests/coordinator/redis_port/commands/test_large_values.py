@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from holdfast.table import Barrier, Limits, Machine
 from holdfast.table.formats.codec import encode_operation
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import Barrier
 from holdfast.table.redis.redis_keys import VALUE_BYTES_MAX, format_value
 from holdfast_coordinator.node.batcher import HEADER_BYTES_MAX, ORIGIN_BYTES_MAX
 from holdfast_coordinator.raft.engine_config import EngineConfig

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 
-from holdfast.table import Acquire
+from holdfast.table.operations import Acquire
 from holdfast_coordinator.access import (
     AccessSettings,
     IdentitySettings,

@@ -7,8 +7,7 @@ import time
 import pytest
 from structlog.testing import capture_logs
 
-from holdfast.table import Acquire
-from holdfast.table.operations import LoadRedisScript
+from holdfast.table.operations import Acquire, LoadRedisScript
 from holdfast.table.redis import redis_keys
 from holdfast.table.redis.redis_rules import hash_script
 from holdfast_coordinator.redis.protocol import OK, ErrorReply, Reply, StatusReply
