@@ -2,16 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from holdfast import wire
 from holdfast.connection.endpoints import Endpoints
+from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.http import HttpTransport
 from holdfast.connection.requester import Requester
 from holdfast.connection.stream.stream_transport import StreamTransport
-from holdfast.connection.transport import HedgingTransport, LazyTransport, LeaderAwareTransport
+from holdfast.connection.transport import (
+    HedgingTransport,
+    LazyTransport,
+    LeaderAwareTransport,
+    NoResponse,
+    NotSent,
+)
+from holdfast.errors import HoldfastError
 from holdfast.locking.acquiring import Acquirer
-from holdfast.locking.late_writes import LateWriteReporter
+from holdfast.protocol import bodies
+from holdfast.protocol.requests import Request
 from holdfast.runtime.event_loop import EventLoopBinding
 from holdfast.sessions.holds import HoldRegistry
 from holdfast.sessions.pool import SessionPool
@@ -20,9 +32,24 @@ from holdfast.stores.address import create_store_transport
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from holdfast.connection.requester import Requester
     from holdfast.connection.transport import Transport
+    from holdfast.fencing import Stale
     from holdfast.grant import Grant
+    from holdfast.sessions.pool import SessionPool
     from holdfast.settings import Ports, Settings
+
+
+log: logging.Logger = logging.getLogger("holdfast")
+
+CONCURRENT_REPORTS_MAX: Final = 16
+"""The maximum number of reports in flight; further ones are dropped."""
+
+REMEMBERED_REPORTS_MAX: Final = 1_000
+"""The number of sent reports remembered for deduplication."""
+
+REPORT_TIMEOUT_SECONDS: Final = 1.0
+"""The timeout of one report; short, because a closing client waits for its reports."""
 
 
 class ClientCore:
@@ -68,3 +95,60 @@ def create_transport(settings: Settings, ports: Ports) -> Transport:
         clock=ports.clock, encoding=settings.encoding, token=settings.token, tls=settings.tls
     )
     return StreamTransport(plain, ports.clock) if settings.stream else plain
+
+
+class LateWriteReporter:
+    """Sends one client's reports of stale writes, on its event loop.
+
+    A report never delays the write or changes its outcome, and is not retried. It goes to every node, because nodes keep reports
+    only in memory. A repeated stale write is reported once.
+    """
+
+    def __init__(self, requester: Requester, sessions: SessionPool) -> None:
+        self._requester = requester
+        self._sessions = sessions
+        self._reported: dict[tuple[str, int], None] = {}
+        self._in_flight: set[str] = set()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def report(self, stale: Stale) -> None:
+        """Report a rejected stale write to all nodes in the background."""
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:  # the previous loop's tasks ended with it
+            self._loop, self._in_flight = loop, set()
+        write = (stale.key, stale.fence)
+        if write in self._reported:
+            return
+        if len(self._in_flight) >= CONCURRENT_REPORTS_MAX:
+            log.debug("a refused late write was not reported: too many reports are under way")
+            return
+        self._reported[write] = None
+        if len(self._reported) > REMEMBERED_REPORTS_MAX:
+            del self._reported[next(iter(self._reported))]
+        self._requester.bind_loop()
+        self._sessions.spawn(self._send_to_all(stale), "late write")
+
+    async def _send_to_all(self, stale: Stale) -> None:
+        name = f"{stale.fence} {stale.key}"
+        self._in_flight.add(name)
+        request = bodies.StaleWriteReportBody(stale.key, stale.fence, stale.highest)
+        try:
+            endpoints = self._requester.endpoints.all
+            await asyncio.gather(
+                *(self._send_report_to_node(endpoint, request) for endpoint in endpoints)
+            )
+        finally:
+            self._in_flight.discard(name)
+
+    async def _send_report_to_node(self, endpoint: str, request: Request) -> None:
+        try:
+            response = await self._requester.transport.send_once(
+                endpoint, request, seconds=REPORT_TIMEOUT_SECONDS
+            )
+        except (NotSent, NoResponse, HoldfastError) as error:
+            log.debug("cannot report a refused late write to %s: %s", endpoint, error)
+            return
+        if response.code == wire.Code.NOT_FOUND:  # an older node, or the memory store
+            log.debug("%s does not support reports of late writes", endpoint)
+        elif response.code is not None:
+            log.warning("a refused late write was not reported: %s", error_from_response(response))
