@@ -56,7 +56,6 @@ from holdfast.table.operations import (
     ResolveDone,
     ResolveWithNewIdempotencyKey,
     SetVerification,
-    SingleLockQuery,
     Terms,
 )
 from holdfast.table.outcomes import Completed, Marked, Resolved, VerificationChanged
@@ -211,7 +210,7 @@ class StoreTransport:
 
     async def _read_locks(self, body: bodies.ReadLocksBody) -> LockState | LockPage:
         read = operations.parse_read_locks_request(body, wire.LIST_LIMIT_MAX)
-        if isinstance(read, SingleLockQuery):
+        if isinstance(read, operations.SingleLockQuery):
             return await self._store.read_lock(read.key)
         found = await self._store.list_locks(read.prefix, read.after, read.limit + 1)
         page = found[: read.limit]

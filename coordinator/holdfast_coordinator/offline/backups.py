@@ -217,7 +217,7 @@ def restore_without_backup(
             "never ran needs no restore: holdfast found)"
         )
     machine = Machine(config.machine_limits)
-    begin_incarnation(machine, config.incarnation, keep_holds=False)
+    incarnations.begin_incarnation(machine, config.incarnation, keep_holds=False)
     seed = seeding.InitialState(
         config.cluster_id, EMPTY_ORIGIN.index, EMPTY_ORIGIN.term, machine.snapshot()
     )

@@ -229,7 +229,7 @@ def import_library():
     import holdfast
 
     # The last three import libraries that go by the name of the system, which is still Linux.
-    others = ("holdfast.cli.", "gevent", "celery", "prometheus")
+    others = ("holdfast.cli.", "holdfast.runtime.whole_file", "gevent", "celery", "prometheus")
     for module in pkgutil.walk_packages(holdfast.__path__, "holdfast."):
         if not any(each in module.name for each in others):
             importlib.import_module(module.name)

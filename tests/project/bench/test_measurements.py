@@ -64,7 +64,7 @@ async def test_benchmark_round_is_rerun_for_all_compared_systems_when_cpu_steal_
 @pytest.mark.slow
 def test_disabling_invariant_checks_changes_neither_simulator_events_nor_verdict() -> None:
     """The same events, and the same verdict, as with them."""
-    import simulator
+    from in_process import simulator
 
     whole, _ = simulator.measured("hot-key", 0, simulator.STRETCH)
     with simulator.without_invariants():
