@@ -37,7 +37,7 @@ _LIBRARY_CLASS: Final = re.compile(
     r"|httpx\d*\.DecodingError|aiohttp\.ClientPayloadError|botocore\.HTTPClientError|braintree\.UnexpectedError"
     r"|concurrent\.BrokenExecutor|anyio\.(?:BrokenResourceError|EndOfStream)"
 )
-"""Matches `package.Class` for the errors with an unknown outcome whose class names mean something else in other libraries."""
+"""Matches the package and class of errors with an unknown outcome whose class names mean something else in other libraries."""
 
 _NETWORK_ERRNOS: Final = (
     *(errno.ENETDOWN, errno.ENETUNREACH, errno.ENETRESET),

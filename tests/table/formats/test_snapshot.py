@@ -32,7 +32,9 @@ from holdfast.table.operations import (
 
 WALK = """
 import random
-from holdfast.table import *
+from holdfast.table.limits.definitions import Limits
+from holdfast.table.machine import Machine
+from holdfast.table.operations import *
 rng, machine, last = random.Random(7), Machine(Limits(ttl_ms_min=1, previous_max=5)), 0
 for _ in range(400):
     session = f"session-{rng.randrange(9)}"

@@ -18,9 +18,7 @@ _FormatLevel = Annotated[
     int, document(minimum=1, maximum="holdfast.table.formats.levels:LEVEL_MAX")
 ]
 _Refusal = Annotated[str, document(enum=("rolled back", "another data directory"))]
-_ThrottleState = Annotated[
-    str, document(enum="holdfast_coordinator.node.diagnostics.report:ThrottleState")
-]
+_ThrottleState = Annotated[str, document(enum=("none", "delaying", "refusing", "paused"))]
 
 
 class PeerReport(msgspec.Struct, frozen=True):
