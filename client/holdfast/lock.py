@@ -29,7 +29,7 @@ class CoreProvider(Protocol):
 
 
 class SingleUserLock(ActsWhenUsed):
-    """The base of the lock objects of both APIs, which serve one caller at a time."""
+    """The base class of the blocking and asynchronous lock objects. Only one task or thread may use a lock object at a time."""
 
     _refused: weakref.WeakSet[object] | None = None
 
@@ -39,7 +39,7 @@ class SingleUserLock(ActsWhenUsed):
         self._refused.add(caller)
 
     def _check_release(self, caller: object, user: object) -> None:
-        """Raise `RuntimeError` if `caller`, whose acquire failed, would release the hold of `user`, who shares this lock object."""
+        """Raise `RuntimeError` if `caller` failed to acquire this lock object and now tries to release it while `user` holds it."""
         if user is not None and caller is not user and caller in (self._refused or ()):
             raise RuntimeError(
                 "the caller's acquire of this lock object failed, so it has nothing to release; make one for each block"

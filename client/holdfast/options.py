@@ -184,7 +184,7 @@ class AttemptOptions(LockOptions):
         """Skip the checks, which ran when the function was decorated."""
 
     def body(self) -> dict[str, Any]:
-        """Return the acquire request's fields, including the attempt."""
+        """Return the fields of the acquire request, including the `attempt` field that `once` needs."""
         body = LockOptions.body(self)
         body["attempt"] = bodies.OnceAttemptBody(
             self.digest,
@@ -246,7 +246,7 @@ def lock_options(
 
 
 def option_values(options: LockOptions) -> list[Any]:
-    """Return the positional arguments with which a subclass of `LockOptions` gets the same options."""
+    """Return the field values of `options` in order, to pass to the constructor of a `LockOptions` subclass."""
     return [getattr(options, name) for name in _OPTION_NAMES]
 
 

@@ -1,6 +1,6 @@
-"""The form in which the record of a key moves between stores: in an export, in a request, and in the log.
+"""The store-independent format of a key's `once` record, used in export files, import requests and the Raft log.
 
-A portable record has no token and no point in time, because both belong to one store.
+A portable record has no fencing token and no deadline, because both are meaningful only in the store that set them.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class PortableDoubt(
 
     @property
     def is_of_payment(self) -> bool:
-        """Whether the doubt sets a field that format level 9 has added."""
+        """Whether this record sets `first_age_ms` or `note`. These payment fields need log format level 9."""
         return self.first_age_ms is not None or self.note is not None
 
 

@@ -262,14 +262,14 @@ def _check_settings_match(poll: ClusterPoll) -> list[Finding]:
 
 
 def _differ_only_in_members(poll: ClusterPoll, node_lists: Iterable[str]) -> bool:
-    """Return whether the nodes' cluster.yml files differ only in which nodes they list, which is harmless after an election."""
+    """Return whether the cluster.yml files differ only in which nodes they list. That is harmless once a leader was elected."""
     nodes = {node for node_list in node_lists for node in node_list.split("; ")}
     names = {node.partition(" ")[0] for node in nodes}
     return len(names) == len(nodes) and find_best_informed(poll) is not None
 
 
 def _differs_only_between_versions(poll: ClusterPoll, setting: str) -> bool:
-    """Return whether all nodes of the same build agree on a setting."""
+    """Return whether `setting` has the same value on all nodes that run the same software build."""
     builds = find_builds(poll)
     pairs = {
         (builds[report.node], view_of(report).settings[setting])

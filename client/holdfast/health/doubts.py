@@ -1,7 +1,7 @@
 """Counts and describes the keys in doubt and the pending keys, for `doctor`, `status` and the console.
 
-A node's report has the counts and the greatest age, but no keys. The keys come from a listing, which needs the right to read them
-and is cut short after `LISTING_SECONDS_MAX`. A store without nodes is counted from the listing alone.
+A node reports the counts and the oldest age, but no key names. Names come from a list request, which needs read permission
+and stops after `LISTING_SECONDS_MAX`. A SQL store has no node reports, so its counts also come from the list request.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ ADVICE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class KeyInDoubt:
-    """A key in doubt. Its age counts from its first attempt or, if it is overdue, from its last lookup; None if unknown."""
+    """An in-doubt key. `age_seconds` counts from the first attempt or, for an overdue key, from the last provider lookup."""
 
     key: str
     age_seconds: float | None
@@ -45,13 +45,13 @@ class KeyInDoubt:
 
 @dataclass(frozen=True, slots=True)
 class Doubts:
-    """The keys of a cluster or store that wait for an outcome.
+    """A summary of the keys whose work has no known outcome yet: the in-doubt keys and the pending keys.
 
     Attributes:
         in_doubt: The number of keys in doubt, including overdue ones.
-        overdue: The number of pending keys whose lookup is due.
+        overdue: The number of pending keys whose provider lookup is due.
         pending: The number of pending keys that are not yet due.
-        oldest_age_seconds: The age of the oldest doubt, or None if there is none or it is unknown.
+        oldest_age_seconds: The age of the oldest in-doubt key, or None if there is no such key or its age is unknown.
         oldest: The oldest keys among those that could be listed.
         complete: False if the counts are lower bounds.
         note: Why `oldest` may lack older keys.
@@ -71,7 +71,7 @@ class Doubts:
 
 
 def count_reported_doubts(poll: ClusterPoll) -> Doubts | None:
-    """Return the numbers of keys in doubt and pending at the node with the highest applied index, or None if none reports them."""
+    """Return the counts of in-doubt and pending keys from the most up-to-date node, or None if no node reports counts."""
     reports = [view for view in poll.views if view.locks.in_doubt is not None]
     if not reports:
         return None
@@ -83,7 +83,7 @@ def count_reported_doubts(poll: ClusterPoll) -> Doubts | None:
 
 
 async def read_cluster_doubts(client: AsyncClient, poll: ClusterPoll) -> Doubts | None:
-    """Count a cluster's keys in doubt from a poll, and add the oldest keys, or a note on why they could not be listed."""
+    """Count a cluster's in-doubt keys from `poll`, and fetch the oldest keys' names. If fetching fails, `note` says why."""
     counted = count_reported_doubts(poll)
     if counted is None or not counted.in_doubt:
         return counted
@@ -104,7 +104,7 @@ async def read_cluster_doubts(client: AsyncClient, poll: ClusterPoll) -> Doubts 
 
 
 async def read_store_doubts(client: AsyncClient) -> Doubts | None:
-    """Count a store's keys in doubt and pending keys by listing them. Return None if the store cannot close keys."""
+    """List and count a store's in-doubt and pending keys. Return None if the store does not support these key states."""
     try:
         return await _list_doubts(client, with_pending=True)
     except Unsuitable:
@@ -157,7 +157,7 @@ def check_doubts(poll: ClusterPoll) -> list[Finding]:
 
 
 def build_finding(doubts: Doubts) -> Finding:
-    """Return the finding about keys in doubt, which is at most a warning, because the cluster itself works."""
+    """Build the health finding about in-doubt keys. Its severity is at most a warning, because the cluster itself works."""
     seen = format_counts(doubts)
     if doubts.oldest:
         seen += ": " + ", ".join(map(_format_key, doubts.oldest))
@@ -171,7 +171,7 @@ def build_finding(doubts: Doubts) -> Finding:
 
 
 def format_counts(doubts: Doubts) -> str:
-    """Describe the numbers of pending keys and of keys in doubt, and the age of the oldest doubt."""
+    """Format the counts of in-doubt and pending keys, and the age of the oldest in-doubt key, for display."""
     if not (doubts.complete or doubts.in_doubt):
         return "the number of keys in doubt is unknown"
     bound = "" if doubts.complete else "at least "

@@ -1,4 +1,4 @@
-"""The health check for fencing tokens that an import has raised above the `incarnation` of cluster.yml."""
+"""A health check that warns if importing records has pushed fencing tokens past the epoch (`incarnation`) set in cluster.yml."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def check_incarnation(poll: ClusterPoll) -> list[Finding]:
-    """Warn if an import has raised the fencing tokens, so that the next restore needs a higher incarnation to stay above them."""
+    """Warn if fencing tokens are past the configured epoch (`incarnation`). The next restore must then use a still higher epoch."""
     above = {
         report.node: found
         for report in poll.reports

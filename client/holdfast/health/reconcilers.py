@@ -31,7 +31,7 @@ UNCOVERED_ADVICE: Final = (
 
 
 def find_reported_summary(poll: ClusterPoll) -> ReconcilerSummary | None:
-    """Return the reconcilers' heartbeats from the undamaged node with the highest applied index, or None if none reports them."""
+    """Return the reconciler heartbeats reported by the most up-to-date undamaged node, or None if no node reports any."""
     damaged = find_damaged_nodes(poll)
     reports = [view for view in poll.views if view.reconcilers and view.node not in damaged]
     newest = max(reports, key=lambda view: view.applied_index, default=None)
@@ -39,13 +39,13 @@ def find_reported_summary(poll: ClusterPoll) -> ReconcilerSummary | None:
 
 
 def check_reconcilers(poll: ClusterPoll) -> list[Finding]:
-    """Report when each reconciler of a cluster last ran, and warn of stopped reconcilers and of keys that have none."""
+    """Report when each reconciler last ran. Warn about stopped reconcilers, and about unsettled keys that no reconciler handles."""
     summary = find_reported_summary(poll)
     return [] if summary is None else _build_findings(summary)
 
 
 async def check_store(client: AsyncClient) -> tuple[list[Finding], ReconcilerSummary | None]:
-    """Return the findings about the reconcilers of a SQL store, and their summary if it is known."""
+    """Check that a SQL store's reconcilers are running. Return the findings, and the heartbeat summary or None if unreadable."""
     try:
         summary = await read_store_summary(client)
     except Unsuitable:  # without the table of records, `once` cannot run

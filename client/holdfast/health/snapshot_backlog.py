@@ -1,4 +1,4 @@
-"""The findings of `holdfast doctor` about snapshots that fail or lag, and the throttling that follows."""
+"""The `holdfast doctor` check for Raft snapshots that fail or fall behind, and for nodes that throttle requests as a result."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def check_snapshots(poll: ClusterPoll) -> list[Finding]:
-    """Report each node whose last snapshot failed, and each that throttles new work. Older versions report neither."""
+    """Report the nodes whose last snapshot failed, and the nodes that are throttling new requests."""
     reports = [each for each in poll.views if each.backlog is not None]
     backlogs = {each.node: each.backlog for each in reports if each.backlog}
     failing = {node: each for node, each in backlogs.items() if each.failure is not None}

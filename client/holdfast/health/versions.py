@@ -1,7 +1,7 @@
 """The check of `holdfast doctor` that all nodes run the same software.
 
-A version number alone does not identify it: the builds of 0.1.0 support format levels up to 2, 4 or 7. So nodes count as
-equal only if they also support the same level.
+A version number alone does not identify the software: the builds of 0.1.0 support format levels up to 2, 4 or 7.
+So the check also compares the highest log format level that each node supports.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ if TYPE_CHECKING:
 
 
 class Build(NamedTuple):
-    """A node's version, and the highest format level that it supports or that `format_level_max` allows."""
+    """A node's software version and highest usable log format level. The `format_level_max` setting can lower that level."""
 
     version: str
     level_max: int
 
 
 def find_builds(poll: ClusterPoll) -> dict[str, Build]:
-    """Return the build of each node that responded, or that is connected to one that did."""
+    """Return the software build of each node by name. For a node that did not respond, use what its connected peers report."""
     builds = {
         peer.name: Build(peer.version, peer.format_level_max)
         for report in poll.reports

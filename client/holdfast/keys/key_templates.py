@@ -1,7 +1,7 @@
 """The templates from which `locked`, `once` and the Celery tasks build lock keys.
 
-Templates are checked at decoration, so a misspelled argument fails at import. A value is refused if it would give different
-things one key (None, an empty string), or one thing a different key in each process. `key_values.py` has the harder cases.
+Templates are checked at decoration, so a misspelled argument fails at import. An argument value is refused if unrelated calls
+would share a key (None, an empty string), or if the key would differ between processes. `key_values.py` has further checks.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _FIELD: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z]\w*)*")
 class ConvertedArgument:
     """An argument that a framework converts on its way to the function, such as a dict that becomes a model.
 
-    In keys and digests, its name alone means the value as it was sent, and a dotted name reads the converted value.
+    In key templates and argument digests, a plain name (order) reads `sent`, and a dotted name (order.id) reads `converted`.
     """
 
     sent: Any
@@ -84,7 +84,7 @@ class KeyTemplates:
         return keys
 
     def render_values(self, arguments: dict[str, Any]) -> list[str]:
-        """Return the text of each placeholder of the first template."""
+        """Return the string that `arguments` puts into each placeholder of the first key template."""
         return [self._render_placeholder(path, arguments) for _, path in self._templates[0] if path]
 
     @property
@@ -98,7 +98,7 @@ class KeyTemplates:
 
     @property
     def prefix(self) -> str:
-        """The text with which every key of the first template starts."""
+        """The literal text before the first placeholder of the first key template, such as "orders/" for "orders/{id}"."""
         return self.literal_texts[0]
 
     @property
@@ -107,9 +107,9 @@ class KeyTemplates:
         return {path for each in self._templates for _, path in each if path and "." not in path}
 
     def parse_key(self, key: str) -> dict[str, str] | None:
-        """Return the text of each placeholder in a key of the first template, or None if that is not certain.
+        """Extract the first template's placeholder values from `key`. Return None if `key` does not match or is ambiguous.
 
-        A value with a slash may belong to a longer template, and one that contains the text beside it can be split in two ways.
+        A key is ambiguous if a value contains a slash (a longer template may match too) or the separator between two placeholders.
         """
         if (values := self.split_key(key)) is None:
             return None
@@ -121,7 +121,7 @@ class KeyTemplates:
         return dict(zip(paths, values, strict=True))
 
     def split_key(self, key: str) -> list[str] | None:
-        """Split `key` into the shortest non-empty placeholder values of the first template, in linear time; None if no match."""
+        """Match `key` against the first template in linear time. Return the shortest non-empty placeholder values, or None."""
         texts = self.literal_texts
         if len(texts) == 1:
             return [] if key == texts[0] else None

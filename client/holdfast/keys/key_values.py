@@ -1,8 +1,8 @@
-"""The check that the text of a value identifies it, so that it can be part of a lock key.
+"""Checks that the string form of an argument is unique and stable enough to be part of a lock key.
 
-A value fails if different things share its text (a secret, an unsaved model), or if one thing has several texts (a memory
-address, a set). A part of a value counts only if the text shows it, so a record may have a secret that its `__str__` leaves out.
-No reason quotes the text, and neither pydantic nor Django is imported.
+A value is rejected if different values print alike (a masked secret, an unsaved model), or if equal values print differently (a
+memory address, a set). A nested value is checked only if it appears in the string, so `__str__` may leave out a secret field.
+Error messages never quote the string. This module imports neither pydantic nor Django.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _TELLTALES: Final = (
 
 
 def unstable_text_reason(value: object, text: str) -> str | None:
-    """Return why `text` does not identify `value`, as a phrase to follow the value's name, or None if it does."""
+    """Return why `text`, the string form of `value`, is unfit for a lock key, as a phrase like "is NaN". Return None if fit."""
     if type(value.value if isinstance(value, Enum) else value) in _STABLE_TYPES:
         return None
     kind = value.__class__  # for a lazy object or a proxy, the class of what it stands for
@@ -87,7 +87,7 @@ def _find_fault(value: Any, kind: type, text: str) -> str | None:
 
 
 def _is_unsaved_model(value: Any, kind: type) -> bool:
-    """Return whether `value` is a Django model whose primary key is missing, or may have been made up by a default."""
+    """Return whether `value` is an unsaved Django model, whose primary key is missing or may be a generated default."""
     bases = {(base.__module__, base.__name__) for base in kind.__mro__}
     if ("django.contrib.auth.models", "AnonymousUser") in bases:
         return True
@@ -106,7 +106,7 @@ def _is_unsaved_model(value: Any, kind: type) -> bool:
 
 
 def _list_parts(value: Any, kind: type) -> list[Any]:
-    """Return the objects that `value` refers to, nearest first, without running any of their code."""
+    """Return the objects nested in `value`, in breadth-first order, without running any of their code."""
     found = [(value, 0)]
     if kind is not type(value) and issubclass(kind, _CONTAINERS):  # behind a proxy
         found += [(each, 0) for each in islice(value, PARTS_MAX)]
@@ -132,7 +132,7 @@ def _list_parts(value: Any, kind: type) -> list[Any]:
 
 
 def _is_shown(part: object, text: str) -> bool:
-    """Return whether `text` has the text of `part`, other than as a piece of a longer word."""
+    """Return whether `str(part)` or `repr(part)` appears in `text` as a whole word."""
     try:
         forms = {str(part), repr(part)} - {""}
     except Exception:  # noqa: BLE001 - the whole could be printed, so it does not print this part

@@ -1,1 +1,1 @@
-"""The internals that the asynchronous and the blocking client share: the acquire loop, flows and operator calls."""
+"""Internals shared by the asynchronous and blocking clients: acquiring locks, running decorated functions, and operator calls."""

@@ -1,8 +1,8 @@
 """The acquire loop, which chooses a session and turns the cluster's response into a grant.
 
-* A grant is delivered only while its session is certainly alive. One that arrives too late is given back.
-* Cancellation never strands a lock. Until delivery this module gives the hold back, and there is no `await` between the
-  delivery and the caller.
+* A grant reaches the caller only while its session is certainly alive. A lock that is granted too late is released.
+* Cancellation never leaks a lock. This module releases the lock if the task is cancelled before the grant is handed over, and
+  there is no `await` between the handover and the caller's code.
 * If the session ends during an acquire, the request is retried on a new session.
 """
 
@@ -62,7 +62,7 @@ MISSING_VALUE_MESSAGE: Final = (
 
 
 class BlockingAcquire(NamedTuple):
-    """The state of an acquire that a blocking caller began on its own thread, from which the event loop continues."""
+    """The progress of an acquire that began on the caller's thread. The event loop uses this state to finish the acquire."""
 
     started_at: float
     context: str | None = None
@@ -97,7 +97,7 @@ class Acquirer:
         self._requester.bind_loop()
 
     def check_request(self, keys: tuple[str, ...], options: LockOptions, holder: object) -> str:
-        """Raise for an invalid key or a self-deadlock, and return the holder's context name. Safe from any thread."""
+        """Raise if a key is invalid or `holder` would deadlock with itself. Return the task or thread name. Thread-safe."""
         for key in keys:
             if (reason := invalid_key_reason(key)) is not None:
                 raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
@@ -118,9 +118,9 @@ class Acquirer:
         blocking: BlockingAcquire | None = None,
         in_span: bool = False,
     ) -> ClientHold:
-        """Acquire the keys for a task or thread, and return a valid hold that `user` has entered.
+        """Acquire `keys` for the task or thread `holder`, and return the held lock, marked as in use by `user`.
 
-        With `blocking`, the hold is only granted: the calling thread must enter it, or give it back.
+        If `blocking` is given, the lock is not marked as in use. The calling thread must then mark or release the lock itself.
         """
         if (recorder := tracing.recorder) is not None and not in_span:
             work = self.acquire(
@@ -200,7 +200,7 @@ class Acquirer:
         holder: object,
         lenders: dict[str, ClientHold],
     ) -> ClientHold | None:
-        """Return an existing hold that covers `keys`: a reentrant lock's own hold, or a hold kept by the caller's transaction."""
+        """Return a lock on `keys` that the caller can reuse, because it is reentrant or held by the caller's open transaction."""
         if len(set(lenders.values())) != 1:
             return (
                 self._holds.find_reenterable(keys, options, holder) if options.reentrant else None
@@ -272,7 +272,7 @@ class Acquirer:
         return True
 
     def create_grant(self, hold: ClientHold, response: GrantResponse, options: LockOptions) -> None:
-        """Store the cluster's response in a hold, and wrap it in a grant. Safe from any thread."""
+        """Store the acquire `response` in `hold`, and create the `Grant` that the application sees. Thread-safe."""
         hold.lease.extend_deadline(response.sent_at, response.remaining)
         hold.response, hold.token, hold.hooks = response, response.token, self._settings.hooks
         make = self._make_grant
@@ -288,13 +288,16 @@ class Acquirer:
 
 
 def check_replacements(replaced: int, now: float, wait_until: float) -> None:
-    """Raise `SessionLost` if an acquire whose wait is over has outlived too many sessions."""
+    """Raise `SessionLost` if an acquire has had to replace its session too often and its deadline `wait_until` has passed."""
     if replaced > SESSION_REPLACEMENTS_MAX and now >= wait_until:
         raise SessionLost("the session ended repeatedly during the acquire; retry, or raise ttl")
 
 
 def _refuse_foreign_attempt(session: Session, options: LockOptions) -> None:
-    """Raise `ClusterReplaced` for a `once` attempt at an unexpected older cluster, and retire the session to force a new check."""
+    """Raise `ClusterReplaced` for a `once` acquire if `session` is at an unexpected cluster that is too old to refuse it.
+
+    The session then accepts no more acquires, so the next acquire opens a new session and checks the cluster's id again.
+    """
     if session.is_foreign and isinstance(options, AttemptOptions):
         session.stop_accepting_acquires()
         code, detail = wire.Code.CLUSTER_REPLACED, wire.CLUSTER_REPLACED_DETAIL
@@ -337,7 +340,10 @@ def _is_final_refusal(response: Response) -> bool:
 def _show_borrowed_keys(
     grant: Grant, keys: tuple[str, ...], lenders: Mapping[str, ClientHold]
 ) -> None:
-    """Make a grant list the borrowed keys too, with the transaction's highest token, so that fenced resources accept its writes."""
+    """Add to `grant` the keys that the caller's open database transaction already holds (`lenders`).
+
+    The grant gets the transaction's highest fencing token, so that fenced resources accept its writes.
+    """
     uses = [each.kept for each in lenders.values() if each.kept is not None]
     grant.token = max(grant.token, *(each.newest_token for each in uses))
     for each in uses:

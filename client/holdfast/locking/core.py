@@ -55,7 +55,7 @@ REPORT_TIMEOUT_SECONDS: Final = 1.0
 class ClientCore:
     """The connections, sessions and holds of a client. A forked child gets a new core.
 
-    It has no reference to its client, so that an unused client can be collected.
+    The core has no reference to its client, so that an unused client can be garbage-collected.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class ClientCore:
 
 
 def create_transport(settings: Settings, ports: Ports) -> Transport:
-    """Create the transport to the cluster or the store of these settings."""
+    """Create the transport that `settings` selects: a direct store connection, or HTTP or WebSocket to a cluster."""
     if settings.store is not None:
         return create_store_transport(settings.store, ports.clock, ports.draw)
     plain = HttpTransport(
@@ -98,7 +98,7 @@ def create_transport(settings: Settings, ports: Ports) -> Transport:
 
 
 class LateWriteReporter:
-    """Sends one client's reports of stale writes, on its event loop.
+    """Reports to the cluster each write that a resource rejected for a stale fencing token. Runs on the client's event loop.
 
     A report never delays the write or changes its outcome, and is not retried. It goes to every node, because nodes keep reports
     only in memory. A repeated stale write is reported once.

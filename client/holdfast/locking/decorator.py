@@ -1,4 +1,4 @@
-"""The flow of the `locked` decorator."""
+"""The logic of the `locked` decorator, shared by the blocking and asynchronous clients."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def warn_if_in_doubt(error: NotAcquired) -> None:
 def locked_options(
     keywords: LockKeywords, on_held: OnHeld, wrap_callback: CallbackWrapper | None = None
 ) -> LockOptions:
-    """Build the validated lock options of a `locked` function, with the wait that `on_held` implies."""
+    """Validate the keyword arguments of `locked`, and return its `LockOptions`. `on_held="wait"` waits without a time limit."""
     if on_held not in ("raise", "skip", "wait"):
         raise ValueError(f"on_held must be 'raise', 'skip' or 'wait', not {on_held!r}")
     if on_held == "wait":

@@ -1,8 +1,8 @@
-"""The steps of a decorated call, and the driver that runs them in the asynchronous client.
+"""The I/O steps that decorators such as `once` and `locked` request, and the asyncio driver that performs the steps.
 
-A flow is a generator without I/O, such as that of `once` or `locked`. It yields steps, gets the result or the exception of each,
-and returns the result of the call. `run_flow` and its twin in `blocking/flows.py` make the steps happen, and leave the lock
-however the flow ends. To extend a call, change its flow; only a new kind of I/O needs a new step in both drivers.
+A decorator's logic is a "flow": a generator that does no I/O. It yields steps, receives each step's result or exception, and
+returns the call's result. `run_flow` and its counterpart in `blocking/flows.py` perform the steps, and release the lock however
+the flow ends. To extend a decorator, change its flow. Only a new kind of I/O needs a new step in both drivers.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Acquire(msgspec.Struct):
-    """The step that takes the flow's lock. Its result is the `ClientHold`."""
+    """An I/O step that asks the client to acquire `keys`. The step's result is the held lock, a `ClientHold`."""
 
     keys: tuple[str, ...]
     options: LockOptions
@@ -39,14 +39,14 @@ class Call(msgspec.Struct):
 
 
 class Complete(msgspec.Struct):
-    """The step that stores a result and ends the hold."""
+    """An I/O step that asks the client to store `result` for `retain_ms` and release the lock."""
 
     result: str
     retain_ms: int
 
 
 class Mark(msgspec.Struct):
-    """The step that reports the progress of an attempt, and waits for the store to acknowledge it."""
+    """An I/O step that records the progress of a `once` attempt, such as "pending", and waits for the store's acknowledgement."""
 
     mark: AttemptMark
     check_after_ms: int | None = None
@@ -54,7 +54,7 @@ class Mark(msgspec.Struct):
 
 
 class Release(msgspec.Struct):
-    """The step that ends a hold which a transaction has kept. Its result is whether the store acknowledged the end."""
+    """An I/O step that releases a lock held for a database transaction. The result is whether the store confirmed the release."""
 
     hold: ClientHold
 
@@ -64,13 +64,13 @@ Flow: TypeAlias = Generator[Step, Any, Any]
 
 
 class Finished(msgspec.Struct):
-    """The end of a flow, with its result."""
+    """A marker that a decorator's step generator has finished. `result` is the generator's return value."""
 
     result: Any
 
 
 def resume(flow: Flow, result: object) -> Step | Finished:
-    """Send the result of the last step (None at the start) into a flow, and return the next step or `Finished`."""
+    """Send the last step's `result` (None at the start) into the generator `flow`. Return the next step, or `Finished`."""
     try:
         return flow.send(result)
     except StopIteration as end:
@@ -78,7 +78,7 @@ def resume(flow: Flow, result: object) -> Step | Finished:
 
 
 def resume_after_error(flow: Flow, error: Exception) -> Step | Finished:
-    """Throw the error of a step into its flow. If the flow handles the error, return the next step or `Finished`."""
+    """Throw `error` into the generator `flow`. If the generator handles the error, return its next step or `Finished`."""
     try:
         return flow.throw(error)
     except StopIteration as end:
@@ -91,7 +91,7 @@ def resume_after_error(flow: Flow, error: Exception) -> Step | Finished:
 
 
 async def run_flow(flow: Flow, client: CoreProvider) -> Any:
-    """Run a flow on the event loop, and return its result."""
+    """Perform each I/O step that the generator `flow` yields, using `client`, and return the generator's result."""
     step = resume(flow, None)
     while isinstance(step, Acquire | Release):
         if isinstance(step, Release):

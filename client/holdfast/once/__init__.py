@@ -1,9 +1,9 @@
 """`once`: run a function at most once for each key, and give its result to every duplicate call.
 
-`function.py` checks a function and its options, `flow.py` decides each step of a call, and `serialization/` has the argument
-digests, kept arguments and stored results. `reconcile.py` decides a pass over the keys in doubt, `restoring.py` rebuilds their
-calls, and `passes.py` runs it. `transactions.py` lets a result wait for the application's commit, and `collisions.py` warns of
-different work under one key.
+`function.py` validates the decorated function, `flow.py` has the logic of a call, and `serialization/` encodes arguments and
+results. For `reconcile`, `reconcile.py` chooses the in-doubt keys to check, `restoring.py` rebuilds their original calls, and
+`passes.py` runs the workers. `transactions.py` finds the database transactions that must commit before a result is stored.
+`collisions.py` warns if different calls use the same key.
 """
 
 from holdfast.once.flow import NOT_DONE, NotDone

@@ -29,7 +29,7 @@ KEYS_MAX: Final = 10_000
 
 
 class _Templates:
-    """The first function of a client to use each key template, and the functions that have been warned about."""
+    """A registry for detecting duplicate key templates: the first function to use each template, and the warnings logged so far."""
 
     def __init__(self) -> None:
         self.first: OrderedDict[tuple[str, ...], tuple[object, str]] = OrderedDict()
@@ -40,7 +40,7 @@ _templates: Final[weakref.WeakKeyDictionary[object, _Templates]] = weakref.WeakK
 
 
 def share_templates(owner: object, client: object) -> None:
-    """Make `client` share the registry of key templates of `owner`, such as its Celery app, so that collisions are found."""
+    """Make `client` and `owner` (such as a Celery app) share one key template registry, to detect duplicates across both."""
     _templates[client] = _templates.setdefault(owner, _Templates())
 
 
@@ -80,7 +80,7 @@ class AmbiguousKeys:
         """Whether the template has several placeholders, and no warning was logged yet."""
 
     def warn_of_collision(self, key: str, arguments: dict[str, Any]) -> None:
-        """Record the key of a call, and warn if an earlier call rendered it from other values."""
+        """Remember a call's `key`, and log a warning if an earlier call produced the same key from different arguments."""
         values = self._templates.render_values(arguments)
         if not self._has_adjacent and self._separators.isdisjoint("".join(values)):
             return
@@ -104,7 +104,7 @@ class AmbiguousKeys:
 
 
 def remember(entries: OrderedDict[K, V], name: K, value: V, count_max: int) -> V:
-    """Return the first value given for a name, and forget the oldest name beyond `count_max`."""
+    """Return `entries.setdefault(name, value)`, and evict the oldest entry if there are more than `count_max`."""
     first = entries.setdefault(name, value)
     if len(entries) > count_max:
         with contextlib.suppress(KeyError):  # another thread has emptied it

@@ -1,14 +1,14 @@
 """The I/O-free steps that delay storing a `once` result until the caller's database transactions have committed.
 
 Invariants:
-* A result reaches the store only after every transaction that was open when it became ready has committed.
-* Until all of them have ended, the attempt keeps its keys. Otherwise a duplicate could book a payment twice:
+* A result reaches the store only after every transaction that was open when the function returned has committed.
+* Until these transactions have ended, the keys stay locked. Otherwise a duplicate call could book a payment twice:
 
-      time 0  the body inserts a row and returns; the view goes on
+      time 0  the body inserts a row and returns; the caller's transaction stays open
       time 1  a duplicate runs `recover`, cannot see that row, and inserts another
       time 2  both transactions commit
 
-* Every other end, such as a rollback or a crash, leaves the key in doubt.
+* Anything but a commit, such as a rollback or a crash, leaves the key in doubt.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ KEEPING_WAIT_SECONDS: Final = 30.0
 
 
 class NotCommitted(Exception):
-    """The error type recorded for a key in doubt whose transaction did not commit. It is never raised."""
+    """The error type recorded on an in-doubt key when the caller's database transaction did not commit. Never raised."""
 
 
 class _Function(Protocol):
@@ -72,17 +72,17 @@ class CallState(Protocol):
 
     @property
     def function(self) -> _Function:
-        """The `once` function."""
+        """The `once` function that is being called."""
 
     def take_key(self) -> Flow:
-        """Acquire the keys."""
+        """Acquire the lock on this call's keys."""
 
     def copy_for_own_key(self, options: AttemptOptions) -> CallState:
-        """Return a new call with the same arguments that takes no further lock."""
+        """Return a copy of this call that locks only its `once` key, without the extra `lock=` keys."""
 
 
 class KeptAttempt:
-    """An attempt whose call has ended, and whose hold and result wait for the caller's transactions."""
+    """A finished `once` call that keeps its lock, and delays storing its result, until the caller's database transactions end."""
 
     def __init__(self, call: CallState, client: CommitClient, text: str | None) -> None:
         self.hold: Final = call.hold
@@ -115,7 +115,7 @@ class KeptAttempt:
                 _kept[id(owner)] = self
 
     def note_end(self, transaction: Transaction) -> Any:
-        """Note that `transaction` has ended, and release the hold if it was the last. An async client returns a coroutine."""
+        """Record that `transaction` has ended, and release the lock if no other is open. Async clients get a coroutine to await."""
         if self.open.pop(transaction, None) is None or self.open:
             return None
         if (loss := self.hold.find_loss()) is not None and loss[0] is LossCode.FORKED:
@@ -123,7 +123,7 @@ class KeptAttempt:
         return self._client._run_after_commit(self.finish(), self._log_failure())  # noqa: SLF001 - see `CommitClient`
 
     def finish(self) -> Flow:
-        """Release the hold, and store the call's result unless there is none or a rollback has discarded it."""
+        """Release the lock, and store the call's result if it has one that was not rolled back."""
         self.open.clear()
         if (text := self.text) is None:
             yield Release(self.hold)
@@ -134,7 +134,7 @@ class KeptAttempt:
         self.is_stored = True
 
     def _store_late(self, text: str) -> Flow:
-        """Reacquire a key whose hold was lost before the commit, and store the result, even if the key has been reopened."""
+        """Store the result `text` after the lock was lost before the commit. Acquire the key again, even if it was reopened."""
         call, own, is_payment = self._call, self.hold.response.attempt, self._call.options.payment
         call.options = replace(
             call.options,
@@ -177,7 +177,7 @@ class KeptAttempt:
 
 
 class _Observer:
-    """Reports the end of one transaction to a kept attempt."""
+    """A listener that tells a `KeptAttempt` when one database transaction commits or rolls back."""
 
     def __init__(self, attempt: KeptAttempt, transaction: Transaction) -> None:
         self._attempt = attempt
@@ -201,13 +201,13 @@ _kept: Final[weakref.WeakValueDictionary[Hashable, KeptAttempt]] = weakref.WeakV
 
 
 def _name_in(client: CommitClient, owner: object, key: str) -> Hashable:
-    """Return the index into `_kept` for a lock key of the client's store, in the transaction of the connection `owner`."""
+    """Build a dictionary key for `_kept` from the database connection `owner`, the address of the client's store, and `key`."""
     settings = client._settings  # noqa: SLF001 - see `CommitClient`
     return id(owner), settings.endpoints, settings.store and settings.store.url, key
 
 
 def _list_owners(call: CallState) -> list[object]:
-    """Return the connections and sessions of the caller's open transactions, or nothing if no attempt waits for a commit."""
+    """Return the database connections and sessions of the caller's open transactions. Return [] if no result awaits a commit."""
     if call.client is None or not _kept:
         return []
     return [it for each in call.function.transaction.list_open(call.session) for it in each.owners]
@@ -219,10 +219,10 @@ def _find_kept(call: CallState, owners: list[object], key: str) -> KeptAttempt |
 
 
 def find_uncommitted_result(call: CallState) -> str | None:
-    """Return the result or final error of the same call earlier in the caller's open transaction, if no rollback has undone it.
+    """Return the encoded result of an earlier call with the same key in the caller's open transaction, or None if none is left.
 
     Raises:
-        PayloadMismatch: That call had other arguments.
+        PayloadMismatch: The earlier call had different arguments.
     """
     key = call.keys[0]
     found = _find_kept(call, _list_owners(call), key)
@@ -240,7 +240,7 @@ def find_uncommitted_result(call: CallState) -> str | None:
 
 
 def enter_kept_attempt(call: CallState) -> Flow:
-    """Let `call` re-enter the hold of an earlier call whose result waits for the commit, and return that `KeptAttempt`."""
+    """Let `call` reuse the lock of an earlier call in the same open transaction. Return the earlier call's `KeptAttempt`."""
     kept = cast("KeptAttempt", _find_kept(call, _list_owners(call), call.keys[0]))
     options = replace(call.options, kept_holds=(kept.hold,), enters_kept_hold=True)
     call.hold = yield Acquire(call.keys[:1], options)
@@ -250,7 +250,10 @@ def enter_kept_attempt(call: CallState) -> Flow:
 
 
 def prepare_acquire(call: CallState) -> Flow:
-    """Prevent a deadlock on keys that the caller's own transaction holds: release a failed attempt, and reuse `lock=` holds."""
+    """Keep `call` from deadlocking on keys that earlier calls in the same database transaction still hold.
+
+    The lock of an earlier failed call with the same key is released. Locks on the extra `lock=` keys are reused.
+    """
     if not (owners := _list_owners(call)):
         return
     own, *further = (_find_kept(call, owners, each) for each in call.keys)
@@ -264,7 +267,7 @@ def prepare_acquire(call: CallState) -> Flow:
 
 
 def call_and_note_writes(call: CallState, step: Call) -> Flow:
-    """Return the result of the user's code, and note whether it has written in a transaction of the caller."""
+    """Run the user's function `step` and return its result. Set `call.has_written` if it wrote in an open database transaction."""
     if not call.function.transaction.is_possible(call.session):
         return (yield step)
     with call.function.transaction.watch_writes(call.session) as has_written:
@@ -278,7 +281,7 @@ def call_and_note_writes(call: CallState, step: Call) -> Flow:
 
 
 def complete_now_or_after_commit(call: CallState, text: str) -> Flow:
-    """Store an encoded result or final error now or, inside database transactions, keep the keys locked and store it at commit."""
+    """Store the encoded result `text`. If the caller is in a database transaction, keep the lock and store `text` at the commit."""
     if not (awaited := _list_awaited(call)):
         yield Complete(text, call.function.retain_ms)
         return
@@ -291,7 +294,7 @@ def complete_now_or_after_commit(call: CallState, text: str) -> Flow:
 
 
 def keep_without_result(call: CallState, error: Exception) -> None:
-    """Keep the keys of a failed call locked until the caller's transactions end, because they may still commit the call's rows."""
+    """Keep a failed call's keys locked until the caller's transactions end, because rows that the call wrote may still commit."""
     if call.hold.remaining() > 0.0 and (awaited := _list_awaited(call)):
         _keep(call, awaited, None, type(error))
 

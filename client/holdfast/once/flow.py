@@ -1,8 +1,8 @@
 """The logic of one call of a `once` function, as generators (flows) that yield I/O steps to the blocking or asynchronous client.
 
-Invariant: the body runs only under an attempt that the store has made durable, and never under a lookup that has not been marked
-`body`. The store leaves the key in doubt however such an attempt ends, unless this flow reports a result or that there was no
-effect. So no failure here can cause a second run.
+Invariant: the decorated function runs only after the store has durably recorded the attempt. A lock that was taken only to run
+`recover` must first be marked `body`. From then on, the store leaves the key in doubt unless the flow reports a result, or reports
+that the function had no effect. So no failure in this module can cause a second run.
 """
 
 from __future__ import annotations
@@ -80,25 +80,25 @@ class OnceDefinition(Protocol):
         """The codec of the function's results."""
 
     def classify_error(self, error: Exception) -> tuple[ErrorKind | None, Exception]:
-        """Return whether an error counts as `final`, as `no_effect` or as neither (None), and the error to record."""
+        """Classify `error` as `final`, `no_effect` or neither (None). Return the classification and the exception to record."""
 
     def warn_of_unverified_attempt(self, key: str, period: int) -> None:
-        """Log, once for each verification period, that the body runs for a key whose record may be missing."""
+        """Warn that the function runs for `key` although the store may have lost an earlier result. Warn once per `period`."""
 
     def warn_of_empty_finding(self, key: str, found: object) -> None:
-        """Log that an empty value from `recover` counts as a result, unless the function has a return annotation."""
+        """Warn that `recover` returned an empty value, which marks `key` as done. Return annotations suppress the warning."""
 
     def build_recover_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
-        """Return the call of `recover` for the arguments of the body."""
+        """Build a `Call` that invokes `recover` with the decorated function's arguments."""
 
     def iterate_alternatives(
         self, options: AttemptOptions, arguments: dict[str, Any]
     ) -> Iterator[AttemptOptions]:
-        """Yield acquire options with the argument digests that this call had before the function's parameters changed."""
+        """Yield copies of `options` with the argument hashes that older versions of the function computed for this call."""
 
 
 class OnceCall:
-    """One call of a `once` function: its keys, its arguments, and the steps from which its flows are made."""
+    """One call of a `once` function, with its keys and arguments. Its generator methods yield I/O steps for the client to run."""
 
     __slots__ = (
         "_body",
@@ -153,7 +153,7 @@ class OnceCall:
         return OnceCall(self.function, self.keys[:1], options, self._body, self.arguments)
 
     def attempt(self, report: Callable[[Outcome], object]) -> Flow:
-        """Return the stored result, or get one from `recover` or the body and store it."""
+        """Return the key's stored result. If there is none, get a result from `recover` or the decorated function, and store it."""
         if (text := commits.find_uncommitted_result(self)) is not None:
             report("already_done")
             return self._read_uncommitted_result(text)
@@ -167,7 +167,7 @@ class OnceCall:
         return self._read_stored_result(done)
 
     def settle(self, report: Callable[[Outcome], object]) -> Flow:
-        """Return the stored result, or what `recover` finds. The body never runs, and `NOT_DONE` changes nothing."""
+        """Return the key's stored result, or else ask `recover`. Never run the decorated function, even after `NOT_DONE`."""
         if (text := commits.find_uncommitted_result(self)) is not None:
             report("already_done")
             return self._read_uncommitted_result(text)
@@ -210,7 +210,7 @@ class OnceCall:
     # -- steps
 
     def take_key(self) -> Flow:
-        """Acquire the call's keys. Retry as a lookup if the key is pending, and with earlier digests if the arguments mismatch."""
+        """Acquire the call's keys. Retry a pending key only to run `recover`. Retry an argument mismatch with older hashes."""
         yield from commits.prepare_acquire(self)
         alternatives = None
         while True:
@@ -263,7 +263,7 @@ class OnceCall:
         return found
 
     def _raise_if_pending(self) -> None:
-        """Raise `Pending` if the provider had accepted the work, although `recover` does not find it."""
+        """Raise `Pending` if an earlier attempt recorded that the provider accepted the work. Used if `recover` finds nothing."""
         check_after_ms = self.hold.response.attempt.doubt_check_after_ms
         if check_after_ms is not None:
             self.hold.outcome, self.hold.error_name = "no_effect", NotDone.__name__
@@ -275,7 +275,7 @@ class OnceCall:
             raise pending
 
     def run_body(self) -> Flow:
-        """Run the body, and store and return its result."""
+        """Run the decorated function, store its result, and return the result."""
         hold, self.has_run_body = self.hold, True
         try:
             result = yield from commits.call_and_note_writes(self, self._body)
@@ -304,7 +304,7 @@ class OnceCall:
         return result
 
     def _record_error(self, raised: Exception) -> Flow:
-        """Store a final error, or mark the key as pending, and return the kind of the error."""
+        """Store `raised` if `final=` lists it, or mark the key as pending if it is `Pending`. Return the error's `ErrorKind`."""
         function, key = self.function, self.keys[0]
         kind, error = function.classify_error(raised)
         self.user_error, self.hold.error_name = raised, type(error).__name__
@@ -337,13 +337,13 @@ class OnceCall:
         return kind
 
     def _read_uncommitted_result(self, text: str) -> Any:
-        """Decode a result that waits for the caller's commit. Return a value, and raise a `final` error."""
+        """Decode and return `text`, a result that awaits the caller's commit. If `text` encodes an exception, raise it."""
         if wire.stored_error_name(text) is not None:
             raise self.function.final_codec.decode(text)
         return self.function.codec.decode(text)
 
     def _read_stored_result(self, done: AlreadyDone) -> Any:
-        """Return the stored result of the call's own key, or raise it if it is an error."""
+        """Decode and return the stored result in `done`. If the stored result is an exception, raise it."""
         function, closed = self.function, done.closed
         if closed.key != self.keys[0]:
             raise done
@@ -363,7 +363,7 @@ class OnceCall:
 
 
 def _needs_newer_cluster(refusal: Refused) -> bool:
-    """Return whether a node does not know a field or a call, or the cluster's format level does not allow it yet."""
+    """Return whether `refusal` means that a node's version or the cluster's format level is too old for the request."""
     if isinstance(refusal, BadRequest):
         return (refusal.field or "").partition(".")[0] in ("attempt", "body")
     return refusal.code == wire.Code.NOT_FOUND or (

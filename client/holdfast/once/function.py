@@ -1,4 +1,4 @@
-"""A `once` function: the checks of its options at decoration, and of its arguments before each call."""
+"""Validation for `once`: checks the options when a function is decorated, and the arguments before each call."""
 
 from __future__ import annotations
 
@@ -187,9 +187,9 @@ class OnceFunction:
         *,
         is_settling: bool = False,
     ) -> AbstractContextManager[Flow]:
-        """Return a context manager that yields the flow of one call or of `settle`, inside a span if tracing is on.
+        """Prepare one call, or one `settle`. Return a context manager that yields its step generator and traces it if enabled.
 
-        Everything that can fail because of the arguments or annotations fails here, before the attempt begins.
+        Invalid arguments and annotations raise here, before the key is locked.
         """
         arguments = self.bind_arguments(args, kwargs)
         keys, digest = self._render_keys(arguments), self._digest(arguments)
@@ -210,7 +210,7 @@ class OnceFunction:
     def prepare_lookup(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], *, any_digest: bool
     ) -> OnceCall:
-        """Build the call with which `reconcile` locks a key for a lookup. `any_digest` skips the comparison of arguments."""
+        """Build a `OnceCall` for `reconcile` to lock a key and run `recover`. `any_digest` skips the check that arguments match."""
         arguments = self.bind_arguments(args, kwargs)
         keys = self._render_keys(arguments)
         options = self._options_for("any" if any_digest else self._digest(arguments))
@@ -222,7 +222,7 @@ class OnceFunction:
         return call
 
     def bind_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-        """Return the arguments of a call by name, as keys, digest and `keep` see them."""
+        """Map `args` and `kwargs` to parameter names, for use in key templates, the argument hash and `keep=`."""
         return self.templates.bind_arguments(args, kwargs)
 
     def _render_keys(self, arguments: dict[str, Any]) -> tuple[str, ...]:
@@ -234,9 +234,9 @@ class OnceFunction:
     def iterate_alternatives(
         self, options: AttemptOptions, arguments: dict[str, Any]
     ) -> Iterator[AttemptOptions]:
-        """Yield acquire options with the argument digests that this call had before the function's parameters changed.
+        """Yield copies of `options` with the argument hashes that older versions of the function computed for this call.
 
-        They are tried only after a mismatch, so that the usual call needs nothing that an older cluster lacks.
+        The copies are tried only after the current hash is rejected, so that ordinary calls also work on older clusters.
         """
         if self.accepts_any_digest and not options.is_rebuilt:
             yield replace(options, any_digest=True)
@@ -247,28 +247,28 @@ class OnceFunction:
             yield replace(options, digest=EMPTY_DIGEST)
 
     def may_identify(self, name: str) -> bool:
-        """Return whether a parameter may tell one request from another."""
+        """Return whether the parameter `name` may be part of a request's identity, so that `reconcile` must not guess its value."""
         is_data = name != self.transaction.parameter
         return is_data and (self.accepts_any_digest or self.is_compared(name))
 
     def is_compared(self, name: str) -> bool:
-        """Return whether a parameter is part of the argument digest, by which duplicate calls are compared."""
+        """Return whether the parameter `name` is included in the argument hash that duplicate calls must match."""
         return name in self._digest.compared_names
 
     def classify_error(self, error: Exception) -> tuple[ErrorKind | None, Exception]:
-        """Return whether an error counts as `final`, as `no_effect` or as neither (None), and the error to record."""
+        """Classify `error` as `final`, `no_effect` or neither (None). Return the classification and the exception to record."""
         kind = self.find_error_kind(error)
         if kind is None:
             self._warn_if_listed_but_undecided(error)
         return kind, error
 
     def find_error_kind(self, error: BaseException | None) -> ErrorKind | None:
-        """Return `final` or `no_effect` if that option lists the error, or None if neither does or the outcome is unknown."""
+        """Return the option, `final` or `no_effect`, that lists `error`. Return None if unlisted or caused by, say, a timeout."""
         kind = self.find_listing_option(error)
         return kind if self._find_undecided_cause(error) is None else None
 
     def find_listing_option(self, error: BaseException | None) -> ErrorKind | None:
-        """Return `final` or `no_effect`, whichever lists the error's closest class, or None. The error's causes are ignored."""
+        """Return the option, `final` or `no_effect`, that lists the nearest base class of `error`, or None. Ignore its causes."""
         listed = self._find_listed_class(error)
         return None if listed is None else self._error_kinds[listed]
 
@@ -295,7 +295,7 @@ class OnceFunction:
             )
 
     def warn_of_unverified_attempt(self, key: str, period: int) -> None:
-        """Log, once for each verification period, that the body runs for a key whose record may be missing."""
+        """Warn that the function runs for `key` although the store may have lost an earlier result. Warn once per `period`."""
         if period not in self._warned_periods:
             self._warned_periods.append(period)
             log.warning(
@@ -307,9 +307,9 @@ class OnceFunction:
             )
 
     def warn_of_empty_finding(self, key: str, found: object) -> None:
-        """Log that an empty value from `recover` counts as a result, unless return annotations show that it is meant.
+        """Warn that `recover` returned an empty value, which marks `key` as done. Return annotations suppress the warning.
 
-        None is also what a `recover` returns by accident, so it needs an annotation on `recover` too.
+        A forgotten `return` also produces None. So for None, both the decorated function and `recover` must be annotated.
         """
         functions = [self.body, *([self._recover] if found is None and self._recover else [])]
         if any(signature_of(it).return_annotation is inspect.Signature.empty for it in functions):
@@ -323,7 +323,7 @@ class OnceFunction:
 
     @property
     def has_recover(self) -> bool:
-        """Whether the function can look up what an attempt did."""
+        """Whether the function has a `recover` callback to find out if an earlier attempt took effect."""
         return self._recover is not None
 
     @functools.cached_property
@@ -341,7 +341,7 @@ class OnceFunction:
             ) from error
 
     def build_recover_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
-        """Return the call of `recover` with the arguments that the body would get, including its defaults."""
+        """Build a `Call` that invokes `recover` with the decorated function's arguments, including default values."""
         if self._recover is None:
             raise RuntimeError(
                 f"the store granted a key in doubt to {self.name}, which has no recover"
@@ -361,10 +361,10 @@ def unwrap_once(given: Any) -> Any:
 
 
 def find_once_function(given: Any, *, is_async: bool) -> tuple[OnceFunction, tuple[Any, ...]]:
-    """Return the `OnceFunction` of a decorated function, bound method or task, and the arguments that it is bound to.
+    """Return the `OnceFunction` behind `given` (a function, method or task), and any bound arguments such as `self`.
 
     Raises:
-        TypeError: It is no `once` function, has no `recover`, or belongs to the other kind of client.
+        TypeError: `given` is not a `once` function, has no `recover`, or does not match `is_async`.
     """
     inner = unwrap_once(given)
     function = getattr(inner, ONCE_ATTRIBUTE, None)

@@ -1,9 +1,9 @@
-"""The heartbeats that show when a pass of `reconcile` last covered each key template.
+"""Heartbeats that record when `reconcile` last ran for each key template, so that a stopped reconciler can be detected.
 
-A heartbeat is a session that holds no lock. Its owner names the template, a pass renews it, and its age is the used part of its
-lease, by the store's clock. So it is no key, record or event, and needs no right beyond those of the pass. All reconcilers of a
-template derive the same session id, so that short-lived clients do not pile up sessions. A retired template is forgotten when
-its lease ends; from then on, the keys that wait for it count as uncovered.
+A heartbeat is a session that holds no lock and has the template in its owner name. Each `reconcile` run renews the session, so the
+elapsed part of the lease is the heartbeat's age, by the store's clock. This needs no key, event or extra permission. All
+reconcilers of a template derive the same session id, so that short-lived clients do not pile up sessions. When the lease expires,
+the template is forgotten, and its in-doubt and pending keys are reported as having no reconciler.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _failing_clients: Final[weakref.WeakSet[ClusterCalls]] = weakref.WeakSet()
 
 
 class HeartbeatWriter:
-    """The writer of the heartbeats of one pass. `now` returns the client's time in seconds."""
+    """Records in the store that `reconcile` is running for the given functions. `now` returns the client's time in seconds."""
 
     def __init__(
         self,
@@ -68,11 +68,11 @@ class HeartbeatWriter:
 
     @property
     def is_due(self) -> bool:
-        """Whether the pass should call `write` before its next lookup."""
+        """Whether it is time for `reconcile` to call `write` again."""
         return self._now() >= self._due_at
 
     async def write(self) -> None:
-        """Write the heartbeats. A failure is not raised, and is logged once until the client has succeeded again."""
+        """Write a heartbeat for each key template. Errors are not raised, and only the first of consecutive failures is logged."""
         self._due_at = math.inf  # for the other workers of the pass
         try:
             store_ms = round((await self._client.status()).cluster_time * wire.MS_PER_SECOND)
@@ -126,14 +126,14 @@ async def _send_request(client: ClusterCalls, request: Request) -> Any:
 
 
 def select_heartbeats(ages_ms: Iterable[tuple[str, int]]) -> list[Heartbeat]:
-    """Return the newest heartbeat of each template, oldest first, from the owners and ages of heartbeat sessions."""
+    """Convert (session owner, age) pairs to heartbeats. Keep the newest for each key template, and sort the list oldest first."""
     newest = dict(sorted(ages_ms, key=lambda each: -each[1]))
     oldest_first = sorted(newest.items(), key=lambda each: (-each[1], each[0]))[:TEMPLATES_MAX]
     return [Heartbeat(owner.removeprefix(OWNER_PREFIX), max(0, ms)) for owner, ms in oldest_first]
 
 
 def compile_templates(heartbeats: Iterable[Heartbeat]) -> re.Pattern[str]:
-    """Return the pattern that fully matches the keys of the templates. Atomic groups keep its time linear."""
+    """Compile a regex that matches any key of the templates in `heartbeats`. Atomic groups keep matching time linear."""
     patterns = []
     for each in heartbeats:
         first, *later = map(re.escape, (each.template or "").split(PLACEHOLDER))
@@ -143,7 +143,7 @@ def compile_templates(heartbeats: Iterable[Heartbeat]) -> re.Pattern[str]:
 
 
 async def read_store_summary(client: ClusterCalls) -> ReconcilerSummary:
-    """Read a SQL store's reconciler heartbeats, and count the keys that none covers. After a timeout the count is a lower bound."""
+    """Read a SQL store's reconciler heartbeats, and count unsettled keys without a reconciler. A timeout cuts the count short."""
     found = await _send_request(client, SessionAgesBody(OWNER_PREFIX))
     heartbeats = select_heartbeats(decode_response(found, SessionAgesView).ages_ms.items())
     covered, uncovered = compile_templates(heartbeats), 0

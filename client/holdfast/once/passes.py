@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 async def list_open_keys(client: ClusterCalls, prefixes: list[str]) -> list[Closure]:
-    """List the pending keys and then the keys in doubt. In this order, a key that becomes overdue meanwhile is not missed."""
+    """List the pending keys, then the in-doubt keys. This order cannot miss a pending key that becomes in doubt meanwhile."""
     try:
         return [
             closed

@@ -1,7 +1,7 @@
-"""One pass of `reconcile`, without I/O: which keys it looks up, the flow for each, and the pauses between them.
+"""The I/O-free logic of one `reconcile` run: which keys to check with the provider, how to check a key, and how long to pause.
 
-Invariant: a list only nominates a key. Whether it is reopened or run again is decided under its lock, from the age that the grant
-reports, which is the store's time and precedes the lookup. So any number of passes may run at once.
+Invariant: listing a key decides nothing. A key is reopened or rerun only under its lock, based on the age that the store reported
+when it granted the lock, before the provider was asked. So any number of `reconcile` runs may overlap.
 """
 
 from __future__ import annotations
@@ -163,12 +163,12 @@ class KeyLookup:
             self._session = call.session if is_free_to_commit(call.session) else None
 
     def commit(self, report: ReconciledKey) -> Any:
-        """Commit the lookup's own transaction unless `run` has failed. With an `async def`, return the coroutine that does so."""
+        """Commit this key's database transaction unless `report` shows a failure. For an async function, return a coroutine."""
         has_failed = report.outcome in ("failed", "no_arguments")
         return None if has_failed else self._end_transaction(commits=True)
 
     def roll_back(self) -> Any:
-        """Roll back what is left of the lookup's own transaction. With an `async def`, return the coroutine that does so."""
+        """Roll back this key's database transaction if it is still open. For an async function, return a coroutine."""
         return self._end_transaction(commits=False)
 
     def _end_transaction(self, *, commits: bool) -> Any:
@@ -249,7 +249,7 @@ class KeyLookup:
 
 
 class ReconcilePass:
-    """The state of one pass. Its workers, threads or tasks, call `take_key`, `plan_lookup` and `record` until no key is left."""
+    """The state of one `reconcile` run. Its workers call `take_key`, `plan_lookup` and `record` until no key is left."""
 
     def __init__(
         self,
@@ -280,7 +280,7 @@ class ReconcilePass:
 
     @property
     def prefixes(self) -> list[str]:
-        """The key prefixes that the pass must list to find its functions' keys. No prefix starts with another."""
+        """The non-overlapping key prefixes to list in order to find all keys of the functions being reconciled."""
         found = {function.templates.prefix for function, _ in self._functions}
         return sorted(each for each in found if not each.startswith(tuple(found - {each})))
 
@@ -296,12 +296,12 @@ class ReconcilePass:
         self._total = len(by_key)
 
     def take_key(self) -> Closure | None:
-        """Return the next key of the pass, or None at its end."""
+        """Remove and return the next key to reconcile, or None if the queue is empty."""
         with self._mutex:
             return self._listed.popleft() if self._listed else None
 
     def plan_lookup(self, closed: Closure) -> KeyLookup | None:
-        """Return the `KeyLookup` for a listed key, or record why this pass skips the key and return None."""
+        """Return a `KeyLookup` that will reconcile the key `closed`. If the key must be skipped, record why and return None."""
         if closed.doubt is None:
             raise Unsuitable(UPGRADE_MESSAGE)
         try:
@@ -336,7 +336,7 @@ class ReconcilePass:
         return ReconciledKey(key, "backoff", f"it was looked up {doubt.later_age:.0f} s ago")
 
     def record(self, report: ReconciledKey, seconds: float, error: Exception | None) -> float:
-        """Record a lookup that took `seconds`, and return how long its worker must pause before the next one."""
+        """Record the `report` of a key that took `seconds` to reconcile. Return the seconds to pause before the next key."""
         shortest = 1 / self.options.rate
         with self._mutex:
             if report.outcome != "failed":
@@ -356,10 +356,10 @@ class ReconcilePass:
                 self.options.on_progress(report, len(self._reports), self._total)
 
     def stop(self) -> None:
-        """Let the workers end after their current keys."""
+        """Empty the queue, so that each worker stops after its current key."""
         with self._mutex:
             self._listed.clear()
 
     def finish(self) -> Reconciliation:
-        """Return the result of the pass."""
+        """Return the reports of all reconciled keys, sorted by key."""
         return Reconciliation(tuple(sorted(self._reports, key=lambda each: each.key)))

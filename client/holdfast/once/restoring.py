@@ -1,7 +1,7 @@
 """Rebuilds the original call of a `once` function for `reconcile`, from the key and the arguments that `keep=` has stored.
 
-Invariant: an argument that identifies the request is never guessed, because a lookup with a wrong value would report a charge as
-missing. It is kept, or confirmed by the digest, or else a placeholder that raises when it is used.
+Invariant: an argument that identifies the request is never guessed, because `recover` would miss an existing charge if given a
+wrong value. Each such argument was stored, is confirmed by the stored argument hash, or becomes a placeholder that raises on use.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ _SESSION_REMEDY: Final = "give the session a default, or pass a scoped session a
 
 
 class ArgumentsUnavailable(Exception):
-    """A key's call cannot be rebuilt. The message gives the reason and a remedy."""
+    """Raised if `reconcile` cannot rebuild the arguments of a key's original call. The message gives the reason and a remedy."""
 
 
 class RestoredCall(NamedTuple):
-    """A call rebuilt for `reconcile`. If a placeholder replaces an argument, `is_complete` is false and `NOT_DONE` proves nothing.
+    """A `once` call rebuilt for `reconcile`. `is_complete` is false if a placeholder replaces an argument that was not stored.
 
-    A placeholder does not notice `is None` or `isinstance`, by which `recover` may have taken the wrong branch.
+    `NOT_DONE` from an incomplete call is not trusted: `recover` may have tested the placeholder with `is None`, which cannot raise.
     """
 
     call: OnceCall
@@ -57,9 +57,9 @@ class _NotKept:
 def restore_calls(
     functions: Sequence[tuple[OnceFunction, tuple[Any, ...]]], key: str, kept: str | None
 ) -> list[RestoredCall]:
-    """Return the candidate calls for a key, to be tried until an argument digest matches. Another function's key has none.
+    """Rebuild the calls that may have created `key`, to be tried until an argument hash matches. Return [] if no function fits.
 
-    Each function comes with the instance that it is bound to, if any.
+    `functions` pairs each function with its bound instance, if any. `kept` is the JSON of the stored arguments.
 
     Raises:
         ArgumentsUnavailable: The arguments are missing or no longer fit, or the key fits several functions.
@@ -142,7 +142,7 @@ def _build_calls(
 
 
 def _read_arguments_in_key(function: OnceFunction, key: str) -> dict[str, Any]:
-    """Parse from a key the arguments that are part of the argument digest and are annotated as `str` or `int`."""
+    """Recover argument values by parsing `key`. Return only `str` and `int` arguments that the stored argument hash can confirm."""
     parameters = signature_of(function.body).parameters
     found: dict[str, Any] = {}
     for name, text in (function.templates.parse_key(key) or {}).items():

@@ -1,4 +1,4 @@
-"""Finds the Django and SQLAlchemy transactions of the application that concern a `once` call.
+"""Finds the application's open Django and SQLAlchemy transactions, which must commit before a `once` result is stored.
 
 Django and SQLAlchemy are touched only if the program has imported them. `commits.py` has the steps that wait for a transaction.
 """
@@ -35,19 +35,19 @@ _PLAIN_TYPES: Final = frozenset((str, int, bool, float, type(None), dict, list, 
 
 
 class Transaction(Protocol):
-    """An open database transaction of the application, for whose commit a `once` result can wait."""
+    """An open database transaction of the application. `once` can delay storing a result until the transaction commits."""
 
     @property
     def owners(self) -> tuple[object, ...]:
-        """The Django connection, or the SQLAlchemy session and its connections, by which a later call finds the transaction."""
+        """The Django connection, or the SQLAlchemy session and connections. Later calls use them to recognize this transaction."""
 
     @property
     def has_only_read(self) -> bool:
-        """Whether reads alone have begun and used the transaction, so that nobody needs to commit it."""
+        """Whether the transaction was begun by a read and has written nothing, so that the application need not commit it."""
 
     @property
     def is_awaitable(self) -> bool:
-        """Whether the transaction's commit can await a callback, as the result of an `async def` needs."""
+        """Whether the commit can await a callback. Storing the result of an async function at the commit requires that."""
 
     @property
     def obstacle(self) -> str | None:
@@ -60,7 +60,7 @@ class Transaction(Protocol):
     def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
         """Tell `observer` when the transaction commits, or when the transaction or a currently open savepoint rolls back.
 
-        Returns a function that tells on any thread whether the transaction is over, because some ends cannot be reported.
+        A transaction can end without any callback, so also return a thread-safe function that polls whether it has ended.
         """
 
 
@@ -73,7 +73,7 @@ class CommitClient(Protocol):
 
 
 class TransactionOption:
-    """The validated `transaction=` option of a `once` function, which finds the transactions that its result waits for."""
+    """The `transaction=` option of a `once` function. Finds the transactions that must commit before a result is stored."""
 
     def __init__(self, function: Callable[..., object], given: object) -> None:
         """Validate the option `given` for `function`, and raise `TypeError` or `ValueError` if it is unusable."""
@@ -99,7 +99,7 @@ class TransactionOption:
             track_connections()
 
     def find_session(self, arguments: Mapping[str, Any]) -> Any:
-        """Return the SQLAlchemy session of a call, if it has one. Raise `TypeError` if the option gives something else."""
+        """Return the SQLAlchemy session that `transaction=` selects for a call, or None. Raise `TypeError` if it is no session."""
         if self._given is True or self._given is False:
             return None
         given = self._given if self.parameter is None else arguments[self.parameter]
@@ -126,7 +126,7 @@ class TransactionOption:
         )
 
     def is_possible(self, session: Any) -> bool:
-        """Return whether a call with this session can be inside a transaction at all."""
+        """Return whether a call could be in a database transaction: it has a SQLAlchemy `session`, or Django support is active."""
         return session is not None or ("django.db" in sys.modules and self._given is not False)
 
     @contextlib.contextmanager
@@ -145,7 +145,7 @@ class TransactionOption:
             yield lambda: any(each() for each in checks)
 
     def watch_unnamed_sessions(self, session: Any) -> Callable[[], bool]:
-        """Return a function that tells whether the caller has new uncommitted changes in another SQLAlchemy session."""
+        """Return a function that tells whether a SQLAlchemy session other than `session` has gained uncommitted changes."""
         if self._given is False or "sqlalchemy.orm" not in sys.modules:
             return bool
         from holdfast.contrib._sqlalchemy_transactions import watch_other_sessions
@@ -169,7 +169,7 @@ class TransactionOption:
     def list_awaited(
         self, session: Any, arguments: Mapping[str, Any], client: CommitClient
     ) -> list[Transaction]:
-        """Return the transactions for which a result must wait, and warn of those whose commit cannot be awaited."""
+        """Return the open transactions that must commit before the result is stored. Warn if a commit cannot be observed."""
         if self._given is True:
             for name, value in arguments.items():
                 if type(value) not in _PLAIN_TYPES and _is_in_transaction(value):

@@ -1,10 +1,10 @@
-"""Recognition of the errors that leave the outcome of a request unknown: timeouts, broken connections and server faults.
+"""Detects errors that leave a request's outcome unknown (timeouts, broken connections, server faults), to prevent this sequence.
 
     time 0  the provider charges the card, and its response is lost
     time 1  the SDK raises `APIConnectionError`, a subclass of the `StripeError` that `final` lists
     time 2  the key is stored as declined, although the customer has paid
 
-No library is imported. A false alarm costs one call of `recover` and a miss costs money, so unclear cases count as undecided.
+No library is imported. An unclear error counts as an unknown outcome, which costs only an extra call of `recover`.
 """
 
 from __future__ import annotations
@@ -69,13 +69,13 @@ def is_undecided_class(kind: type[BaseException]) -> bool:
 def find_undecided_error(
     error: Exception, listed: type[Exception], *, is_final: bool
 ) -> BaseException | None:
-    """Return the timeout, connection error or server fault, among `error` and its causes, that overrides `final` or `no_effect`.
+    """Find a timeout, connection error or server fault in `error` or its causes. Such an error overrides `final` and `no_effect`.
 
     An error that was being handled when `error` was raised counts as its cause, with three exceptions:
 
-    * The caller of the `once` function handles it, so it is older than the attempt.
-    * `error` has exactly the listed class, and was raised `from None`.
-    * `error` is final and has the status 402: the provider has answered a repeated request. A 429 says nothing of the first one.
+    * The caller of the `once` function is handling the earlier error, which therefore predates this attempt.
+    * `error` has exactly the class `listed`, and was raised `from None`.
+    * `error` is final and has HTTP status 402, so a retry got the provider's decision. A 429 would leave the outcome unknown.
     """
     is_exact = type(error) is listed
     if is_exact and is_undecided_class(listed):
@@ -97,9 +97,9 @@ def find_undecided_error(
 
 
 def find_swallowed_undecided_error(handled: Exception) -> BaseException | None:
-    """Return the timeout, connection error or server fault behind an exception that a handler has caught, if any.
+    """Return the timeout, connection error or server fault behind `handled`, an exception that a payment handler caught, or None.
 
-    An exception that the handler's caller has caught is older than the attempt, and does not count.
+    An exception that the handler's caller caught is ignored, because it predates this payment attempt.
     """
     if _is_handled_by_caller(handled):
         return None
@@ -107,7 +107,7 @@ def find_swallowed_undecided_error(handled: Exception) -> BaseException | None:
 
 
 def _iterate_wrapped(error: BaseException) -> Iterator[object]:
-    """Yield the values in which libraries keep the errors that they wrap."""
+    """Yield the objects in `error` that may be wrapped exceptions: exception group members, `args` and attribute values."""
     if isinstance(error, BaseExceptionGroup):
         yield from error.exceptions
     if isinstance(args := _read(error, "args"), tuple):
@@ -116,7 +116,7 @@ def _iterate_wrapped(error: BaseException) -> Iterator[object]:
 
 
 def _is_handled_by_caller(error: BaseException | None) -> bool:
-    """Return whether an error was caught in a frame that still runs. The frames of the body have ended by now."""
+    """Return whether `error` was caught by a frame still on the stack, meaning outside the `once` function, which has ended."""
     if error is None or error.__traceback__ is None:
         return False
     frame = inspect.currentframe()
@@ -159,7 +159,7 @@ def _parse_status(value: object) -> int | None:
 
 
 def _find_rpc_code(error: BaseException) -> object:
-    """Return the name of the status of a gRPC error, which has a method `code` or an attribute."""
+    """Return the gRPC status name of `error`, such as "UNAVAILABLE", or None if it is not a gRPC error."""
     has_method = inspect.isroutine(inspect.getattr_static(error, "code", None))
     if not (has_method or _has_in_class_name(error, "rpc")):
         return None
@@ -173,7 +173,7 @@ def _has_in_class_name(error: BaseException | type[BaseException], word: str) ->
 
 
 def _read(holder: object, name: str, *, may_call: bool = False) -> object:
-    """Return an attribute or item of `holder`, or None if reading fails, so that the failure cannot hide the body's error."""
+    """Return the attribute or item `name` of `holder`. Return None on any exception, so as not to mask the error being examined."""
     try:
         value = holder.get(name) if isinstance(holder, Mapping) else getattr(holder, name, None)
         return value() if may_call and inspect.isroutine(value) else value

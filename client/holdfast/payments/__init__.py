@@ -1,5 +1,5 @@
-"""`payment`: move money once for each key, with outcomes as values. It is built from the steps and records of `once`.
+"""The `payment` decorator, built on `once`. It moves money once for each key, and returns an outcome such as `Paid`.
 
-`outcomes.py` has the values, `progress.py` the rules by which they advance and their stored form, `function.py` checks a handler
-and its options, and `flow.py` decides each step of a call, of `settle` and of `reconcile`.
+`outcomes.py` defines the outcomes, and `progress.py` their transitions and stored form. `function.py` validates a handler and its
+options. `flow.py` has the logic of calling a handler, of `settle` and of `reconcile`.
 """

@@ -1,10 +1,10 @@
-"""The flows of one call of a payment handler, without I/O: the call itself, `settle` and `reconcile`.
+"""The I/O-free logic of the three operations on a payment: calling its handler, `settle` and `reconcile`.
 
-All three take the key, look the payment up, and record, book and store what they learn. They differ in whether they may send.
+Each operation locks the key, asks the provider with `find`, records the outcome, calls `book`, and stores the result.
 
 Invariants:
-* A request is sent only under a durable attempt, after a lookup has found nothing, and never for a key that is pending. Every
-  recorded outcome makes its key pending.
+* A payment is sent only after the attempt is durably recorded and `find` has found nothing. It is never sent for a pending key,
+  and recording any outcome makes the key pending.
 * An outcome is recorded before `book` gets it, and the key is done only after `book` has committed.
 """
 
@@ -53,7 +53,7 @@ class PaymentDefinition(OnceDefinition, Protocol):
     def build_book_call(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], outcome: Decision
     ) -> Call:
-        """Return the call of `book` for the arguments of the handler and an outcome."""
+        """Build a `Call` that invokes the user's `book` callback with the payment handler's arguments and `outcome`."""
 
 
 class PaymentCall(OnceCall):
@@ -79,7 +79,7 @@ class PaymentCall(OnceCall):
         return outcome
 
     def settle(self, report: Callable[[ResultSource], object]) -> Flow:
-        """Look the payment up, even if its key is finished, and return its outcome or `NOT_DONE`. Nothing is sent."""
+        """Ask the provider about the payment, even if a result is stored. Return the outcome or `NOT_DONE`. Never charge."""
         if not self.function.can_find:
             raise TypeError(
                 f"{self.function.name} has find=None, so settle cannot ask the provider; write a find, "
@@ -90,7 +90,7 @@ class PaymentCall(OnceCall):
         return NOT_DONE if outcome is None else outcome
 
     def reconcile(self, *, has_all_arguments: bool) -> Flow:
-        """Advance a payment whose key `reconcile` has locked, and return the `KeyOutcome` and the detail text for the report."""
+        """Try to finish a payment whose key is already locked. Return the `KeyOutcome` and the detail text for the key's report."""
         self._open_report = ("settled", "")
         outcome = yield from self._continue(may_send=True, has_all_arguments=has_all_arguments)
         if outcome is None or self._open_report[0] != "settled":
@@ -131,7 +131,7 @@ class PaymentCall(OnceCall):
         return outcome
 
     def _confirm_uncommitted(self, progress: Progress) -> Flow:
-        """Look up a payment whose booking awaits the caller's commit. If the outcome has advanced, leave the key in doubt."""
+        """Ask the provider again about a payment booked in a still open transaction. Raise `InDoubt` if the outcome has changed."""
         kept = yield from commits.enter_kept_attempt(self)
         found = yield from self._find()
         if found is None or isinstance(found, Processing):
@@ -145,7 +145,7 @@ class PaymentCall(OnceCall):
             )
 
     def _continue(self, *, may_send: bool, has_all_arguments: bool = True) -> Flow:
-        """Return the outcome of the payment whose key is held, or None if it is unknown."""
+        """Process the payment while its key is locked, and return its outcome, or None if the outcome is still unknown."""
         try:
             return (yield from self._advance(may_send, has_all_arguments))
         except Exception as error:
@@ -199,7 +199,7 @@ class PaymentCall(OnceCall):
         return found
 
     def _handle_unfound(self, may_send: bool, has_all_arguments: bool) -> Flow:
-        """Send a payment that the provider does not know, or decline it as `not_found`. Return None if neither is allowed."""
+        """Handle a payment that `find` did not find: send it, or decline it as `not_found`. Return None if neither is safe."""
         function, attempt = self.function, self.hold.response.attempt
         if attempt.recovering is None:
             return (yield from self._send()) if may_send else self._leave_unused()
@@ -256,7 +256,7 @@ class PaymentCall(OnceCall):
             raise handled
 
     def _measure_first_age(self) -> float | None:
-        """Return the seconds since the first attempt began, or None if the store does not know them."""
+        """Return the seconds since the payment's first attempt began, or None if the store has not recorded that time."""
         attempt = self.hold.response.attempt
         age_ms = 0 if attempt.recovering is None else attempt.doubt_first_age_ms
         if age_ms is None:
@@ -321,7 +321,7 @@ class PaymentCall(OnceCall):
         return progress.outcome
 
     def _keep_processing(self, found: Processing | None) -> Flow:
-        """Schedule a processing payment's next lookup. A payment that has vanished or exceeds `processing_max` is left overdue."""
+        """Schedule the next provider check of a `Processing` payment, unless `found` is None or `processing_max` has passed."""
         function, key = self.function, self.keys[0]
         due_ms = self.hold.response.attempt.doubt_check_after_ms
         age = self._measure_first_age()

@@ -1,4 +1,4 @@
-"""A payment handler: the checks of its options at decoration, and the calls of its `find` and `book`."""
+"""Validates the options of the `payment` decorator, and builds the calls to the user's `find` and `book` callbacks."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class PaymentKeywords(TypedDict, total=False):
 
 
 class PaymentFunction(OnceFunction):
-    """A function with the checked options of `payment`, independent of a client."""
+    """A payment handler together with its validated `payment` options. It is not tied to a client."""
 
     call_type: ClassVar[type[OnceCall]] = PaymentCall
 
@@ -106,16 +106,16 @@ class PaymentFunction(OnceFunction):
 
     @property
     def has_recover(self) -> bool:
-        """True, because even without `find`, `reconcile` books the recorded outcomes and reports the doubts."""
+        """Always True, so `reconcile` accepts the handler. Even without `find`, it can book outcomes and report in-doubt keys."""
         return True
 
     @functools.cached_property
     def codec(self) -> ResultCodec:
-        """The codec for plain data. An outcome has its own stored form, whatever the return annotation says."""
+        """A generic JSON codec. The handler's return annotation is ignored, because payment outcomes have a fixed stored format."""
         return ResultCodec(Any, {})
 
     def warn_of_unverified_attempt(self, key: str, period: int) -> None:
-        """Log, once for each verification period, that a payment whose record may be missing is sent without a lookup."""
+        """Warn that a payment is sent without `find`, although the store may have lost its result. Warn once per `period`."""
         if period not in self._warned_periods:
             self._warned_periods.append(period)
             log.warning(
@@ -126,13 +126,13 @@ class PaymentFunction(OnceFunction):
             )
 
     def build_recover_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Call:
-        """Return the call of `find` with the arguments that the handler would get, including its defaults."""
+        """Build a `Call` that invokes the user's `find` callback with the handler's arguments, including default values."""
         return self._build_find(self._bind(args, kwargs))
 
     def build_book_call(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], outcome: Decision
     ) -> Call:
-        """Return the call of `book` with the handler's arguments, including its defaults, followed by `outcome`."""
+        """Build a `Call` that invokes `book` with the handler's arguments, including default values, followed by `outcome`."""
         return self._build_book(self._bind(args, kwargs), outcome)
 
     def _bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> inspect.BoundArguments:
@@ -196,7 +196,7 @@ def _build_call(
 
 
 def _match_names(callback: inspect.Signature, handler: inspect.Signature) -> list[str] | None:
-    """Return the parameters that a callback needs beyond the handler's, or None if it cannot take all arguments by name."""
+    """Return the required parameters of `callback` that `handler` lacks, or None if not all arguments can be passed by keyword."""
     by_name = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
     own, given = callback.parameters, handler.parameters
     if given.keys() - own.keys() or any(each.kind not in by_name for each in own.values()):

@@ -1,4 +1,4 @@
-"""The outcomes of a payment. They are values, so that every exception can mean that the outcome is unknown."""
+"""The outcomes that a payment handler returns. Even a decline is returned, so an exception always means "outcome unknown"."""
 
 from __future__ import annotations
 
@@ -69,10 +69,10 @@ class Paid(_Guarded):
 @final
 @dataclass(frozen=True, slots=True, eq=False)
 class Declined(_Guarded):
-    """The provider has refused the payment. It is not sent again, but may still become `Paid`, as after authentication.
+    """The provider has refused the payment. The payment is not resent, but may still become `Paid`, say after authentication.
 
     Attributes:
-        reason: The provider's code or message, as one line of at most 200 bytes. It is `not_found` if no request has arrived.
+        reason: The provider's code or message, as one line of at most 200 bytes. `not_found` if the provider got no request.
 
     Raises:
         TypeError: `reason` is not a string.
@@ -88,10 +88,10 @@ class Declined(_Guarded):
 @final
 @dataclass(frozen=True, slots=True, eq=False)
 class Processing(_Guarded):
-    """The provider has accepted the payment, and will decide later. It is not sent again.
+    """The provider has accepted the payment, and will decide later. Holdfast does not send the payment again.
 
     Attributes:
-        check_after: The time after which `reconcile` looks it up; the default is one hour. It reads as seconds.
+        check_after: How long `reconcile` waits before asking the provider again; one hour by default. Converted to seconds.
 
     Raises:
         TypeError: `check_after` is not a duration.
@@ -114,7 +114,7 @@ class Processing(_Guarded):
 @final
 @dataclass(frozen=True, slots=True, eq=False)
 class Reversed(_Guarded):
-    """The money has moved and has been taken back, as when a debit bounces. No outcome follows it.
+    """The money has moved and has been taken back, as when a debit bounces. This outcome is final.
 
     Attributes:
         reason: The provider's code or message, as one line of at most 200 bytes.
@@ -134,7 +134,7 @@ Outcome: TypeAlias = Paid | Declined | Processing | Reversed
 
 
 def take_handled_error(outcome: Outcome) -> Exception | None:
-    """Return the error in whose `except` block a `Declined` was made, and drop the reference to it."""
+    """Return the exception that was being handled when a `Declined` outcome was created, and clear it from `outcome`."""
     error = getattr(outcome, "_handled_error", None)
     object.__setattr__(outcome, "_handled_error", None)
     return error if isinstance(error, Exception) else None

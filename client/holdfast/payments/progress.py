@@ -1,7 +1,7 @@
 """The recorded state of one payment, its transitions, and its stored forms (docs/reference/once-protocol.md).
 
 Invariants:
-* The outcome only advances, so a lagging lookup undoes nothing.
+* The outcome only moves forward, so a stale answer from the provider cannot undo a newer one.
 * An outcome is in `unbooked` from before `book` gets it until the key is done. A failed `book` may have committed, so a later
   outcome queues behind it and never replaces it.
 * Only a booked `Paid` is stored as a result. The other outcomes are stored as errors, which no client takes for success.
@@ -33,9 +33,9 @@ class Progress:
     """The recorded state of a payment.
 
     Attributes:
-        outcome: The furthest outcome, or None while the payment is unknown or processing.
-        unbooked: What `book` must still get, in order.
-        second_reference: Another reference that the provider has reported as paid. It keeps the key open for a person.
+        outcome: The most advanced outcome so far, or None while the payment is unknown or processing.
+        unbooked: The outcomes that must still be passed to `book`, in order.
+        second_reference: The id of a second charge that the provider has reported. An operator must then resolve the key.
         reversed_reference: The reference under which a reversed payment was paid, if that was recorded.
         foreign_result: The result with which `once` or an operator has finished the key. It may not be a reference at all.
     """
@@ -55,7 +55,7 @@ class Progress:
     def advance(self, found: Decision, *, has_whole_history: bool) -> Progress:
         """Return the state after the provider has reported `found`.
 
-        Without the whole history, as after the record has expired, a payment may have been booked although this does not say so.
+        `has_whole_history` is false if earlier state may be lost or expired. The payment may then have been booked already.
         """
         known = self.outcome
         if isinstance(found, Paid) and self._reference not in (None, found.reference):
@@ -93,7 +93,7 @@ class Progress:
 
 
 def decode_note(note: str | None) -> Progress:
-    """Decode a payment's state from the note of its unfinished key. A reopened key has its earlier result as the note.
+    """Decode a payment's state from the `note` stored with its key. If a done key was reopened, `note` is the former result.
 
     Raises:
         ValueError: The note is damaged, or from a later release.
@@ -125,7 +125,7 @@ def _decode_finished(result: str) -> Progress:
 
 
 def decode_result(result: str) -> Decision:
-    """Decode a finished key's outcome. A result from `once` or an operator reads as `Paid`, and a final error as `Declined`."""
+    """Decode a stored `result` as a payment outcome. A plain `once` or operator result is `Paid`; a stored error is `Declined`."""
     value = _parse_result(result)
     if (name := wire.stored_error_name(result)) is not None:
         kind = Reversed if name == Reversed.__name__ else Declined

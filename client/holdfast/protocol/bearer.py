@@ -1,4 +1,4 @@
-"""The format and the digest of bearer tokens, shared by the command line, the client and the server."""
+"""The format and hashing of bearer tokens, shared by the command line, the client and the server."""
 
 from __future__ import annotations
 

@@ -35,13 +35,13 @@ class ReceivedProblem(ProblemBody, frozen=True):
 
 
 class ReceivedLease(RenewedView, frozen=True):
-    """The lease in the response to opening or renewing a session. Only a renewal has `forced`."""
+    """The response to opening or renewing a session. Only a renewal lists the tokens of force-released locks in `forced`."""
 
     forced: list[int] = msgspec.field(default_factory=list)
 
 
 class RawItems(msgspec.Struct, frozen=True):
-    """The parts of a response that are passed on as received, to `raw` or `--json`, so that fields of newer nodes survive."""
+    """Response fields that are left undecoded, so that `raw` attributes and `--json` output include data added by newer nodes."""
 
     locks: list[dict[str, Any]] = []
     closed: Any = None

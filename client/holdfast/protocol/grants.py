@@ -71,14 +71,14 @@ GrantView: Final[Any] = msgspec.defstruct(
 
 
 class SingleKeyGrantView(LockGrantView, frozen=True, kw_only=True):
-    """The grant of one key as a client decodes it. msgspec cannot decode the union of a struct and a mapping."""
+    """The client's type for a single-key acquire response. It is separate because msgspec cannot decode a struct-or-dict union."""
 
     previous: PreviousHoldView | None = None
     checkpoint: CheckpointView | None = None
 
 
 class MultiKeyGrantView(LockGrantView, frozen=True, kw_only=True):
-    """The grant of several keys as a client decodes it."""
+    """The client's type for a multi-key acquire response, in which `previous` and `checkpoint` are maps by key."""
 
     previous: dict[str, PreviousHoldView | None] | None = None
     checkpoint: dict[str, CheckpointView | None] | None = None
@@ -87,19 +87,19 @@ class MultiKeyGrantView(LockGrantView, frozen=True, kw_only=True):
 def decode_grant(
     body: Mapping[str, Any],
 ) -> tuple[SingleKeyGrantView | MultiKeyGrantView, AttemptDetails]:
-    """Split the HTTP body of a grant into the fields of the lock and the details of the attempt."""
+    """Decode the HTTP body of a successful acquire into two values: the lock's fields, and the fields that `once` uses."""
     kind: Any = SingleKeyGrantView if len(body["keys"]) == 1 else MultiKeyGrantView
     return msgspec.convert(body, kind), msgspec.convert(body, AttemptDetails)
 
 
 def add_idempotency_key(granted: outcomes.Granted) -> AttemptDetails:
-    """Return the details of a granted attempt together with the idempotency key for its provider."""
+    """Return a copy of `granted.attempt` with `idempotency_key` set to the key that the client must send to its provider."""
     key = derive_attempt_key(granted.keys[0], granted.attempt.generation)
     return replace(granted.attempt, idempotency_key=key)
 
 
 def grant_view(granted: outcomes.Granted, *, is_attempt: bool = False) -> LockGrantView:
-    """Convert a grant to the response of an acquire. The grant of an attempt gets the provider's idempotency key."""
+    """Build the HTTP response to a successful acquire. With `is_attempt`, include the idempotency key for the provider."""
     keys = granted.keys
     fence = granted.fence
     # The table omits the checkpoints if no key has one.

@@ -1,6 +1,6 @@
 """The derivation of provider idempotency keys, for nodes and clients. docs/reference/once-protocol.md has the rules.
 
-Invariant: the result for an input never changes, because a provider would charge a retry with another key again.
+Invariant: the derivation never changes. If a retry had a different idempotency key, the provider would charge again.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ DIGEST_CHARACTERS: Final = 40
 
 
 def derive_attempt_key(key: str, generation: int | None) -> str:
-    """Return the idempotency key that every attempt at the work of a lock key sends to its provider."""
+    """Derive the provider idempotency key for the lock `key`. Retries get the same value until `generation` changes."""
     action = "once" if generation is None else f"once/{generation}"
     return convert_to_uuid(derive_text_key(key, action))
 
 
 def derive_text_key(payment: str, action: str, secret: bytes | None = None) -> str:
-    """Hash an action and a payment. Length prefixes make ("a", "bc") differ from ("ab", "c")."""
+    """Hash `action` and `payment` into an idempotency key. Length prefixes make ("a", "bc") differ from ("ab", "c")."""
     name = b""
     for part in (action.encode(), payment.encode()):
         name += len(part).to_bytes(8, "big") + part
@@ -30,7 +30,7 @@ def derive_text_key(payment: str, action: str, secret: bytes | None = None) -> s
 
 
 def convert_to_uuid(name: str) -> str:
-    """Return the version 5 UUID of a name (RFC 9562). The protocol may not import `uuid`, which has clocks and randomness."""
+    """Return the version 5 UUID of `name` (RFC 9562). This package must be deterministic, so it may not import `uuid`."""
     raw = bytearray(hashlib.sha1(NAMESPACE_BYTES + name.encode(), usedforsecurity=False).digest())
     raw[6] = raw[6] & 0x0F | 0x50  # the version
     raw[8] = raw[8] & 0x3F | 0x80  # the variant

@@ -120,7 +120,7 @@ def parse_close_session_request(body: bodies.SessionBody) -> operations.CloseSes
 
 
 def is_attempt(operation: operations.Operation) -> bool:
-    """Return whether an operation is the acquire of an attempt."""
+    """Return whether `operation` acquires a lock for a `once` attempt."""
     return type(operation) is Acquire and operation.terms.attempt is not None
 
 

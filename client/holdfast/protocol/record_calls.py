@@ -1,4 +1,4 @@
-"""The validation and the responses that nodes and stores share for verification periods, exports and imports."""
+"""Request validation and responses for exporting and importing `once` records, and for verification periods after record loss."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class RecordsQuery(NamedTuple):
-    """A validated request for a page of an export."""
+    """A validated request to export one page of `once` records."""
 
     prefix: str
     after: str | None
@@ -53,14 +53,14 @@ def parse_import_request(body: bodies.ImportRecordsBody) -> ImportRecords:
 
 
 def parse_records_request(body: bodies.ReadRecordsBody) -> RecordsQuery:
-    """Validate a request for a page of an export."""
+    """Validate a request to export one page of `once` records."""
     after = None if body.after is None else fields.validate_key("after", body.after)
     limit = fields.validate_page_size(body.limit, RECORDS_PER_PAGE_MAX)
     return RecordsQuery(fields.validate_prefix(body.prefix), after, limit)
 
 
 def build_periods_view(periods: Periods, now_ms: int) -> PeriodsView:
-    """Convert the periods that still matter to their response."""
+    """Build the response that lists the verification periods (after possible record loss) that still apply at `now_ms`."""
     return PeriodsView(
         [
             PeriodView(

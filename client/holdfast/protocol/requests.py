@@ -30,11 +30,11 @@ class NodeReportBody(msgspec.Struct, frozen=True):
 
 
 class ListPeriodsBody(msgspec.Struct, frozen=True):
-    """A request for the verification periods."""
+    """A request to list the verification periods, in which `once` can recheck work because records may have been lost."""
 
 
 class SessionAgesBody(msgspec.Struct, frozen=True):
-    """A request to a SQL store for the time since the last renewal, for each owner of sessions that starts with a prefix."""
+    """Asks a SQL store how long ago sessions were last renewed, for each owner name that starts with `owner_prefix`."""
 
     owner_prefix: str
 

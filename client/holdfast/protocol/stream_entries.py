@@ -1,4 +1,4 @@
-"""The layout of every stream entry, for client and server. docs/reference/stream.md describes the protocol.
+"""The layout of the messages ("entries") on the WebSocket stream. docs/reference/stream.md describes the protocol.
 
 An entry is a msgpack array: its tag, and then its fields in order. A field may only be appended, and needs a default.
 
@@ -18,7 +18,7 @@ from holdfast.wire import NO_ATTEMPT_DETAILS, AttemptDetails, AttemptMark, Relea
 
 
 class Entry(Struct, array_like=True, gc=False):
-    """One item of a frame. A response repeats the `call` number of its request. In an entry that a node pushes, `call` is 0."""
+    """One message in a WebSocket frame. A response repeats its request's `call` number. A node's notifications have `call` 0."""
 
     call: int
 
@@ -27,7 +27,7 @@ class Entry(Struct, array_like=True, gc=False):
 
 
 class RequestEntry(Entry, forbid_unknown_fields=True):
-    """An entry from a client. A node refuses unknown fields, whereas a client ignores them."""
+    """A stream message from a client to a node. Unknown fields are rejected in requests, although they are ignored in responses."""
 
 
 class ShortOpenSessionEntry(RequestEntry, tag=stream_wire.OPEN):
@@ -39,7 +39,7 @@ class ShortOpenSessionEntry(RequestEntry, tag=stream_wire.OPEN):
 
 
 class OpenSessionEntry(ShortOpenSessionEntry):
-    """A request to open a session, from a client that knows a cluster."""
+    """A request to open a session, with the id of the cluster that the client expects to reach."""
 
     cluster_id: str | None = None
 
@@ -82,7 +82,7 @@ class ShortAcquireEntry(RequestEntry, tag=stream_wire.ACQUIRE):
 
 
 class AcquireWithOptionsEntry(ShortAcquireEntry):
-    """An acquire with a mode, or a policy for unclean ends."""
+    """An acquire request with more options: shared mode, and what happens if a lock expires or is force-released."""
 
     mode: Literal["exclusive", "shared"] = "exclusive"
     limit: int | None = None
@@ -92,7 +92,7 @@ class AcquireWithOptionsEntry(ShortAcquireEntry):
 
 
 class AcquireEntry(AcquireWithOptionsEntry):
-    """An acquire that may be an attempt of `once`."""
+    """An acquire request with all fields, including the optional `attempt` that `once` sends."""
 
     attempt: bodies.OnceAttemptBody | None = None
 
@@ -105,13 +105,13 @@ class ShortReleaseEntry(RequestEntry, tag=stream_wire.RELEASE):
 
 
 class ReleaseWithOutcomeEntry(ShortReleaseEntry):
-    """A release that may report another outcome of the work."""
+    """A release request with an optional `outcome`, which reports for example that the work under the lock failed."""
 
     outcome: ReleaseOutcome | None = None
 
 
 class ReleaseEntry(ReleaseWithOutcomeEntry):
-    """A release that may name the class of the error that ended the work."""
+    """A release request with an optional `error`: the class name of the exception that ended the work."""
 
     error: str | None = None
 
@@ -133,7 +133,7 @@ class ShortCompleteEntry(RequestEntry, tag=stream_wire.COMPLETE):
 
 
 class CompleteEntry(ShortCompleteEntry):
-    """A completion that may name the keys to close."""
+    """A request to release a lock and store a result. The optional `keys` selects which of the locked keys are marked as done."""
 
     keys: list[str] | None = None
 
@@ -148,7 +148,7 @@ class CheckpointEntry(RequestEntry, tag=stream_wire.CHECKPOINT):
 
 
 class MarkEntry(RequestEntry, tag=stream_wire.MARK):
-    """A request to report the progress of an attempt. Nodes that lack format level 9 refuse this entry."""
+    """A request to record the progress of a `once` attempt, such as "pending". The node must support log format level 9."""
 
     session: str
     token: int
@@ -233,27 +233,27 @@ class SessionClosedEntry(Entry, tag=stream_wire.CLOSE):
 
 
 class ShortPreviousItem(Struct, array_like=True, gc=False):
-    """The previous hold of one key of a grant."""
+    """The part of an acquire response that gives the token of a key's previous holder, and how that holder's lock ended."""
 
     token: int
     ended: str
 
 
 class ResolvablePreviousItem(ShortPreviousItem):
-    """A previous hold that an operator may have force-released or resolved."""
+    """The details of a key's previous lock, plus the fields that an operator's force-release or `resolve` sets."""
 
     floor: int | None = None
     resolved: bool = False
 
 
 class PreviousItem(ResolvablePreviousItem):
-    """A previous hold whose work may have failed."""
+    """The details of a key's previous lock, plus `failed`: whether the holder released the lock with its work unfinished."""
 
     failed: bool = False
 
 
 class CheckpointItem(Struct, array_like=True, gc=False):
-    """The checkpoint of one key of a grant."""
+    """The part of an acquire response that carries the progress value (checkpoint) saved by an earlier holder of a key."""
 
     token: int
     value: str
@@ -276,7 +276,7 @@ class GrantWithCheckpointsEntry(ShortGrantEntry):
 
     @property
     def attempt(self) -> AttemptDetails:
-        """The details of an attempt, which the longer grant entries append field by field."""
+        """The `once` fields of this acquire response, collected from the trailing fields that subclasses add."""
         return AttemptDetails(*astuple(self)[_ATTEMPT_START:])
 
 
@@ -301,7 +301,7 @@ else:
 def extend_grant_entry(
     grant: ShortGrantEntry, checkpoints: tuple[CheckpointItem | None, ...], attempt: AttemptDetails
 ) -> Entry:
-    """Return the shortest entry that holds a grant, its checkpoints and the details of its attempt."""
+    """Combine `grant`, `checkpoints` and `attempt` into one stream message, using the shortest message class that fits them."""
     values, defaults = astuple(attempt), astuple(NO_ATTEMPT_DETAILS)
     count = next(each for each in _GRANT_ENTRY_TYPES if values[each:] == defaults[each:])
     entry: Entry = _GRANT_ENTRY_TYPES[count](*astuple(grant), checkpoints, *values[:count])
@@ -319,7 +319,7 @@ class CancelledEntry(Entry, tag=stream_wire.CANCEL):
 
 
 class CompletedEntry(Entry, tag=stream_wire.COMPLETE):
-    """The response to a completion, with the remaining retention time of the result."""
+    """The response to storing a result and releasing the lock. `remaining_ms` is how long the result will be kept."""
 
     remaining_ms: int
 
@@ -329,7 +329,7 @@ class CheckpointedEntry(Entry, tag=stream_wire.CHECKPOINT):
 
 
 class MarkedEntry(Entry, tag=stream_wire.MARK):
-    """The response to a mark."""
+    """The acknowledgement of a `MarkEntry` request, which records the progress of a `once` attempt."""
 
 
 class ProblemEntry(Entry, tag=stream_wire.REFUSED):
@@ -340,14 +340,14 @@ class ProblemEntry(Entry, tag=stream_wire.REFUSED):
 
 
 class WatchStartedEntry(Entry, tag=stream_wire.WATCH):
-    """The response to a watch, which delivers the events after the revision `after`."""
+    """The confirmation that a watch has started. The watch will deliver the events that follow the revision `after`."""
 
     after: int
     first_revision: int
 
 
 class EventsEntry(Entry, tag=stream_wire.EVENTS):
-    """The events of a watch up to `revision`."""
+    """A batch of lock events for a watch. The watch has now covered the event log up to `revision`."""
 
     events: list[Any]
     revision: int
@@ -372,19 +372,19 @@ class Greeting(Struct, kw_only=True):
 
 
 class HelloEntry(Entry, tag=stream_wire.HELLO):
-    """The first entry of a connection."""
+    """The first message that a node sends on a new stream connection."""
 
     greeting: Greeting
 
 
 class SessionEndedEntry(Entry, tag=stream_wire.ENDED):
-    """The notification that a session of this connection has ended, with all its holds."""
+    """A notification that one of this connection's sessions has ended, and has lost all its locks."""
 
     session: str
 
 
 class HoldsForcedEntry(Entry, tag=stream_wire.FORCED):
-    """The notification that an operator has force-released holds of a session of this connection."""
+    """A notification that an operator has force-released the locks of `session` that `tokens` identifies."""
 
     session: str
     tokens: tuple[int, ...]

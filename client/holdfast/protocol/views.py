@@ -400,7 +400,7 @@ class ProblemBody(msgspec.Struct, omit_defaults=True, frozen=True):
 
 
 class SessionAgesView(msgspec.Struct, frozen=True):
-    """A SQL store's response with the time since the last renewal, by owner of sessions."""
+    """A SQL store's response that maps each session owner's name to the milliseconds since the last lease renewal."""
 
     ages_ms: dict[str, int]
 

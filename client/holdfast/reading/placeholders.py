@@ -1,7 +1,7 @@
-"""Recognition of placeholders that stand where a secret belongs: unexpanded variables, templates, and phrases like CHANGE_ME.
+"""Detects placeholders left in place of a real secret: unexpanded variables, templates, and phrases like CHANGE_ME.
 
-A random secret may contain `$`, `%` or `<` anywhere. So a marker counts only if it encloses the whole value in two-character
-brackets, if the value says "secret", "token" or "password" after it, or if everything in and around it reads as words.
+A random secret may contain `$`, `%` or `<` by chance. So such a character indicates a placeholder in only three cases: brackets
+like `{{ }}` enclose the whole value; "secret", "token" or "password" follows; or the rest of the value looks like words.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _WORDS_PER_LETTER_MAX: Final = 0.25
 
 
 def is_placeholder(secret: bytes) -> bool:
-    """Return whether a secret or token is text that its author meant to have replaced."""
+    """Return whether `secret` is a placeholder, such as CHANGE_ME or an unexpanded variable, rather than a real secret."""
     text = secret.decode("utf-8", "replace").strip().strip("\"'")
     if TEMPLATE.fullmatch(text) or _PHRASE.search(text):
         return True

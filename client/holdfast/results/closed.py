@@ -1,4 +1,4 @@
-"""Result types for closed keys, checkpoints, force-releases and deadlocks. Durations are in seconds."""
+"""Result types for done, in-doubt and delayed keys, checkpoints, force-releases and deadlocks. Durations are in seconds."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ class Doubt:
     Attributes:
         age: Seconds since the end of the last attempt that may have had an effect, by the store's clock.
         error: The class of the error that ended the first attempt. None if its worker reported none, as after a crash.
-        arguments: The kept arguments, as a JSON object.
-        check_after: Seconds until a pending key is due for a lookup: 0 if it is overdue, and None if it is not pending.
+        arguments: The arguments that `keep=` has stored, as a JSON object.
+        check_after: Seconds until a pending key is due for a provider lookup: 0 if it is overdue, and None if it is not pending.
         later_attempts: The number of attempts and lookups that have ended since the first.
-        later_age: Seconds since the last of them ended.
-        later_at: When it ended.
-        later_error: The class of its error, or `expired` or `forced`.
+        later_age: Seconds since the latest attempt or lookup ended.
+        later_at: When the latest attempt or lookup ended.
+        later_error: The error class of the latest attempt or lookup, or `expired` or `forced`.
         recovering: Whether a call holds the key right now.
         note: What a payment has recorded of its outcome, as JSON.
     """
@@ -73,7 +73,7 @@ class Closure:
 
     @property
     def error(self) -> str | None:
-        """The class of the final error of a declined key, or of the error that began a doubt."""
+        """The class name of the exception that declined the key or first left it in doubt, or None."""
         if self.result is not None:
             return stored_error_name(self.result)
         return None if self.doubt is None else self.doubt.error

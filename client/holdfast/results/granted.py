@@ -1,4 +1,4 @@
-"""The client's form of a successful acquire, built from a typed grant or parsed from an HTTP body.
+"""Converts a successful acquire response, from HTTP, the WebSocket stream or a store, to the client's `GrantResponse`.
 
 Malformed input raises `KeyError`, `TypeError`, `ValueError` or `msgspec.ValidationError`.
 """
@@ -51,7 +51,7 @@ def build_grant_response(
     mode: str,
     limit: int | None,
 ) -> GrantResponse:
-    """Convert a grant from the stream or a store, whose previous holds and checkpoints are in the order of `keys`."""
+    """Convert `grant`, from the WebSocket stream or a store, to a `GrantResponse`. Its per-key lists are in the order of `keys`."""
     fence = grant.fence
     checkpoints: dict[str, Checkpoint | None]
     if len(keys) == 1 and type(fence) is int and not grant.checkpoints:  # nearly every grant
@@ -91,7 +91,7 @@ def convert_checkpoint(
 def convert_previous(
     hold: PreviousItem | PreviousHoldView | outcomes.Previous | None,
 ) -> Previous | None:
-    """Convert the previous hold in a response to the public type, passing None through."""
+    """Convert a response's details of the previous lock holder to the public `Previous` type, passing None through."""
     if hold is None:
         return None
     return Previous(hold.token, hold.ended, hold.floor, hold.resolved, hold.failed)
@@ -99,7 +99,7 @@ def convert_previous(
 
 @dataclass(eq=False)
 class GrantBody(Mapping[str, Any]):
-    """A response body that wraps a typed grant from the stream or a store. Read as a mapping, it equals the HTTP body."""
+    """An adapter that makes an acquire response from the WebSocket stream or a store readable like an HTTP JSON body."""
 
     grant: GrantEntry | outcomes.Granted
     names: tuple[str, ...]

@@ -91,7 +91,7 @@ class Waiter:
 
 @dataclass(frozen=True, slots=True)
 class LockInfo(AlwaysTrue):
-    """The state of one key, which is free if it has no holders, waiters or closure.
+    """The state of one key. The key is free if it has no holders or waiters and `closed` is None.
 
     Attributes:
         key: The key.

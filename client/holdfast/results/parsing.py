@@ -187,7 +187,7 @@ def parse_history_page(raw: Mapping[str, Any]) -> HistoryPage:
 
 
 def parse_history_gap(view: wire.EventGap) -> HistoryGap:
-    """Parse a gap in a history response or a node's report."""
+    """Convert a range of lost events, from a history response or a node's report, to a `HistoryGap`."""
     return HistoryGap(
         view.first_revision,
         view.last_revision,
@@ -262,7 +262,7 @@ def parse_periods(body: Mapping[str, Any]) -> list[VerificationPeriod]:
 
 
 def parse_record_page(body: Mapping[str, Any]) -> RecordPage:
-    """Parse the response to `read_records`: one page of exported results and doubts."""
+    """Parse the response to `read_records`: one page of exported results and in-doubt keys."""
     view = decode_response(body, views.RecordPageView)
     return RecordPage(view.records, view.next, view.floor)
 

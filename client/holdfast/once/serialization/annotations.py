@@ -1,4 +1,4 @@
-"""Resolution of the annotations of a function's result and of a class's fields, whether they are objects, strings or deferred."""
+"""Resolves return annotations and field annotations to types, including string annotations and deferred annotations."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def evaluate_function_hint(annotation: Any, function: Any, scope: dict[str, Any]
 
 
 def evaluate_field_hints(kind: type, scope: dict[str, Any]) -> list[tuple[str, Any]]:
-    """Return the (name, annotation) pairs of a class and then of its bases. An exception replaces an unresolvable annotation."""
+    """Return (field name, type) pairs for `kind` and then its bases. An unresolvable annotation has its exception as the type."""
     return [
         (name, evaluate_class_hint(annotation, base, scope))
         for base in kind.__mro__
@@ -63,7 +63,7 @@ def evaluate_field_hints(kind: type, scope: dict[str, Any]) -> list[tuple[str, A
 
 
 def evaluate_class_hint(annotation: Any, kind: type, scope: dict[str, Any]) -> Any:
-    """Resolve an annotation in the body of `kind`, or return the exception that says why that is not possible."""
+    """Resolve `annotation` in the namespace of the class `kind`. On failure, return the exception instead of raising it."""
     module = getattr(sys.modules.get(kind.__module__), "__dict__", {})
     own = {} if kind.__name__ in module else {kind.__name__: kind}
     names = own | scope | _type_parameters(kind) | _only_classes(vars(kind))
@@ -85,7 +85,7 @@ def _type_parameters(owner: object) -> dict[str, Any]:
 def _evaluate_hint(
     annotation: Any, module: dict[str, Any], scope: dict[str, Any], *, has_extras: bool
 ) -> Any:
-    """Evaluate one annotation in isolation, because its neighbours may name imports that only type checkers see."""
+    """Evaluate `annotation` alone, because other annotations of the same object may use names imported only for type checking."""
     # Only a class may have `Final` and `ClassVar` in its annotations.
     holder = type("Holder", (), {"__annotations__": {"value": annotation}})
     missing = {name: each for name, each in _STANDARD_NAMES.items() if name not in module}

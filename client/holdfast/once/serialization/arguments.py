@@ -1,8 +1,8 @@
-"""Conversion of the arguments that `keep=` stores with an attempt to JSON text, and back to a call.
+"""JSON encoding and decoding of the arguments that `once` stores with `keep=`, so that `reconcile` can repeat the call.
 
-Invariant: a restored argument equals the original, with the same digest and the same text in a key; otherwise `encode` raises.
-Unlike a result, an argument never loses a secret or an excluded field, because `recover` and the body would act on wrong input.
-No error quotes a value.
+Invariant: a decoded argument equals the original, and produces the same argument hash and lock key; otherwise `encode` raises.
+Secrets and excluded fields are never silently dropped, as they are from results, because the repeated call would get wrong input.
+Error messages never quote a value.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _split_object: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class ArgumentKeeper:
-    """The encoder and decoder of the kept arguments of one function."""
+    """Encodes and decodes the arguments that one `once` function stores with its `keep=` option."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class ArgumentKeeper:
         templates: Sequence[KeyTemplates] = (),
         ignores_removed: bool = False,
     ) -> None:
-        """Choose the arguments in `keep`; True means all but `self` and `cls`. Raise `ValueError` for an unknown name.
+        """Select the arguments to store. `keep=True` means all but `self` and `cls`. Raise `ValueError` for an unknown name.
 
         `renamed` maps earlier names of parameters to their current names, for decoding. `encode` refuses arguments that
         would give one of `templates` another key once they are restored. With `ignores_removed`, decoding drops a name that is no
@@ -85,7 +85,7 @@ class ArgumentKeeper:
         """Encode the arguments that `keep=` selects as one JSON object.
 
         Raises:
-            TypeError: An argument cannot be stored, or would not come back equal. A default like that is left out instead.
+            TypeError: An argument cannot be stored, or would not decode to an equal value. If it is the default, it is omitted.
             ValueError: The text exceeds `ARGUMENTS_BYTES_MAX`.
         """
         members, composite = [], []
@@ -115,7 +115,7 @@ class ArgumentKeeper:
         return text
 
     def _check_keys(self, arguments: Mapping[str, Any], name: str, member: str) -> None:
-        """Raise `TypeError` if an argument would render another lock key after decoding, as a named time zone may."""
+        """Raise `TypeError` if encoding and decoding the argument `name` would change the lock key, as with a named time zone."""
         original = dict(arguments)
         restored = original | {name: self._codecs[name].decode(member)}
         for each in self._templates:
@@ -129,7 +129,7 @@ class ArgumentKeeper:
             )
 
     def decode(self, text: str) -> dict[str, Any]:
-        """Return the stored arguments by their current names. Raise `ValueError` if they no longer fit the function."""
+        """Decode `text` to arguments by current parameter name. Raise `ValueError` if they no longer fit the signature."""
         try:
             members = _split_object(msgspec.json.format(text, indent=-1))
         except CONVERSION_ERRORS:
@@ -191,7 +191,7 @@ class ArgumentKeeper:
         return bound.args, bound.kwargs
 
     def _lift_named_keywords(self, arguments: dict[str, Any]) -> dict[str, Any]:
-        """Move each entry of a stored `**kwargs` that has since become a parameter to that parameter."""
+        """Move an entry out of the stored `**kwargs` if the function now has a parameter of that name."""
         last = next(reversed(self._parameters.values()), None)
         if last is None or last.kind is not last.VAR_KEYWORD:
             return arguments
@@ -218,11 +218,11 @@ class ArgumentKeeper:
 
 
 class _NotKeepable(Exception):
-    """An argument cannot be kept. The message gives the reason and a remedy."""
+    """Raised if an argument cannot be stored for `keep=`. The message gives the reason and a remedy."""
 
 
 class _ParameterCodec:
-    """The JSON codec of one kept argument. An unusable annotation counts as `Any`, so plain values still work."""
+    """The JSON codec of one argument that `keep=` stores. An unsupported annotation is treated as `Any`."""
 
     def __init__(
         self, function: Callable[..., object], parameter: inspect.Parameter, scope: dict[str, Any]
@@ -246,7 +246,7 @@ class _ParameterCodec:
         self._allows_secret = _names_secret(hint)
 
     def _collect(self, hint: Any) -> Any:
-        """Return the type of the whole argument. The annotation of `*args` or `**kwargs` describes one item."""
+        """Wrap `hint` in a tuple type for `*args` or a dict type for `**kwargs`, whose annotations describe only one item."""
         if self._collection is object:
             return hint
         if typing.get_origin(hint) is typing.Unpack:
@@ -294,7 +294,7 @@ class _ParameterCodec:
         return text
 
     def _stands_for_secret(self, value: object, converted: object) -> bool:
-        """Return whether plain data holds what its annotation declares secret, like a dict that Celery turns into a model."""
+        """Return whether `value` would contain a secret once converted to its annotated type, such as from a dict to a model."""
         if not isinstance(value, str | bytes | dict | list | tuple):
             return False
         if converted is None:
@@ -308,7 +308,7 @@ class _ParameterCodec:
         return _find_changed(converted, copy, has_withheld=True) is not None
 
     def decode(self, text: str) -> Any:
-        """Return the argument for JSON text, or raise one of `CONVERSION_ERRORS`."""
+        """Decode an argument from the JSON `text`, or raise one of `CONVERSION_ERRORS`."""
         value = self._codec.decode(text)
         if not isinstance(value, self._collection):
             raise TypeError(f"the argument is not a {self._collection.__name__}")
@@ -316,7 +316,7 @@ class _ParameterCodec:
 
 
 class _InferringCodec(_ParameterCodec):
-    """The codec of a parameter without an annotation. It writes a record in the tagged form, whose tag names its class."""
+    """The JSON codec of an unannotated parameter. It stores the class name of a dataclass or model, so decoding finds the class."""
 
     def __init__(
         self, function: Callable[..., object], parameter: inspect.Parameter, scope: dict[str, Any]
@@ -334,7 +334,7 @@ class _InferringCodec(_ParameterCodec):
         return super().encode(value, is_tagged=is_tagged)
 
     def decode(self, text: str) -> Any:
-        """Return the argument for JSON text, or raise one of `CONVERSION_ERRORS`."""
+        """Decode an argument from the JSON `text`, or raise one of `CONVERSION_ERRORS`."""
         tag = _FIRST_TAG.match(text)
         kind = tag and self._find_class(tag[1])
         return super().decode(text) if kind is None else self._codec_for(kind).decode(text)
@@ -372,10 +372,9 @@ def _names_secret(hint: Any) -> bool:
 
 
 def _find_changed(value: Any, copy: Any, *, has_withheld: bool) -> type | None:
-    """Return the class of the first part of `value` that differs in `copy`, or None.
+    """Compare `value` with its decoded `copy`, and return the class of the first nested value that differs, or None.
 
-    The codec has compared the stored forms. They do not show withheld parts, private attributes, or that a subclass came back as
-    its base class.
+    Comparing their JSON would miss omitted secrets, private attributes, and a subclass that was decoded as its base class.
     """
     kind = type(value)
     if kind is not type(copy):

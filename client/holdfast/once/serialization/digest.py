@@ -1,7 +1,7 @@
-"""The digest of a call's arguments, by which `once` tells a duplicate from a different request under the same key.
+"""Hashes a call's arguments, so that `once` can tell a duplicate call from a different request that reuses the key.
 
 Invariant: digests are stored for weeks, so the encoding below never changes. It depends on values only: not on the process, the
-order of a dict or set, or the name of a class. docs/reference/once-protocol.md specifies it, and its vectors pin it.
+order of a dict or set, or the name of a class. docs/reference/once-protocol.md specifies the encoding, with test vectors.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class ArgumentHasher:
         payload: str | Sequence[str] | None,
         renamed: Mapping[str, str] = NOT_RENAMED,
     ) -> None:
-        """Choose the arguments in `payload`, or all but `self` and `cls`. Raise `ValueError` for an unknown name.
+        """Select the arguments to hash: `payload`, or all but `self` and `cls`. Raise `ValueError` for an unknown name.
 
         `renamed` maps earlier names of parameters to their current names.
         """
@@ -103,7 +103,7 @@ class ArgumentHasher:
         return _hash_parts(self._encode_parts(arguments))
 
     def legacy_digests(self, arguments: Mapping[str, Any]) -> tuple[str, ...]:
-        """Return the other digests that the same call had before some or all of its parameters were renamed."""
+        """Return the hashes that `arguments` would have had under the earlier parameter names listed in `renamed`."""
         if not self._earlier_namings:
             return ()
         parts = self._encode_parts(arguments)
@@ -143,7 +143,7 @@ EMPTY_DIGEST: Final = _hash_parts([])
 
 
 def _list_earlier_namings(renamed: Mapping[str, str], compared: set[str]) -> list[dict[str, str]]:
-    """Return every combination of earlier parameter names, as maps from current names. Renames may be from different deploys."""
+    """Return a {current name: old name} map for every combination of renames, as each may have been deployed separately."""
     choices: dict[str, list[str]] = {}
     for old, new in renamed.items():
         if new in compared:

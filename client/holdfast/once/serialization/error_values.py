@@ -1,6 +1,6 @@
 """Conversion of an exception's attributes and `args` to JSON with type tags and back, leaving out secrets.
 
-Invariant: neither direction raises. A part that is unsafe, unknown or unreadable becomes None.
+Invariant: neither encoding nor decoding raises. A value that is unsafe, unknown or unreadable becomes None.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ _ASSIGNMENT: Final = re.compile(
 
 
 class StoredObject(Mapping[str, Any]):
-    """A read-only copy of an object whose class cannot be built. Its fields are attributes and items.
+    """A read-only stand-in for an object in a stored exception whose class cannot be rebuilt. Supports `x.name` and `x["name"]`.
 
     An attribute that was not stored is None, so that an error handler that works for the first call also works for a duplicate.
     """
@@ -135,7 +135,7 @@ class ValueWriter:
         return self._write(value, 0)
 
     def redact(self, text: str) -> str:
-        """Return the start of `text`, without the secrets found so far and without anything shaped like a credential."""
+        """Truncate `text`, and mask the secrets seen so far and anything that looks like a credential."""
         for secret in sorted(self._secrets, key=len, reverse=True):
             text = text.replace(secret, REDACTED)
         text = _CREDENTIAL.sub(REDACTED, text[: 2 * RESULT_BYTES_MAX])
@@ -236,7 +236,7 @@ def _find_excluded(record: object, fields: dict[str, Any]) -> set[str]:
 
 
 def _summarize(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an SDK object's fields, with nested resources cut to `id`, `object` and `status`, as they hold personal data."""
+    """Return an SDK object's `fields`. Reduce nested API resources to `id`, `object` and `status`, to leave out personal data."""
 
     def reduce(value: Any) -> Any:
         if isinstance(value, list | tuple):

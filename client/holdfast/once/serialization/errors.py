@@ -1,8 +1,8 @@
-"""Conversion of the errors that `final=` stores as a result to JSON text, and back to an exception.
+"""JSON encoding and decoding of the exceptions that `once` stores in place of a result, as listed in its `final=` option.
 
-The text is `{"$holdfast":["$error",name,content]}`. Invariants: a tagged result has two items and this has three, so no version of
-the result codec reads it as success, and no result has this form. Stored text can only select among the listed classes and their
-loaded subclasses: nothing is imported by name. A constructor runs only for an error that was given by its name alone.
+The JSON is `{"$holdfast":["$error",name,content]}`. A successful result has two items in that array, so no release can confuse the
+two. Decoding imports nothing: it selects only among the `final=` classes and their loaded subclasses. An exception's constructor
+runs only if the error was stored by name alone, for example by an operator.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ _ELLIPSIS: Final = "..."
 
 
 class FinalErrorCodec:
-    """The encoder and decoder of the final errors of one `once` function."""
+    """Encodes and decodes the exceptions that one `once` function stores with its `final=` option."""
 
     def __init__(self, classes: tuple[type[Exception], ...]) -> None:
         self._classes = classes
 
     def encode(self, error: Exception) -> str:
-        """Return an error as JSON text that fits in a result. This never fails: what cannot be stored is left out."""
+        """Encode `error` as JSON within the result size limit. This never fails: values that cannot be stored are left out."""
         kind = type(error)
         bases = [each for each in kind.__mro__ if issubclass(each, Exception)]
         listed = [each for each in bases if each in self._classes]
@@ -59,10 +59,10 @@ class FinalErrorCodec:
         return start + _to_json(content) + "]}"
 
     def decode(self, text: str) -> Exception:
-        """Return a new exception for a stored error.
+        """Rebuild an exception from the stored JSON `text`.
 
         Raises:
-            ValueError: The text is no stored error, or its class is not among the listed classes and their subclasses.
+            ValueError: `text` is not a stored error, or the error's class is not among the `final=` classes and their subclasses.
         """
         try:
             _, name, given = json.loads(text)["$holdfast"]
@@ -108,7 +108,7 @@ class FinalErrorCodec:
     def _list_known_classes(self) -> dict[str, type[Exception]]:
         """Return the `final` classes and their subclasses by full name.
 
-        If names collide, a listed class wins, and then the newest class, because `slots=True` replaces a class.
+        If names collide, prefer a class listed in `final`, then the newest class: a `slots=True` dataclass is created twice.
         """
         found, seen = list(self._classes), set(self._classes)
         for kind in found:
@@ -123,7 +123,7 @@ def _full_name(kind: type) -> str:
 
 
 def _describe(error: Exception) -> dict[str, Any]:
-    """Return the message, `args` and attributes of an error as JSON data, at any size."""
+    """Return the message, `args` and attributes of `error` as JSON data, without applying the result size limit."""
     kind = type(error)
     writer = ValueWriter(_types_of(kind))
     attributes = _read_attributes(error)
@@ -181,7 +181,7 @@ def _read_attributes(error: Exception) -> dict[str, Any]:
 
 @cache_by_class
 def _types_of(kind: Any) -> ResultTypes:
-    """Return the classes that an error's attributes may have: those of its annotations, and the enums of its module."""
+    """Return the classes allowed in stored attributes of the exception class `kind`: its annotated types and its module's enums."""
     hints: list[Any] = []
     with contextlib.suppress(Exception):  # an annotation is any expression
         hints += [hint for _, hint in evaluate_field_hints(kind, {})]
@@ -219,14 +219,14 @@ def _size_of(data: object) -> int:
 
 
 def _shorten(text: str, bytes_max: int) -> str:
-    """Return `text`, or its start and an ellipsis, so that it takes at most `bytes_max` in JSON."""
+    """Truncate `text` with an ellipsis if its JSON encoding exceeds `bytes_max`."""
     while (size := _size_of(text)) > bytes_max:
         text = text[: len(text) * bytes_max // size - len(_ELLIPSIS) - 1] + _ELLIPSIS
     return text
 
 
 def _shrink(content: dict[str, Any], bytes_max: int) -> None:
-    """Shorten or drop the largest value until `content` fits. The names of its classes always fit."""
+    """Shorten or drop the largest values of the encoded exception `content` until it fits in `bytes_max`. Class names are kept."""
     args, attributes = content["args"], content["attributes"]
     while (excess := _size_of(content) - bytes_max) > 0:
         places = [
@@ -260,7 +260,7 @@ def _construct(kind: type[Exception], args: list[Any]) -> Exception | None:
 
 
 def _build(kind: type[Exception], content: dict[str, Any]) -> Exception | None:
-    """Return an instance with the stored `args` and attributes, or None if the class cannot be allocated."""
+    """Create a `kind` exception with the `args` and attributes in `content`. Return None if the class cannot be instantiated."""
     types = _types_of(kind)
     attributes = {name: read_value(each, types) for name, each in content["attributes"].items()}
     with contextlib.suppress(Exception):  # from the user's factory for a field that is new
@@ -294,9 +294,9 @@ def _assemble(kind: Any, args: tuple[Any, ...], attributes: dict[str, Any]) -> E
 
 
 def _with_message(error: Exception, content: dict[str, Any]) -> Exception:
-    """Return `error`, made to print the stored message if it does not do so by itself.
+    """Return `error`, adjusted if necessary so that `str(error)` is the message stored in `content`.
 
-    A message that is not exact was shortened or redacted, so it is used only if the error's own `__str__` fails.
+    A stored message that was shortened or redacted is used only if the error's own `__str__` fails.
     """
     kind, message, own = type(error), content.get("message"), _text_of(error)
     is_trusted = own is not None and (
@@ -322,7 +322,7 @@ def _build_printing(
 
 @cache_by_class
 def _printing_subclass(kind: Any) -> Any:
-    """Return a subclass with the same name, for an error whose `__str__` needs an attribute that was not stored."""
+    """Return a same-named subclass of `kind` that prints the stored message. Used if `__str__` needs an unstored attribute."""
 
     def reduce(error: Any) -> tuple[Any, ...]:
         state = (_ARGS.__get__(error), _read_attributes(error), str(error))

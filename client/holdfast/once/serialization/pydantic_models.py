@@ -25,7 +25,7 @@ _PARSERS: Final = ("BeforeValidator", "PlainValidator", "WrapValidator", "Valida
 
 
 def cache_by_class(function: Callable[[Any], T]) -> Callable[[Any], T]:
-    """Decorate a function that describes a class, so that it runs once for each class."""
+    """Cache the results of `function`, whose only argument is a class."""
     return functools.lru_cache(maxsize=CLASSES_CACHED_MAX)(function)
 
 
@@ -40,7 +40,7 @@ def is_from_pydantic(kind: Any) -> bool:
 
 
 def declared_fields(kind: Any) -> dict[str, Any]:
-    """Return the `FieldInfo` of each field of a model or a pydantic dataclass, and nothing for another class."""
+    """Return the `FieldInfo` of each field of a pydantic model or dataclass, by name. Return {} for any other class."""
     return kind.model_fields if is_model(kind) else getattr(kind, "__pydantic_fields__", {})
 
 
@@ -50,7 +50,7 @@ def is_field_info(candidate: object) -> bool:
 
 
 def is_adaptable(kind: type) -> bool:
-    """Return whether a class that is not a record tells pydantic how to convert it, as the URL types do."""
+    """Return whether `kind` comes from pydantic, as the URL types do, or defines its own pydantic schema."""
     return is_from_pydantic(kind) or (hasattr(kind, _SCHEMA_HOOK) and "pydantic" in sys.modules)
 
 
@@ -67,7 +67,7 @@ def lacks_serializer(kind: type) -> bool:
 
 
 def depends_on_time_of_reading(marker: Any) -> bool:
-    """Return whether a type or a constraint may later reject a value that it accepts now."""
+    """Return whether `marker` is a pydantic type or constraint, such as a future date, whose valid values can become invalid."""
     kind = marker if isinstance(marker, type) else type(marker)
     return kind.__name__ in ("FutureDate", "FutureDatetime", "PathType") and is_from_pydantic(kind)
 
@@ -118,7 +118,7 @@ def _overrides(kind: type, method: str) -> bool:
 
 
 def has_own_serializer(kind: Any) -> bool:
-    """Return whether a pydantic class decides with code which fields it writes."""
+    """Return whether the pydantic class `kind` has a model serializer, or overrides `model_dump` or `model_dump_json`."""
     decorators = getattr(kind, "__pydantic_decorators__", None)
     return decorators is not None and bool(
         decorators.model_serializers
@@ -128,9 +128,9 @@ def has_own_serializer(kind: Any) -> bool:
 
 
 def fields_omitted_by_serializer(record: Any, values: dict[str, Any]) -> set[str]:
-    """Return the fields that the record's own serializer leaves out.
+    """Return the names of the fields that the custom serializer of the pydantic object `record` leaves out.
 
-    A serializer that also renames or changes fields may have moved the missing ones elsewhere, so it omits nothing.
+    If the serializer also renames or changes fields, a missing field may only have moved, and does not count as left out.
     """
     kind = type(record)
     names = {name: name for name in values} | {
@@ -160,7 +160,7 @@ def fields_omitted_by_serializer(record: Any, values: dict[str, Any]) -> set[str
 
 
 def _is_same_value(value: object, written: object) -> bool:
-    """Return whether a serializer has written a field's own value. Nested records are not compared."""
+    """Return whether a serializer's output `written` is the field's unchanged `value`. Nested objects always count as unchanged."""
     if isinstance(written, dict | list) and type(value) not in LITERALS:
         return True
     try:
@@ -175,7 +175,7 @@ def _adapter_for(kind: Any) -> Any:
 
 
 def dump_adaptable(value: object) -> Any:
-    """Return a value as JSON data, by its class's pydantic schema. Raise an exception if the data does not restore the value."""
+    """Convert `value` to JSON data with its pydantic schema. Raise if the data would not decode to an equal value."""
     kind = type(value)
     data = _adapter_for(kind).dump_python(value, mode="json", warnings=False)
     restored = load_adaptable(kind, data)
@@ -185,17 +185,17 @@ def dump_adaptable(value: object) -> Any:
 
 
 def load_adaptable(kind: type, data: Any) -> Any:
-    """Rebuild a value from JSON data, by its class's pydantic schema."""
+    """Convert the JSON `data` to an instance of `kind`, using the pydantic schema of that class."""
     return _adapter_for(kind).validate_python(data, strict=False)
 
 
 def dump_model(model: Any) -> Any:
-    """Return a model as JSON data, without pydantic's warnings, which quote values."""
+    """Convert a pydantic model to JSON data. Suppress pydantic's warnings, because they could reveal field values."""
     return model.model_dump(mode="json", by_alias=True, warnings=False)
 
 
 def dump_whole_model(model: Any) -> Any:
-    """Return a model as JSON data. Raise an exception if that data does not restore it."""
+    """Convert a pydantic model to JSON data. Raise if the data would not decode to an equal model."""
     data = dump_model(model)
     if vars(type(model).model_validate(copy.deepcopy(data))) != vars(model):
         raise ValueError(f"{type(model).__name__} changes when it is stored and read back")
@@ -217,7 +217,7 @@ def _has_forward_reference(hint: Any) -> bool:
 
 
 def dump_field(record: object, name: str) -> Any:
-    """Return one field as the JSON data that the record's class writes for it."""
+    """Serialize the field `name` of the pydantic object `record` to JSON data."""
     if name not in declared_fields(type(record)):
         raise TypeError(f"{name} is not a field of a pydantic class")
     is_root = getattr(record, "__pydantic_root_model__", False)

@@ -28,7 +28,7 @@ _UNSET: Final = object()
 
 
 class RecordMismatch(ValueError):
-    """A stored result does not fit a class. The message names classes and fields, and never a value."""
+    """Raised if a stored result cannot be decoded into its class. The message names classes and fields, but never a value."""
 
 
 @cache_by_class
@@ -46,7 +46,7 @@ def record_field_names(kind: Any) -> tuple[str, ...] | None:
 
 
 def field_values_by_name(value: Any, extra_prefix: str = "") -> dict[str, Any] | None:
-    """Return the fields of a record that have a value, by name, or None if `value` is no record."""
+    """Return the assigned fields of a dataclass, model or similar object, by name. Return None for any other `value`."""
     names = record_field_names(type(value))
     if names is None:
         return None
@@ -60,7 +60,7 @@ def field_values_by_name(value: Any, extra_prefix: str = "") -> dict[str, Any] |
 
 
 def default_factories(kind: Any) -> dict[str, Callable[[], Any]]:
-    """Return a function that makes the default, for each field whose default does not depend on other fields."""
+    """Map each field of `kind` to a function that returns the field's default. Skip defaults that depend on other fields."""
     absent: tuple[Any, ...] = (dataclasses.MISSING, msgspec.NODEFAULT)
     declared: dict[str, tuple[Any, Any]] = {}
     if dataclasses.is_dataclass(kind):
@@ -90,14 +90,14 @@ def default_factories(kind: Any) -> dict[str, Callable[[], Any]]:
 
 
 def _split_factory(default: Any) -> tuple[Any, Any]:
-    """Return the default and the factory of a field of attrs or msgspec, which keep either in one attribute."""
+    """Split the `default` of an attrs or msgspec field, which may be a value or a factory, into a (value, factory) pair."""
     if type(default).__name__ != "Factory":
         return default, None
     return dataclasses.MISSING, None if getattr(default, "takes_self", False) else default.factory
 
 
 def build_record(kind: Any, fields: dict[str, Any]) -> object:
-    """Rebuild a record with exactly these field values, even if its constructor converts or rejects them.
+    """Create a `kind` instance with exactly the values in `fields`, even if its constructor would convert or reject them.
 
     The constructor runs if it can, because it supplies derived attributes. Missing fields get their defaults.
     """
@@ -128,7 +128,7 @@ def build_record(kind: Any, fields: dict[str, Any]) -> object:
 
 @cache_by_class
 def _constructor_names(kind: Any) -> dict[str, str]:
-    """Return the constructor's parameter for each field that it takes."""
+    """Map the field names of `kind` to the names of its constructor's parameters. Skip fields that have no parameter."""
     names = record_field_names(kind) or ()
     if issubclass(kind, tuple | msgspec.Struct):
         return {name: name for name in names}
@@ -144,7 +144,7 @@ def _constructor_names(kind: Any) -> dict[str, str]:
 
 
 def _copy_fields(fields: dict[str, Any]) -> dict[str, Any]:
-    """Return copies that a constructor may change, or the values themselves where they cannot be copied."""
+    """Deep-copy each value in `fields`, so that a constructor cannot mutate the original. Keep an uncopyable value as it is."""
     copies = dict(fields)
     for name, value in fields.items():
         with contextlib.suppress(Exception):  # copying a struct runs its `__post_init__` again
@@ -158,13 +158,13 @@ def _construct(kind: Any, fields: dict[str, Any]) -> Any:
 
 
 def _allocate(kind: Any) -> Any:
-    """Return an instance on which none of the user's code has run."""
+    """Create an empty instance of `kind` without calling a user-defined `__new__` or `__init__`."""
     native = next(base for base in kind.__mro__ if base.__module__ == "builtins")
     return native.__new__(kind)
 
 
 def _find_rejected(kind: type, error: Exception) -> Any:
-    """Return the struct whose `__post_init__` raised `error`. msgspec has no other way to make one without that method."""
+    """Recover from the traceback of `error` the struct that `__post_init__` rejected, because msgspec cannot skip that method."""
     frames = traceback.walk_tb(error.__traceback__)
     return next(
         (it for frame, _ in frames for it in frame.f_locals.values() if type(it) is kind), None

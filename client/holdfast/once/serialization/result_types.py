@@ -1,4 +1,4 @@
-"""The classes of a return annotation: their names in stored results, their excluded fields, and whether they can be stored."""
+"""Finds the classes that a `once` function's return annotation allows, checks that they can be stored, and names them for JSON."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _BOTH_WAYS: Final = frozenset({"write", "read"})
 
 
 class SecretRequired(TypeError):
-    """An annotation requires a secret, which is never stored."""
+    """Raised if an annotation requires a secret value. Secrets are never stored, so such a value could not be restored."""
 
 
 @dataclass(frozen=True)
@@ -52,8 +52,8 @@ class _Purpose(Enum):
 class ResultTypes:
     """The classes that the results of one function may contain, besides the standard types.
 
-    Invariant: of two classes with one name, the first that is found gets the short name. Stored results depend on that, so the
-    order of the search never changes, and new kinds of reference are followed last.
+    Invariant: if two classes share a name, the first one found is stored under the short name. Stored results contain these
+    names, so the search order must never change. Any new way of finding classes must run last.
     """
 
     def __init__(self, annotation: Any, scope: dict[str, Any]) -> None:
@@ -77,7 +77,7 @@ class ResultTypes:
         _StorabilityCheck(scope).check(annotation, None)
 
     def name_of(self, kind: type) -> str | None:
-        """Return the stored name of a class, or None if the annotation does not cover it."""
+        """Return the name that identifies `kind` in stored results, or None if the return annotation does not allow that class."""
         if (name := self._names.get(kind)) is not None:
             return name
         name = _full_name(kind)
@@ -91,7 +91,7 @@ class ResultTypes:
         return name
 
     def class_named(self, name: str) -> type:
-        """Return the class with a stored name. Raise `RecordMismatch` if this process has none."""
+        """Return the class that `name` identifies in stored results. Raise `RecordMismatch` if no such class is loaded."""
         if name not in self._classes:
             self._search(list(self._names), _Purpose.READ)
         # pydantic creates `Page[Item]` on first use, and holds its instances equal to those of `Page`.
@@ -176,7 +176,7 @@ class ResultTypes:
         self._assign(full_name, kind, exclusions)
 
     def _assign(self, name: str, kind: type, exclusions: Exclusions | None) -> None:
-        """Register a class under a stored name. Its exclusions are set first, because another thread may be storing a result."""
+        """Register `kind` under `name`. Set its excluded fields first, so that no other thread stores them in the meantime."""
         if exclusions is None:
             self.exclusions.pop(name, None)
         else:
@@ -241,7 +241,7 @@ class _StorabilityCheck:
 
 
 def _is_storable_class(kind: Any, conversions: frozenset[str] | None) -> bool:
-    """Return whether the values of a class that is neither a record nor an enum can be stored."""
+    """Return whether instances of `kind` can be stored in a result. The caller handles dataclasses, models and enums itself."""
     if kind in LITERALS or kind in FORMS or kind in (object, UnionType, Path, PurePath):
         return True
     if kind.__module__ in ("typing", "typing_extensions", "collections.abc"):
@@ -282,7 +282,7 @@ def _mentions_self(hint: Any) -> bool:
 
 
 def _aliased_type(hint: Any) -> Any:
-    """Return what a `NewType` or a type alias stands for, the exception if that is undefined, or None for anything else."""
+    """Return the type behind a `NewType` or type alias, or None for any other `hint`. Return the `NameError` if it is undefined."""
     try:
         return getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None)
     except NameError as error:
@@ -314,13 +314,13 @@ def _field_hints(kind: Any, scope: dict[str, Any]) -> list[tuple[str, Any]]:
 
 
 def exclusions_of(kind: type, scope: dict[str, Any]) -> Exclusions | None:
-    """Return the fields that a record class excludes from serialization, or None if there are none or `kind` is no record."""
+    """Return the fields that the dataclass or model `kind` excludes from serialization, or None if there are none."""
     is_record = not issubclass(kind, Enum) and record_field_names(kind) is not None
     return _find_exclusions(kind, _field_hints(kind, scope)) if is_record else None
 
 
 def _find_exclusions(kind: Any, hints: list[tuple[str, Any]]) -> Exclusions | None:
-    """Return the fields that a record class of any library excludes with pydantic's notations, or None if there are none."""
+    """Return the fields of `kind` that have a pydantic-style exclusion, or None. `kind` need not be a pydantic class."""
     candidates = list(pydantic_models.declared_fields(kind).items())
     for name, hint in dict(reversed(hints)).items():
         candidates += [(name, each) for each in _metadata_of(hint)]

@@ -2,8 +2,8 @@
 
 Invariant: `decode(encode(value))` equals `value`, apart from secrets and excluded fields; otherwise `encode` raises. The text is
 plain JSON wherever the return annotation restores the value from it, so that operators and other languages can read and write it.
-Other values are stored in the tagged form. So is every value with a secret or an excluded field, because the serializers of its
-class might write them. No error quotes a value or the exception of a user's class, which might quote one.
+Other values are stored as JSON with type tags (`tagged.py`). So is a value with a secret or an excluded field, which its own
+serializer might leak. Error messages never quote a value, or the text of an exception from the user's code.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class ResultCodec:
             return None
 
     def _is_flat(self, value: Any) -> bool:
-        """Return whether a dict has only strings, integers, booleans and None, and no `TypedDict` can exclude one of its keys."""
+        """Return whether the dict `value` has only strings, integers, booleans and None, and no key may need to be excluded."""
         types = [*map(type, value), *map(type, value.values())]
         return LITERALS.issuperset(types) and not self.types.typed_dicts
 
@@ -128,7 +128,7 @@ class ResultCodec:
 
 
 def _call_discreetly(function: Callable[..., Any], *arguments: object) -> Any:
-    """Call a function that runs the code of the user's classes, and replace an exception whose text might quote a value."""
+    """Call `function`, and replace an exception from user code with a `ValueError` that cannot reveal the data being converted."""
     try:
         return function(*arguments)
     except RecordMismatch:
@@ -139,7 +139,7 @@ def _call_discreetly(function: Callable[..., Any], *arguments: object) -> Any:
 
 
 def _describe_decode_error(error: msgspec.DecodeError) -> str:
-    """Return msgspec's own message, or only the exception's class if it passes on the message of a user's class."""
+    """Return the message of `error`. If a user's validator caused it, name only the exception class, so that no data leaks."""
     cause = error.__cause__
     if cause is None or isinstance(cause, RecordMismatch):
         return str(error)

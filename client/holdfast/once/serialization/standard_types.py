@@ -1,7 +1,7 @@
-"""The types that a result may contain without an annotation, with their names and contents in the tagged form.
+"""The type tags and JSON encodings of standard types such as `Decimal`, which a `once` result may contain without an annotation.
 
-Invariant: stored results use these names and contents, so they never change. A new name starts with `$`, because any other name
-may already stand for a user's class.
+Invariant: stored results use these tags and encodings, so they never change. A new tag starts with `$`, because any other tag
+may already be the name of a user's class.
 """
 
 from __future__ import annotations
@@ -171,7 +171,7 @@ def to_standard_type(value: object) -> object | None:
 
 
 def is_ambiguous(value: datetime) -> bool:
-    """Return whether `value` is in a named zone, at a time that occurs twice or never there."""
+    """Return whether a clock change, such as daylight saving, repeats or skips the local time `value` in its `ZoneInfo` zone."""
     return (
         type(value.tzinfo) is ZoneInfo
         and bool(value.tzinfo.key)

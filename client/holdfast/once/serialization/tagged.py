@@ -39,7 +39,7 @@ _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
 
 class TaggedValue:
-    """One value in the tagged form. The whole value is visited even if a part cannot be stored, so that no secret is missed."""
+    """A value encoded as JSON data with type tags. Encoding continues past an unstorable part, so that every secret is found."""
 
     __slots__ = ("_types", "data", "unstorable", "withheld")
 
@@ -92,7 +92,7 @@ class TaggedValue:
         self._tag(fields)
 
     def _fits_standard_type(self, value: object) -> bool:
-        """Return whether the annotation allows `value` only as an instance of a more general class, such as `str` or `Mapping`."""
+        """Return whether the return annotation names a standard base class of `value`, such as `Mapping`, but not its own class."""
         mentioned = self._types.mentioned
         return type(value) not in mentioned and any(
             isinstance(value, each)
@@ -103,7 +103,7 @@ class TaggedValue:
         )
 
     def _tag_member(self, member: Enum) -> Any:
-        """Encode an enum member by its value if the value restores the member, and otherwise by its name."""
+        """Encode an enum member by its value. Use the member's name instead if the value would not decode to the same member."""
         tagged = TaggedValue(member.value, self._types)
         if not (tagged.unstorable or tagged.withheld):
             try:
@@ -148,7 +148,7 @@ class TaggedValue:
         return content
 
     def _tag_field(self, record: object, name: str, value: Any, content: dict[str, Any]) -> None:
-        """Add an encoded field to `content`. A value without a type tag is omitted if it is the default, or left to pydantic."""
+        """Encode `value` into `content[name]`. If its type is unsupported, omit a default value, and otherwise try pydantic."""
         unstorable, withheld = len(self.unstorable), self.withheld
         content[name] = self._tag(value)
         if len(self.unstorable) == unstorable or self.withheld > withheld:
@@ -168,7 +168,7 @@ class TaggedValue:
         del self.unstorable[unstorable:]
 
     def _without_excluded_keys(self, value: dict[Any, Any]) -> dict[Any, Any]:
-        """Apply the exclusions of each `TypedDict` that `value` may be. A dict does not know its class."""
+        """Replace excluded fields of `value` with None. Every `TypedDict` with matching keys applies, as dicts are untyped."""
         for keys, exclusions in self._types.typed_dicts.values():
             if value.keys() <= keys and (excluded := excluded_names(value, value, exclusions)):
                 self.withheld += 1

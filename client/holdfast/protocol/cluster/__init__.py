@@ -1,1 +1,1 @@
-"""The messages and advice about the state of a cluster, which nodes build and the commands of an operator read."""
+"""Cluster status messages and troubleshooting advice. Nodes produce them, and operator commands such as `doctor` read them."""

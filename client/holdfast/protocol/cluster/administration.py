@@ -1,4 +1,4 @@
-"""The messages that found a cluster, and that show and change its replicated limits."""
+"""The API messages for bootstrapping a new cluster, and for reading and changing its replicated limits."""
 
 from __future__ import annotations
 

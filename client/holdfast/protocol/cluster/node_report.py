@@ -112,7 +112,7 @@ class BacklogStatus(msgspec.Struct, frozen=True):
 
     @property
     def percent(self) -> int:
-        """The size of the backlog as a percentage of `due_bytes`."""
+        """The snapshot backlog as a percentage of `due_bytes`, the size that triggers a snapshot."""
         return 100 * self.size_bytes // self.due_bytes if self.due_bytes else 0
 
 

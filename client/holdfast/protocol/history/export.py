@@ -80,7 +80,7 @@ class UnsealedBlockHeaderLine(msgspec.Struct, tag="open", tag_field="line", froz
 
 
 class GapLine(msgspec.Struct, tag="gap", tag_field="line", frozen=True):
-    """The export line that stands for the events that were lost to damage."""
+    """A line in an event log export that marks the revisions `first` to `last` as lost to storage damage."""
 
     first: int
     last: int
@@ -148,7 +148,7 @@ def export_event_log(
 
 
 def _list_gaps(event_log: EventLog, start: int, *, is_allowed: bool) -> dict[int, GapLine]:
-    """Return the gaps from revision `start` on, by the revision that follows each, or raise `Problem` if none is allowed."""
+    """Return the ranges of lost events from `start` on, keyed by the next revision. Unless `is_allowed`, a gap raises `Problem`."""
     gaps = {
         each.last_revision + 1: GapLine(max(each.first_revision, start), each.last_revision)
         for each in event_log.gaps
@@ -185,7 +185,7 @@ def _read_archive(
     end: int,
     gaps: Mapping[int, GapLine],
 ) -> Iterator[_ChainedBlock]:
-    """Yield `stored` and the archived blocks after it, up to the one with the hash `last_hash` or the gap before revision `end`."""
+    """Yield `stored` and the following archived blocks. Stop at the hash `last_hash`, or at a gap that reaches revision `end`."""
     yield stored
     while (block := stored[1]).hash != last_hash and gaps.get(end) != GapLine(
         block.last + 1, end - 1

@@ -98,7 +98,7 @@ class ClosedKeysSearch:
         self._steps_left = CLOSED_PAGE_STEPS_MAX
 
     def scan_blocks(self, event_log: EventLog) -> bool:
-        """Search the next few blocks and return whether the search has ended."""
+        """Search a few more blocks of `event_log` for who left each key delayed or in doubt. Return whether the search is over."""
         while self._position < len(self.closed):
             closed = self.closed[self._position]
             name = closed.key, closed.token
@@ -115,7 +115,7 @@ class ClosedKeysSearch:
         return True
 
     def complete_page(self, page: ClosedPage) -> ClosedPage:
-        """Return `page` with the details found. It ends before the first key that the search did not reach."""
+        """Return `page` with the holder details found in the event log. Cut the page before the first key not yet searched."""
         reached = self.closed[: self._position]
         is_whole = len(reached) == len(self.closed)
         return replace(page, closed=reached, next=page.next if is_whole else reached[-1].key)

@@ -193,7 +193,7 @@ def build_event_view(record: EventRecord, keys: Sequence[str] | None = None) -> 
 def build_stored_event_view(
     record: EventRecord, keys: Sequence[str] | None = None
 ) -> LockEventView:
-    """Convert an event member by member, as an export needs it. `mode` of a `resolved` event has its results."""
+    """Convert `record` field by field, for export. A `resolved` event keeps its old and new results in the `mode` field."""
     return LockEventView(
         record.revision,
         record.kind,

@@ -38,7 +38,7 @@ def events_dropped_problem(first_revision: int) -> Problem:
 def filter_events_by_prefix(
     prefixes: tuple[str, ...], records: Iterable[EventRecord], permits: Callable[[str], bool] = bool
 ) -> list[LockEventView]:
-    """Return the events that concern keys under `prefixes` which pass `permits`, listing only those keys."""
+    """Return the events with a key that starts with one of `prefixes` and passes `permits`. Omit each event's other keys."""
     events = []
     for record in records:
         keys = [key for key in record.keys if key.startswith(prefixes) and permits(key)]
