@@ -250,10 +250,7 @@ def enter_kept_attempt(call: CallState) -> Flow:
 
 
 def prepare_acquire(call: CallState) -> Flow:
-    """Keep `call` from deadlocking on keys that earlier calls in the same database transaction still hold.
-
-    The lock of an earlier failed call with the same key is released. Locks on the extra `lock=` keys are reused.
-    """
+    """Keep `call` from deadlocking on keys that earlier calls in the same database transaction still hold."""
     if not (owners := _list_owners(call)):
         return
     own, *further = (_find_kept(call, owners, each) for each in call.keys)
