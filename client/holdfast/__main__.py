@@ -1,4 +1,4 @@
-"""Entry points of the `holdfast` and `holdfast-jepsen` commands, which name any missing dependency or unsupported system."""
+"""Entry points of `holdfast` and `holdfast-jepsen`. Both print a clear error for a missing dependency or an unsupported OS."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Grants of the asynchronous API, with checkpoints and completion.
+"""The grant that an asyncio lock holder receives, with the calls that store its progress (`checkpoint`) and result (`complete`).
 
 * Both calls can be repeated safely, so a request with an unknown outcome is sent again, if necessary to another node.
-* If the cluster refuses with `not_held`, the hold has ended there, and counts as lost here at once.
+* If the cluster refuses a call with `not_held`, the client immediately treats the lock as lost.
 * `complete` ends the hold only when the cluster has acknowledged it. Until then, leaving the block releases the lock, and leaving
   it with an exception is an unclean end: the work was done, but no record says so.
 """

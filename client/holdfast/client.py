@@ -368,7 +368,7 @@ class AsyncClient(ClusterCalls):
                 `lock`: templates of further keys to hold meanwhile. They are never completed or left in doubt.
                 `recover`: called with the same arguments after a failed attempt. It returns the result, or `holdfast.NOT_DONE`
                 to run the body again.
-                `verify`: True declares that `recover` is a real lookup. It then also runs before a first attempt while the store
+                `verify`: True declares that `recover` asks the provider. It then also runs before a first attempt while the store
                 may lack records, as after a restore; with `"always"`, at all times.
                 `final`: exception classes that are results, such as a decline. Duplicates raise them again.
                 `no_effect`: exception classes that prove that this run of the body changed nothing, so the next call may run it.
@@ -400,17 +400,17 @@ class AsyncClient(ClusterCalls):
     ) -> Callable[[Callable[P, Awaitable[Outcome]]], Callable[P, Coroutine[Any, Any, Outcome]]]:
         """Decorate an `async def` that sends a payment, so that money moves once for each key and each outcome is booked.
 
-        The function returns `Paid`, `Declined` or `Processing`, and a call returns the outcome that the key has reached. Every
+        The function returns `Paid`, `Declined` or `Processing`, and the caller gets the payment's current outcome. Every
         exception means that the outcome is unknown or not yet booked: deliver the message again, or leave it to `reconcile`.
         Send `holdfast.current_grant().idempotency_key` to the provider. The arguments are stored until the key is finished.
 
         Args:
             key: A template such as `"payments/{order.id}/collect"`, filled from the arguments.
             find: Called with the same arguments before every send. It asks the provider, and returns the outcome, or None if
-                there is no trace of the payment. Pass None if the provider has no lookup; a person then settles each doubt.
+                there is no trace of the payment. Pass None if the provider has no lookup; an operator then resolves in-doubt keys.
             book: Called under the lock with the same arguments and the outcome, at least once for each outcome but
                 `Processing`. It must be idempotent.
-            resend_for: The time after the first send in which an unfound payment is sent again. It must fit the provider's
+            resend_for: How long after the first send a payment is resent if `find` returns None. It must fit the provider's
                 idempotency window, and 0 means never. Later the payment ends as `Declined("not_found")`.
             **keywords: `processing_max`, after which a processing payment is reported as in doubt; the default is 21 days.
                 Also `lock`, `payload`, `renamed` and `transaction` of `once`.
@@ -454,9 +454,9 @@ class AsyncClient(ClusterCalls):
     ) -> R | NotDone:
         """Run `recover` of a `once` function under its locks, and store the recovered result. The function's body never runs.
 
-        For a `payment` handler it runs `find`, even if the key is finished, and `book` gets any advance of the outcome.
+        For a `payment` handler, this calls `find` even if the payment is finished, and calls `book` if the outcome has advanced.
 
-        Call it when the provider reports news, as in a webhook. The key may be in doubt, pending, done, or not used yet. It
+        Call `settle` when the provider reports news, as in a webhook. The key may be in doubt, pending, done or new. `settle`
         raises what the function itself would, such as a final error or `Pending`.
 
         Args:
@@ -482,23 +482,23 @@ class AsyncClient(ClusterCalls):
     ) -> Reconciliation:
         """Run `recover` for each key of these `once` functions that is in doubt, or pending and due, and store the results.
 
-        It makes one pass, and several may run at once. The arguments come from `keep`, or from the key. A key that stays open
-        rests for a tenth of its age, and at most five times `older_than`. It needs the permission to read the keys.
-        It leaves a heartbeat for each key template, from which `holdfast doctor` tells when a reconciler last ran.
+        Each call makes one pass, needs read permission, and may overlap with others. `recover` gets the arguments stored by `keep`
+        or parsed from the key. A key that stays unresolved is skipped for a tenth of its age, up to five times `older_than`.
+        The pass stores a heartbeat for each key template, so that `holdfast doctor` can tell when `reconcile` last ran.
 
-        For a `payment` handler it runs `find` and `book`, and sends again within `resend_for`. `reopen_after` and `rerun` do not
-        apply to it.
+        For a `payment` handler, the pass calls `find` and `book`, and resends a missing payment within `resend_for`.
+        `reopen_after` and `rerun` do not apply to payments.
 
         Args:
             *functions: The decorated functions.
             **keywords: The options below.
-                `older_than`: seconds for which an attempt is left to redelivery; the default is 60.
+                `older_than`: seconds to skip a key after its attempt, so that a redelivery can settle it; the default is 60.
                 `reopen_after`: seconds after which a late request is implausible, so that `NOT_DONE` reopens the key; the
                 default is one hour. A pending key is never reopened.
                 `rerun`: whether to run the body instead of reopening the key.
-                `rerun_within`: seconds after the first attempt from which `rerun` leaves the key open for a person; the default
+                `rerun_within`: seconds after the first attempt until `rerun` stops and leaves the key to an operator; the default
                 is 23 hours. Keep it below the time for which the provider remembers an idempotency key.
-                `rate`: the most lookups a second; the default is 500, and it falls to 20 while they fail.
+                `rate`: the maximum provider lookups per second; the default is 500. The rate falls to 20 while lookups fail.
                 `concurrency`: the number of lookups at a time; the default is 1.
                 `on_progress`: called after each key with its `ReconciledKey`, the number of keys so far, and their total.
 
@@ -509,7 +509,7 @@ class AsyncClient(ClusterCalls):
             TypeError: A function is not a `once` function with `recover`, or an option is unknown.
             ValueError: An option is invalid.
             Unreachable: No node responded in time. What the pass has settled stays settled.
-            UnknownOutcome: The same, and the last key may have been settled.
+            UnknownOutcome: No node responded in time, and the last key may or may not have been settled.
             Unsuitable: The store is Redis, or a cluster below format level 8.
         """
         work = ReconcilePass(functions, keywords, self, is_async=True)
@@ -526,7 +526,7 @@ class AsyncClient(ClusterCalls):
         return work.finish()
 
     async def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> None:
-        """Run the flow that ends a `once` attempt after its transaction. If this client has closed, use a temporary client."""
+        """Run the last steps of a `once` call after its database transaction ends. Use a temporary client if this one is closed."""
         with guard:
             if not self._is_closed:
                 await run_flow(flow, self)
@@ -537,9 +537,9 @@ class AsyncClient(ClusterCalls):
     def acquire_lock(
         self, key: str, wait: Duration | None = 0.0, *, max_hold: Duration | None = None
     ) -> Coroutine[Any, Any, bool]:
-        """Acquire a lock without a `with` block. It is renewed until `release_lock` is called.
+        """Acquire a lock without a `with` block. The lock is renewed until `release_lock` is called.
 
-        The lock keeps its client from being garbage-collected. Closing the client releases it.
+        The lock keeps its client from being garbage-collected. Closing the client releases the lock.
 
         Args:
             key: The key to lock.
@@ -560,14 +560,14 @@ class AsyncClient(ClusterCalls):
         return UnawaitedCall(call, "acquire_lock")
 
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> Coroutine[Any, Any, bool]:
-        """Release a lock that `acquire_lock` acquired, from any task. It never raises.
+        """Release a lock that `acquire_lock` acquired, from any task. This method never raises.
 
         A task or thread that itself called `acquire_lock` for the key releases only its own hold. A `finally` after a failed
         acquire therefore cannot release another caller's lock.
 
         Args:
             key: The key or the grant.
-            failed: Whether to record a failed hold and keep its checkpoint, as an exception in a block does.
+            failed: Whether to record the work as failed and keep its checkpoint, as an exception in a `with` block does.
 
         Returns:
             True if the cluster acknowledged the release. False if there was nothing to release, which is logged, or if the
@@ -634,7 +634,7 @@ class AsyncClient(ClusterCalls):
 
         It waits at most 3 s for the cluster and 3 s for callbacks. Calling it twice is safe.
 
-        With asyncio, cancellation does not stop it.
+        With asyncio, the client finishes closing even if the calling task is cancelled.
         """
         core = self._current_core()
         if not self._is_closed:

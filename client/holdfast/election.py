@@ -170,15 +170,15 @@ class Leadership(AlwaysTrue):
     def epoch(self) -> int:
         """The fencing token of this term.
 
-        Pass it to the systems that the leader writes to, which reject lower ones.
+        Send the token with the leader's writes, so that the receiving systems can reject lower tokens from earlier leaders.
         """
         return self.grant.token
 
     @property
     def is_leader(self) -> bool:
-        """Whether this task certainly still leads.
+        """Whether this task is certain to still be the leader.
 
-        It becomes False as soon as that is uncertain.
+        The value becomes False as soon as the leadership may have been lost.
         """
         return self.grant.remaining() > 0.0
 
@@ -191,7 +191,7 @@ class Leadership(AlwaysTrue):
         Leaving the block afterwards raises nothing.
 
         Returns:
-            True if the cluster acknowledged it. False if the leadership had already ended, or the release is still being
+            True if the cluster acknowledged the release. False if the leadership had already ended, or the release is still being
             retried in the background.
         """
         return await hold_of(self.grant).release_innermost()

@@ -255,8 +255,8 @@ class BadRequest(Refused):
 class PayloadMismatch(Refused):
     """The key of a `once` function was first used with different arguments.
 
-    The body did not run, and a retry fails again. If a deploy has changed the parameters, use `renamed` or `payload` of `once`:
-    under a new key, the work could happen twice.
+    The body did not run, and a retry fails again. If a deploy changed the parameters, use the `renamed` or `payload` option of
+    `once`. Do not switch to a new key, because the work could then happen twice.
     """
 
 
@@ -271,11 +271,11 @@ class ClusterReplaced(Refused):
 class Pending(HoldfastError):
     """The provider has accepted the work, and will decide later. Raise it in the body of a `once` function, or in `recover`.
 
-    The key stays closed, and duplicates run `recover` but never the body. The caller gets this exception too.
+    While the key is pending, duplicate calls run `recover` but never the body. The caller gets this exception too.
 
     Args:
         message: A description for the caller.
-        check_after: The time after which `reconcile` looks the key up, and it counts as in doubt; in seconds, at most a year.
+        check_after: Seconds until the key counts as in doubt and `reconcile` asks the provider again; at most a year.
 
     Attributes:
         check_after: That time in seconds.

@@ -286,7 +286,7 @@ def current_grant() -> Grant:
 
 
 def wrap_hold(grant: Grant, hold: ClientHold) -> None:
-    """Initialize a grant from a granted hold. The client calls this directly, because keyword arguments are slow."""
+    """Fill in `grant` from the acquired lock `hold`. The client bypasses the constructor, because keyword arguments are slow."""
     response = hold.response
     hold.grant = grant
     grant._hold = hold  # noqa: SLF001 - the constructor
@@ -301,7 +301,7 @@ def wrap_hold(grant: Grant, hold: ClientHold) -> None:
 
 
 def hold_of(grant: Grant) -> ClientHold:
-    """Return the client's internal record of a grant."""
+    """Return the client's internal state of the lock that `grant` represents."""
     return grant._hold  # noqa: SLF001 - the one accessor
 
 

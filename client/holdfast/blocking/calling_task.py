@@ -23,7 +23,7 @@ _delegating: Final[contextvars.ContextVar[weakref.ref[asyncio.Task[Any]] | None]
 
 
 def find_running_task() -> asyncio.Task[Any] | None:
-    """Return the task that runs on this thread, or None."""
+    """Return the asyncio task that is running on this thread, or None."""
     try:
         return asyncio.current_task()
     except RuntimeError:  # no event loop runs here
@@ -31,7 +31,7 @@ def find_running_task() -> asyncio.Task[Any] | None:
 
 
 def find_calling_task() -> asyncio.Task[Any] | None:
-    """Return the running asyncio task, or else the task that handed an `acts_for_task` method to this thread, or None."""
+    """Return the running asyncio task or, on a worker thread, the task that delegated this call. Otherwise return None."""
     task, reference = find_running_task(), _delegating.get()
     return reference() if task is None and reference is not None else task
 
@@ -39,8 +39,8 @@ def find_calling_task() -> asyncio.Task[Any] | None:
 def acts_for_task(method: F) -> F:
     """Decorate a blocking method to remember the asyncio task that accessed the method, even if another thread runs the call.
 
-    In `await asyncio.to_thread(hf.acquire_lock, key)`, the lookup is the only step that the task itself runs. The call runs
-    in a copy of its context, which is then thrown away.
+    In `await asyncio.to_thread(hf.acquire_lock, key)`, only the attribute access runs in the task itself. The call runs
+    in a copy of the task's context, so the task never sees a context variable that the call sets.
     """
     return cast("F", _TaskBoundMethod(method))
 

@@ -2,7 +2,7 @@
 
 Invariants:
 * Any number of threads and tasks may use one client. A lock belongs to the task that acquired it, or else to the thread.
-* After a fork the same object is a new client in the child: another session, and no thread, connection or hold of the parent's.
+* In a forked child, the client starts afresh: it shares no session, thread, connection or held lock with the parent.
 * An interrupted wait (KeyboardInterrupt) releases the lock if it was acquired.
 """
 
@@ -166,7 +166,7 @@ class Client(BlockingClusterCalls):
     ) -> BlockingLock[Any]:
         """Create a lock for `with ... as grant`. Nothing is sent until the block is entered.
 
-        A thread cannot be cancelled, so the body runs on after a loss. It can check `grant.remaining()` or pass `on_lost`.
+        A thread cannot be cancelled, so the block keeps running if the lock is lost. Check `grant.remaining()` or pass `on_lost`.
         """
         if type(keys) is str and not keywords:
             return BlockingLock(self, (keys,), DEFAULTS)
@@ -289,7 +289,7 @@ class Client(BlockingClusterCalls):
 
     @share_docstring(AsyncClient.settle)
     def settle(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R | NotDone:
-        """Run `recover` of a `once` function under its locks, and store the recovered result. The function's body never runs."""
+        """Call a `once` function's `recover` callback under its locks, and store the result. The function's body never runs."""
         once, leading = find_once_function(function, is_async=False)
         with once.begin_call((*leading, *args), kwargs, self, is_settling=True) as flow:
             result: R | NotDone = run_flow(flow, self)
@@ -299,7 +299,7 @@ class Client(BlockingClusterCalls):
     def reconcile(
         self, *functions: Callable[..., object], **keywords: Unpack[ReconcileKeywords]
     ) -> Reconciliation:
-        """Run `recover` for each key of these `once` functions that is in doubt, or pending and due, and store the results."""
+        """Settle the in-doubt and overdue pending keys of the given `once` functions: call `recover` and store each result."""
         work = ReconcilePass(functions, keywords, self, is_async=False)
         thread = self._ensure_loop_thread()
         work.add_keys(thread.run_coroutine(list_open_keys(thread.client, work.prefixes)))
@@ -319,7 +319,7 @@ class Client(BlockingClusterCalls):
     def acquire_lock(
         self, key: str, wait: Duration | None = 0.0, *, max_hold: Duration | None = None
     ) -> bool:
-        """Acquire a lock for the calling task or thread, without a `with` block. It is renewed until `release_lock` is called."""
+        """Acquire a lock for the calling task or thread, without a `with` block. The lock is renewed until `release_lock`."""
         thread = self._ensure_loop_thread()
         registry, caller = thread.core.holds, self._find_caller()
         record = record_acquire(registry.client, to_key_tuple(key), caller)
@@ -367,14 +367,14 @@ class Client(BlockingClusterCalls):
     @acts_for_task
     @share_docstring(AsyncClient.grant_of)
     def grant_of(self, key: str) -> BlockingGrant | None:
-        """Look up the caller's grant from `acquire_lock`, for example to read its fence."""
+        """Return the grant of a lock that the caller took with `acquire_lock`, for example to read its fencing token."""
         thread = self._loop_thread_if_running()
         hold = thread and thread.core.holds.find_manual_hold(key, self._find_caller())
         return cast("BlockingGrant | None", hold and hold.grant)
 
     @share_docstring(AsyncClient.report_late_write)
     def report_late_write(self, stale: Stale) -> None:
-        """Report that a resource rejected a stale write, so that the console, `history` and `explain` show it."""
+        """Record in the key's history that a resource rejected a write because its fencing token was stale."""
         try:
             thread = self._ensure_loop_thread()
         except ClientClosed:
@@ -383,7 +383,7 @@ class Client(BlockingClusterCalls):
         thread.call_soon(thread.core.late_writes.report, stale)
 
     def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> None:
-        """Run the flow that ends a `once` attempt after its transaction. If this client has closed, use a temporary client."""
+        """Run the last steps of a `once` call after its database transaction ends. Use a temporary client if this one is closed."""
         with guard:
             if not self._is_closed:
                 run_flow(flow, self)
@@ -416,7 +416,7 @@ class Client(BlockingClusterCalls):
     def close(self) -> None:
         """Close the client and its sessions, releasing their locks, and stop the background thread.
 
-        The locks of another task or thread that still runs, and of running `once` functions, are left to expire, because their
+        Locks held by another running task or thread, or by a running `once` function, are left to expire instead, because that
         work cannot be stopped.
         """
         forks.count_forks()
@@ -460,7 +460,7 @@ class Client(BlockingClusterCalls):
             return running
 
     def _find_caller(self) -> object:
-        """Return the task for which the calling code runs, or else the object that identifies its thread."""
+        """Return the caller's identity: its asyncio task if there is one, or else an object that identifies its thread."""
         return find_calling_task() or self._thread_holder()
 
     def _thread_holder(self) -> object:

@@ -132,7 +132,7 @@ class BlockingClusterCalls(ABC):
 
     @share_docstring(ClusterCalls.explain)
     def explain(self, key: str) -> Explanation:
-        """Explain what blocks a key."""
+        """Explain why `key` cannot be acquired, for example who holds it and who is waiting."""
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(thread.client.explain(key))
 
@@ -145,13 +145,13 @@ class BlockingClusterCalls(ABC):
         limit: int = 100,
         after: str | None = None,
     ) -> ClosedPage:
-        """List the closed keys, which cannot be acquired, sorted by key."""
+        """List one page of the keys that are done, declined, pending, in doubt or delayed, sorted by key."""
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(thread.client.closures(prefix, by=by, limit=limit, after=after))
 
     @share_docstring(ClusterCalls.all_closures)
     def all_closures(self, prefix: str = "", *, by: ClosedBy | None = None) -> Iterator[Closure]:
-        """Iterate over all closed keys, sorted by key. Each page is read when it is needed."""
+        """Iterate in key order over all done, declined, pending, in-doubt and delayed keys, fetching pages as needed."""
         thread = self._ensure_loop_thread()
         return iterate_blocking(thread, thread.client.all_closures(prefix, by=by))
 
@@ -159,7 +159,7 @@ class BlockingClusterCalls(ABC):
     def force_release(
         self, key: str, *, reason: str, operator: str, token: int | None = None
     ) -> Forced:
-        """End a hold without its holder's cooperation."""
+        """Release the lock on `key` without its holder's cooperation."""
         thread = self._ensure_loop_thread()
         work = thread.client.force_release(key, reason=reason, operator=operator, token=token)
         return thread.run_coroutine(work)
@@ -191,7 +191,7 @@ class BlockingClusterCalls(ABC):
 
     @share_docstring(ClusterCalls.verification_periods)
     def verification_periods(self) -> list[VerificationPeriod]:
-        """List the periods in which a `once` function with `verify=True` runs `recover` before a first attempt."""
+        """List the verification periods: times after possible record loss, when `verify=True` makes `once` call `recover` first."""
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(thread.client.verification_periods())
 
@@ -199,7 +199,10 @@ class BlockingClusterCalls(ABC):
     def start_verification(
         self, prefix: str = "", *, reason: str, operator: str, duration: Duration | None = None
     ) -> None:
-        """Start a verification period, after a loss of records that the store cannot detect. No running period is shortened."""
+        """Declare that records under `prefix` may be lost, so that `once` functions with `verify=True` call `recover` first.
+
+        This starts a verification period, and never shortens a running one. Use it for a loss that the store cannot detect.
+        """
         thread = self._ensure_loop_thread()
         duration = confirm_seconds("duration", duration)  # here, to name the caller's line
         thread.run_coroutine(
@@ -212,7 +215,7 @@ class BlockingClusterCalls(ABC):
     def end_verification(
         self, prefix: str = "", *, reason: str, operator: str, after: Duration = 0
     ) -> None:
-        """End or shorten the verification period of some or all keys. No period is lengthened."""
+        """End or shorten the period after possible record loss in which `once` calls `recover` first for keys under `prefix`."""
         thread = self._ensure_loop_thread()
         after = confirm_seconds("after", after)  # here, to name the caller's line
         thread.run_coroutine(
@@ -231,7 +234,7 @@ class BlockingClusterCalls(ABC):
     def import_records(
         self, records: Iterable[PortableRecord], *, floor: int, operator: str, prefix: str = ""
     ) -> ImportResult:
-        """Import a batch of records from another store, and start a verification period. A conflict overwrites nothing."""
+        """Import `once` records from another store, and start a verification period. A conflict never overwrites a record."""
         thread = self._ensure_loop_thread()
         return thread.run_coroutine(
             thread.client.import_records(

@@ -1,6 +1,6 @@
-"""A stream connection on a blocking socket, on which the calling thread sends one request and reads its response.
+"""A blocking WebSocket connection that lets an application thread send a request and read the response itself.
 
-It saves two thread switches for each call. It never reconnects or retries: after any trouble it is closed, and the event loop
+This saves two thread switches per call. The connection never reconnects or retries: after any error it closes, and the event loop
 takes the request over.
 
 The `websockets` library makes and parses the handshake and the frames.
@@ -53,7 +53,7 @@ _pack: Final = msgspec.msgpack.encode
 class DirectStream:
     """A blocking WebSocket connection for one thread, to the same node as the event loop's connection, `parent`.
 
-    Raises one of `STREAM_ERRORS` if it cannot be opened; each step may take `seconds`.
+    The constructor connects, and raises one of `STREAM_ERRORS` on failure. `seconds` is the timeout of each step of connecting.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class DirectStream:
             return None
 
     def _parse_frames(self, data: bytes) -> list[Entry]:
-        """Parse received bytes with `websockets`, reply to any ping, and return the entries of all complete frames."""
+        """Parse `data` as WebSocket frames, reply to any ping, and return the messages in all complete frames."""
         self._feed(data)
         entries: list[Entry] = []
         for event in self._protocol.events_received():

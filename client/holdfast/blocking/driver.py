@@ -1,11 +1,11 @@
-"""The blocking driver, which sends acquires, releases, completions and marks on the calling thread, bypassing the event loop.
+"""The blocking client's driver, which sends lock and `once` requests on the calling thread, bypassing the event loop.
 
 It has no rules of its own: it calls the same steps of `Acquirer`, `Session` and `ClientHold` as the asynchronous client.
-It first tries the thread's direct stream. A refusal, a slow response or a session that is not healthy goes to the event loop,
+It first tries the thread's own WebSocket. After a refusal, a slow response or a session problem, it defers to the event loop,
 which continues under the same request id. Renewals and hedging happen only there.
 
 The calling thread always takes delivery of a grant itself (`sessions/handover.py`). After any exception, including
-`KeyboardInterrupt` between two steps, it ends its use of the hold and lets the event loop clean up.
+`KeyboardInterrupt` between two steps, that thread gives up the lock and lets the event loop clean up.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class BlockingDriver:
     def acquire(
         self, keys: tuple[str, ...], options: LockOptions, holder: object, user: object
     ) -> ClientHold:
-        """Acquire the keys, and return a hold that `user` has entered. Store the hold at once: any call may be interrupted."""
+        """Acquire `keys` for `user`, and return the held lock. Save the result at once: a signal may interrupt any later call."""
         started_at = self._now()
         session = self._sessions.shared_session_if_usable(started_at)
         hold = begun = None
@@ -125,7 +125,7 @@ class BlockingDriver:
         user: object,
         now: float,
     ) -> BlockingAcquire | None:
-        """Send an acquire on the calling thread. Return None if granted, or else the state from which the event loop continues."""
+        """Send an acquire on this thread. Return None if granted, or else the state that the event loop needs to take over."""
         context = self._acquirer.check_request(keys, options, hold.holder)
         if not session.begin_request(hold):
             hold.refuse()
@@ -143,19 +143,19 @@ class BlockingDriver:
         return BlockingAcquire(now, context, session, hold, first)
 
     def give_back(self, hold: ClientHold, user: object) -> None:
-        """Cancel or release, in the background, a hold under which `user` has done no work. This is safe to repeat."""
+        """Cancel the acquire, or release the lock, in the background when `user` has done no work under it. Safe to repeat."""
         hold.give_back(user)
         self._thread.call_soon(hold.session.clean_up, hold)
 
     def exit_block(self, hold: ClientHold, user: object, error: BaseException | None) -> None:
-        """Leave a hold at the end of its `with` block, and report a lost lock. If this method raises, call `finish_release`."""
+        """Release `hold` as its `with` block ends, and report a lost lock. If this method raises, call `finish_release`."""
         loss = hold.find_loss()
         self._release(hold, user, error)
         if loss is not None:
             hold.report_loss_at_exit(loss, error)
 
     def release_innermost(self, hold: ClientHold) -> bool:
-        """End the innermost use of a hold. Return True if the release was acknowledged, or an outer block still holds the lock."""
+        """Release one level of a reentrant lock. Return True if the release was acknowledged or an outer block keeps the lock."""
         user = hold.innermost_user()
         try:
             return self._release(hold, user, None)
@@ -164,7 +164,7 @@ class BlockingDriver:
             raise
 
     def _release(self, hold: ClientHold, user: object, error: BaseException | None) -> bool:
-        """End the use of a hold by `user`, and release the lock after its last user.
+        """Remove `user` from the users of a reentrant lock, and release the lock if no user remains.
 
         Returns True if the cluster acknowledged the release, or an outer block still holds the lock.
         """
@@ -194,7 +194,7 @@ class BlockingDriver:
     def complete(
         self, hold: ClientHold, result: str, retain_ms: int, keys: list[str] | None
     ) -> None:
-        """Store an already validated result for the hold's keys, and end the hold."""
+        """Store `result`, which the caller has validated, for the locked keys, and release the lock."""
         hold.require_held()
         session = hold.session
         entry, sent = complete_entry(session.id, hold.token, result, retain_ms), None
@@ -216,7 +216,7 @@ class BlockingDriver:
     def mark(
         self, hold: ClientHold, mark: AttemptMark, check_after_ms: int | None, note: str | None
     ) -> None:
-        """Record a mark at the store, which says how far the running `once` attempt has come."""
+        """Record the progress of the running `once` attempt in the store."""
         hold.require_held()
         session, sent = hold.session, None
         if note is not None:
@@ -237,7 +237,7 @@ class BlockingDriver:
             return False
 
     def _exchange(self, entry: Entry, now: float) -> _Sent | None:
-        """Send a request on the calling thread's stream or to a SQL store; if neither is possible, send nothing and return None."""
+        """Send `entry` from the calling thread, over its WebSocket or to a SQL store. Return None if nothing could be sent."""
         if self._store_calls is not None:
             made = self._store_calls.exchange(entry, self._direct_seconds)
             return made and (*made, self._endpoint)
@@ -266,7 +266,7 @@ def _is_direct(options: LockOptions) -> bool:
 
 
 def _undo_acquire(hold: ClientHold) -> None:
-    """Release, on the event loop, a granted hold that never reached its caller because the caller was interrupted."""
+    """Release a lock that was granted but never delivered, because its caller was interrupted. Runs on the event loop."""
     hold.give_back()
     hold.session.clean_up(hold)
 

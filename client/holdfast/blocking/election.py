@@ -60,7 +60,7 @@ class BlockingElection(AlwaysTrue):
 
     @share_docstring(Election.observe)
     def observe(self, *, timeout: Duration | None = None) -> Iterator[Leader | None]:
-        """Follow the leader of the election.
+        """Yield the election's current leader, and then each change of leader.
 
         Args:
             timeout: Seconds without a change after which iteration stops, or None for no limit.
@@ -108,7 +108,7 @@ class BlockingLeadership(AlwaysTrue):
     @property
     @share_docstring(Leadership.is_leader)
     def is_leader(self) -> bool:
-        """Whether this thread certainly still leads."""
+        """Whether this thread is certain to still be the leader."""
         return self.grant.remaining() > 0.0
 
     def __repr__(self) -> str:

@@ -1,4 +1,4 @@
-"""Execution of flows in the blocking client, with the lock release that `locked`, `once` and the Celery tasks share."""
+"""Runs the steps of `locked`, `once` and Celery task calls in the blocking client, and releases their locks afterwards."""
 
 from __future__ import annotations
 
@@ -72,19 +72,19 @@ class LockScope:
         return hold
 
     def begin_work(self) -> None:
-        """Raise `LockLost` instead of starting the user's code under a lost lock."""
+        """Check that the lock is still held before the user's code starts, and raise `LockLost` if it is not."""
         hold_of(self.grant).begin_work(self)
 
     def complete(self, result: str, retain_ms: int) -> None:
-        """Store a result and end the hold."""
+        """Store `result` for `retain_ms` milliseconds, and release the lock."""
         self._driver.complete(hold_of(self.grant), result, retain_ms, None)
 
     def mark(self, step: Mark) -> None:
-        """Record a mark at the store, which says how far the running `once` attempt has come."""
+        """Record the progress of the running `once` attempt in the store."""
         self._driver.mark(hold_of(self.grant), step.mark, step.check_after_ms, step.note)
 
     def leave(self, error: BaseException | None) -> None:
-        """End this scope's use of its lock, if it still holds one. `error` is the exception that ended the work."""
+        """Release this scope's lock, if it still holds one. `error` is the exception that ended the work, if any."""
         if (hold := self._hold) is not None:
             try:
                 self._driver.exit_block(hold, self, error)
@@ -96,7 +96,7 @@ class LockScope:
 
 
 def run_flow(flow: Flow, client: LockClientProtocol) -> Any:
-    """Run a flow on the calling thread, and return its result."""
+    """Execute on the calling thread each step that the generator `flow` yields, and return the generator's result."""
     scope = LockScope()
     return scope.run(_run_steps, flow, client, scope)
 

@@ -52,7 +52,7 @@ class BlockingGrant(Grant):
     def complete(
         self, result: str, *, retain: Duration, key: str | Sequence[str] | None = None
     ) -> None:
-        """Store `result` durably and end the hold. Until it expires, acquiring a completed key raises `AlreadyDone`."""
+        """Store `result` durably and release the lock. Until the result expires, acquiring the key raises `AlreadyDone`."""
         self._hold.raise_if_lost()
         retain_ms, keys = prepare_completion(self, result, retain, key)
         self._runner.driver.complete(self._hold, result, retain_ms, keys)

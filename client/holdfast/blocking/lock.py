@@ -34,7 +34,7 @@ class LockClientProtocol(Protocol):
 
 
 def driver_and_holder(client: LockClientProtocol) -> tuple[BlockingDriver, object]:
-    """Return a client's driver in this process, and the object that stands for the calling thread."""
+    """Return the `BlockingDriver` that sends the client's requests, and the object that identifies this thread as a lock holder."""
     return client._ensure_loop_thread().driver, client._thread_holder()  # noqa: SLF001 - the client's interface for its locks
 
 
@@ -56,7 +56,7 @@ class BlockingLock(SingleUserLock, Generic[G]):
     @acts_for_task
     @share_docstring(Lock.acquire)
     def acquire(self) -> G:
-        """Acquire the lock without a block."""
+        """Acquire the lock without a `with` block, and return its grant."""
         try:
             return self.__enter__()
         except BaseException:

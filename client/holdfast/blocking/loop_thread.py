@@ -213,7 +213,7 @@ class LoopThread:
 
 
 def _wait_in_slices(done: OutcomeQueue) -> Outcome:
-    """Wait for the outcome of a call on Windows, where Python handles a signal only after a wait has returned."""
+    """Wait for an item from `done` in short intervals, because on Windows Python handles Ctrl-C only after a wait returns."""
     while True:
         try:
             return done.get(timeout=INTERRUPT_CHECK_SECONDS)

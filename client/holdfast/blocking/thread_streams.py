@@ -50,7 +50,7 @@ def can_call_directly() -> bool:
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class StreamSlot:
-    """The per-thread state: the thread's idle stream, and a count of the calls that the thread made without a stream."""
+    """Per-thread storage for an idle WebSocket connection, and for the number of calls that the thread made without one."""
 
     stream: DirectStream | None = None
     calls: int = 0
@@ -74,7 +74,7 @@ class ThreadStreams:
         self._retry_seconds = RETRY_SECONDS_MIN
 
     def borrow(self, now: float) -> tuple[StreamSlot, DirectStream] | None:
-        """Take the calling thread's stream out of its slot, or return None. Put the stream back only after a response."""
+        """Take this thread's connection out of its slot and return both, or None. Put the connection back only after a response."""
         slot: StreamSlot | None = getattr(self._local, "slot", None)
         if slot is None:
             slot = self._local.slot = StreamSlot()
@@ -93,7 +93,7 @@ class ThreadStreams:
         return None if stream is None else (slot, stream)
 
     def close(self) -> None:
-        """Drop all streams, and open no more. Each stream closes as soon as no call uses it."""
+        """Drop every thread's connection, and open no new ones. A connection that is in use closes when its call ends."""
         self._retry_at = math.inf
         self._local = threading.local()
 

@@ -34,7 +34,7 @@ class BlockingWatch:
     @property
     @share_docstring(Watch.revision)
     def revision(self) -> int | None:
-        """The revision up to which all events were delivered, or None before the start."""
+        """The revision up to which all events were delivered, or None if the watch has not started."""
         return self._watch.revision
 
     def __iter__(self) -> BlockingWatch:

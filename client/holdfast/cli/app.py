@@ -201,7 +201,7 @@ class _RootGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the subcommand, with advice if its name is a usual guess."""
+        """Find the subcommand named in `args`. For a common wrong name, add a hint to the usage error."""
         try:
             return super().resolve_command(ctx, args)
         except click.NoSuchCommand as error:
@@ -237,7 +237,7 @@ def command() -> None:
 
 
 def _install_help_and_argument_checks(each: click.Command) -> None:
-    """Give a command and its subcommands the shared help formatter, and the checks of text and path arguments."""
+    """Install the help formatter and the validation of text and path arguments on a command and all its subcommands."""
     each.context_class = HelpContext
     for parameter in each.params:
         if parameter.type is click.STRING:

@@ -1,7 +1,7 @@
 """Click types that parse and validate command-line arguments.
 
 Keys, names and addresses must be UTF-8, and durations are seconds. File names and the command that runs under a lock
-are passed on byte for byte. As a path, `-` is standard input or output, or is refused; it never names a file.
+are passed on byte for byte. The path `-` never names a file: it means standard input or output where that is supported.
 """
 
 from __future__ import annotations
@@ -52,14 +52,14 @@ class Utf8Text(StringParamType):
 
 
 class PathArgument(click.Path):
-    """A path argument that turns `-` into `stream`, or refuses `-` if `stream` is None. `app.py` uses it for every `click.Path`."""
+    """A click path type that converts `-` to the standard stream given as `stream`, or rejects `-` if `stream` is None."""
 
     def __init__(self, checks: click.Path, stream: Path | None = None) -> None:
         vars(self).update(vars(checks))
         self.stream = stream
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Convert a file argument to a validated path or a stream, such as `-`. Raise a usage error if it is neither."""
+        """Validate a path argument, and convert `-` to standard input or output. Raise a usage error if `value` is invalid."""
         if value == "-" and self.stream is None:
             kind = "file" if self.file_okay else "directory"
             reason = f"- means standard input or output, which cannot be used here; name a {kind}"
@@ -124,7 +124,7 @@ class DurationType(click.ParamType[float]):
 
 
 def _confirm_seconds(seconds: float, param: click.Parameter | None) -> Seconds:
-    """Warn if a number of seconds looks like milliseconds, and return it as `Seconds`, so that the library does not warn again."""
+    """Warn if `seconds` looks like a number of milliseconds. Return it wrapped in `Seconds`, which suppresses a second warning."""
     if param is not None and looks_like_milliseconds(seconds):
         print_notice(f"warning: {param.opts[-1]} {describe_milliseconds(seconds)}")
     return Seconds(seconds)

@@ -92,7 +92,7 @@ def connect(endpoints: str, *, ttl: float = 10.0, owner: str | None = None) -> h
 
 
 def connect_blocking(endpoints: str) -> holdfast.Client:
-    """Create a blocking client for `endpoints`, or exit like `connect`."""
+    """Create a blocking client for `endpoints`, or exit if the address is invalid, in-memory, or a missing SQLite store."""
     return _create_client(holdfast.connect_sync, endpoints)
 
 
@@ -132,7 +132,7 @@ def require_cluster_address(endpoints: str) -> None:
 
 
 def find_store_kind(endpoints: str) -> str | None:
-    """Return the kind of store at an address, such as `sqlite`, or None for a cluster or an address that `connect` refuses."""
+    """Return the kind of store that `endpoints` names, such as `sqlite`, or None for a cluster or an invalid address."""
     try:
         address = parse_store_address(endpoints)
     except (ValueError, ModuleNotFoundError):
@@ -152,7 +152,7 @@ def find_sqlite_file(endpoints: str) -> Path | None:
 
 
 def require_existing_store(endpoints: str) -> None:
-    """Exit with a usage error if `endpoints` names a SQL store that does not exist, which connecting would create."""
+    """Exit with a usage error if `endpoints` names a SQL store that does not exist. Connecting would otherwise create the store."""
     if (file := find_sqlite_file(endpoints)) is not None and not file.exists():
         fail(
             f"--endpoints: there is no file {file}; check the path (an absolute one has four slashes: sqlite:////var/locks.db)",

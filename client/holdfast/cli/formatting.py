@@ -80,18 +80,18 @@ def format_in_doubt_advice(closed: holdfast.Closure) -> Iterator[str]:
 
 
 def describe_state(closed: holdfast.Closure) -> str:
-    """Return `closed.by`, or `overdue` for a pending key that is due for a lookup."""
+    """Return the key's state for display: `closed.by`, or `overdue` if a pending key is past its time for a provider lookup."""
     was_pending = closed.doubt is not None and closed.doubt.check_after is not None
     return "overdue" if was_pending and closed.by == "in_doubt" else closed.by
 
 
 def format_count(count: int, noun: str) -> str:
-    """Format a number with a noun that has a regular plural."""
+    """Format `count` followed by `noun`, adding a plural "s" unless the count is 1."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def format_result(result: str) -> str:
-    """Format a stored result, or name the class of a stored error."""
+    """Return a stored result for display: unchanged, or as "declined with" and the class name if it encodes an error."""
     error = wire.stored_error_name(result)
     return result if error is None else f"declined with {error}"
 
@@ -120,7 +120,7 @@ def format_closed_key_reason(closed: holdfast.Closure) -> str:
 
 
 def format_doubt_details(closed: holdfast.Closure) -> Iterator[str]:
-    """Yield lines with the error, the later attempts and the kept arguments of a key without a result."""
+    """Yield display lines for an in-doubt or pending key: its error, its later attempts and its stored call arguments."""
     if (doubt := closed.doubt) is None:
         return
     if doubt.error is not None:
@@ -136,7 +136,7 @@ def format_doubt_details(closed: holdfast.Closure) -> Iterator[str]:
 
 
 def format_later_attempts(doubt: holdfast.Doubt) -> str:
-    """Format the number of attempts after the first, with the time and error of the last."""
+    """Format how many attempts followed the first one on an in-doubt key, with the time and error of the latest attempt."""
     when = "" if doubt.later_at is None else f", last at {format_time(doubt.later_at)}"
     error = "" if doubt.later_error is None else f" ({doubt.later_error})"
     return f"{doubt.later_attempts}{when}{error}"
@@ -155,7 +155,7 @@ def format_time(moment: datetime) -> str:
 
 
 def format_holder(owner: str | None, context: str | None) -> str:
-    """Format the owner and context of a lock's former holder, whose session the history does not record."""
+    """Format a lock's former holder as "owner (context)", where `context` names the holder's task or thread."""
     name = owner or "an unnamed holder"
     return name if context is None else f"{name} ({context})"
 
@@ -168,13 +168,13 @@ def format_last_hold(end: holdfast.Record) -> str:
 
 
 def _describe_ending_with_reason(end: holdfast.Record) -> str:
-    """Describe how a hold ended, with the outcome of an attempt of `once`, such as `declined: CardError`."""
+    """Describe how a held lock ended. For a `once` attempt, append its outcome, such as `declined: CardError`."""
     has_outcome = end.operator is None and end.reason is not None and not end.failed
     return f"{describe_ending(end)} ({end.reason})" if has_outcome else describe_ending(end)
 
 
 def is_import_event(record: holdfast.Record) -> bool:
-    """Return whether a history event records an import, as opposed to a `resolve` whose operator gave the same reason."""
+    """Return whether a history event came from `records import`, rather than from a manual `resolve` with the same reason text."""
     is_done = record.marked_done and record.result_after is None
     return (record.kind, record.reason) == ("resolved", wire.REASON_IMPORTED) and (
         is_done or record.context == wire.CONTEXT_IMPORTED
@@ -182,7 +182,7 @@ def is_import_event(record: holdfast.Record) -> bool:
 
 
 def format_import(record: holdfast.Record) -> str:
-    """Describe the import of a key's record, without the time."""
+    """Describe a history event in which an operator imported a key's record from another store. The timestamp is omitted."""
     what = "its result" if record.marked_done else "its record, which has no result,"
     return f"operator {record.operator} imported {what} from another store"
 

@@ -32,20 +32,20 @@ PROGRESS_SECONDS: Final = 2.0
 
 
 class Progress:
-    """Reports the progress of long work on standard error. Short work reports nothing."""
+    """Prints progress messages on standard error, at most once every `PROGRESS_SECONDS`. A shorter operation prints nothing."""
 
     def __init__(self) -> None:
         self._reported_at = boot_seconds()
 
     def report(self, message: str) -> None:
-        """Print `message` if the last report is `PROGRESS_SECONDS` old."""
+        """Print `message` if at least `PROGRESS_SECONDS` have passed since the previous message."""
         if (now := boot_seconds()) - self._reported_at >= PROGRESS_SECONDS:
             self._reported_at = now
             print_notice(message)
 
 
 def has_terminal() -> bool:
-    """Return whether a person can answer a question on standard input."""
+    """Return whether standard input is a terminal, so that the command can prompt the user."""
     return sys.stdin is not None and sys.stdin.isatty()
 
 

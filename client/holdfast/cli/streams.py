@@ -1,6 +1,6 @@
-"""Standard input and output, named pipes and devices as the files of a command.
+"""Lets CLI commands accept standard input and output, named pipes and devices in place of regular files.
 
-The argument types turn `-` into `STANDARD_INPUT` or `STANDARD_OUTPUT`. A stream can be neither read twice nor taken back, so
+The argument types turn `-` into `STANDARD_INPUT` or `STANDARD_OUTPUT`. A stream cannot be reread, nor a write undone, so
 content that must be verified passes through a temporary file.
 """
 
@@ -34,7 +34,7 @@ def is_stream(file: Path) -> bool:
 
 @contextlib.contextmanager
 def spool_input(file: Path) -> Iterator[Path]:
-    """Yield `file`, or a temporary copy if it is a stream. Exit if it is a terminal."""
+    """Yield a path that can be read repeatedly: `file` itself, or a temporary copy of a pipe. Exit if `file` is a terminal."""
     if not is_stream(file):
         yield file
         return
@@ -76,7 +76,7 @@ def open_output_stream(file: Path) -> Iterator[IO[bytes]]:
 
 @contextlib.contextmanager
 def stage_output(file: Path, *, may_replace: bool = True) -> Iterator[tuple[IO[bytes], Path]]:
-    """Yield a private file and its path. Its content reaches `file` only if the block succeeds. Exit if `file` is a terminal.
+    """Yield a temporary file and its path, and move the content to `file` if the block succeeds. Exit if `file` is a terminal.
 
     Raises:
         FileExistsError: The file exists and may not be replaced, or another process is writing it.
@@ -111,7 +111,7 @@ def is_standard_output(file: Path) -> bool:
 
 @contextlib.contextmanager
 def _create_spool() -> Iterator[tuple[IO[bytes], Path]]:
-    """Yield a private file in $TMPDIR and its path. On Linux it is in no directory, so that even SIGKILL leaves nothing."""
+    """Yield a temporary file and its path. On Linux the file is unlinked, so that even SIGKILL leaves nothing behind."""
     if _DESCRIPTORS.is_dir():
         with tempfile.TemporaryFile() as unnamed:
             yield unnamed, _DESCRIPTORS / str(unnamed.fileno())

@@ -1,6 +1,6 @@
 """Translation of aiohttp, socket and TLS connection errors into `NotSent` errors with a cause and a remedy.
 
-Use it only for tries that certainly had no effect.
+Use this module only for requests that certainly had no effect.
 """
 
 from __future__ import annotations

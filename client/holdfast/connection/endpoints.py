@@ -57,7 +57,7 @@ class Endpoints:
                 self._failed.clear()
 
     def record_success(self) -> None:
-        """Record a definite response, and clear the set of failed endpoints."""
+        """Clear the set of failed endpoints, because a node has answered a request."""
         self._failed.clear()
 
     def mark_overloaded(self, endpoint: str) -> None:

@@ -1,4 +1,4 @@
-"""Classification of the outcome of one try, and the error that a request raises when no retry is left."""
+"""Decides whether a request may be retried after a failure, and builds the error to raise when no retry is left."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BUSY_CODES: Final = frozenset({wire.Code.NO_LEADER, wire.Code.OVERLOADED})
 
 @dataclass(frozen=True, slots=True)
 class RetryableFailure:
-    """A try of a request that got no definite response, so that the request may be retried."""
+    """A failure after which a request may be retried, such as a connection error, a timeout or a `no_leader` response."""
 
     endpoint: str
     failure: FailureKind
@@ -47,7 +47,7 @@ class RetryState:
     """The number of other endpoints that were unreachable too."""
 
     def record_failure(self, failed: RetryableFailure) -> None:
-        """Record the failure of the latest try."""
+        """Update the request's retry state with its latest failure, including whether the request may have taken effect."""
         self.last_error = failed.message
         if failed.failure is FailureKind.REFUSED or (failed.unsent and not self.cause):
             self.cause = failed.message

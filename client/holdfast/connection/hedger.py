@@ -1,6 +1,6 @@
-"""Request hedging: waiting for a response until a duplicate request is due, and failing over from the silent node.
+"""Request hedging: if a node does not respond in time, fail over so that a duplicate request goes to another node.
 
-`hedging.py` has the policy. A request that is to be hedged returns None here, and the requester sends its next try.
+`hedging.py` decides the timing. The wait methods here return None when a duplicate is due, and `Requester` then sends it.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class _Probing:
 
 
 class LivenessMonitor:
-    """Probes the endpoints at which acquires of one client wait, to detect a silent node.
+    """Detects unresponsive nodes by probing each endpoint where this client is waiting for a lock.
 
     A waiting acquire gets no response until the lock is free, so its silence proves nothing. All acquires at a node share a probe.
     """
@@ -80,7 +80,7 @@ class LivenessMonitor:
 
 
 class Hedger:
-    """Hedges the requests of one client. `get_transport` returns the client's transport, which changes with the event loop."""
+    """Decides when a client duplicates a slow request to another node. `get_transport` returns the client's current transport."""
 
     def __init__(
         self, clock: Clock, endpoints: Endpoints, get_transport: Callable[[], HedgingTransport]
@@ -100,7 +100,7 @@ class Hedger:
         give_up_at: float,
         *interrupts: asyncio.Future[str],
     ) -> Response | RetryableFailure | None:
-        """Return the outcome of the open tries, or None when the request is to be hedged or is interrupted."""
+        """Wait for a request's response or failure. Return None if a duplicate request is due, or one of `interrupts` is done."""
         # A listing or a search of the history may take long on a healthy node.
         delay = self._delay(tries) if is_session_request(request) else HEDGE_DELAY_SECONDS_MAX
         due_at = tries.sent_at + min(delay, delay_max)
@@ -119,7 +119,7 @@ class Hedger:
     async def wait_in_queue(
         self, tries: OpenTries, resend_seconds: float, ended: asyncio.Future[str]
     ) -> Response | RetryableFailure | None:
-        """Wait for the outcome of a queued acquire. Return None if a hedge or a resend is due, or the session has `ended`."""
+        """Wait for the outcome of a queued acquire. Return None if the request should be sent again, or the session has ended."""
         transport, number = self._get_transport(), tries.state.tries
         has_stream = tries.endpoint in (getattr(transport, "connections", None) or ())
         if not has_stream and len(self._endpoints) < FIRST_ROUND_MIN:
@@ -145,7 +145,7 @@ class Hedger:
         return await tries.wait(resend_at, ended)
 
     def try_hedge(self, tries: OpenTries, silent_since: float) -> bool:
-        """Fail over from the silent endpoint of the latest try, and return True, if the policy allows a hedge now."""
+        """Switch away from an unresponsive endpoint if the policy allows a duplicate request now. Return whether it switched."""
         state, endpoint, now = tries.state, tries.endpoint, self._clock.now()
         if not self.policy.try_hedge(state.hedges, tries.sent_at, now):
             return False
@@ -160,7 +160,7 @@ class Hedger:
         self._get_transport().distrust_connection(endpoint, since)
 
     def record_response(self, request: Request, response: Response) -> None:
-        """Adapt the hedge delay to the latency, and leave a follower that stays slow. The cluster replaces a slow leader."""
+        """Update the hedging delay from the latency of `response`, and switch nodes if a follower is persistently slow."""
         now, endpoint, policy = self._clock.now(), response.endpoint, self.policy
         policy.record_response(now)
         if not is_session_request(request):

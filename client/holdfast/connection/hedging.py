@@ -3,9 +3,9 @@
 A node without power, or without its peers, neither responds nor closes the connection. An overloaded cluster looks the same
 at first, and hedging must not multiply its load. Two rules prevent that:
 
-* The delay follows the latency of slow responses, so a cluster that is steadily slow gets no duplicates.
+* The hedging delay grows with the observed latency, so a cluster that is steadily slow gets no duplicates.
 * Only the first hedge of a request is unconditional. While nothing responds, one request of the client at a time tries
-  further nodes, and the others follow when it succeeds.
+  further nodes. The other requests switch nodes when that request succeeds.
 
 This module has no clock and no I/O.
 """

@@ -1,4 +1,4 @@
-"""The concurrent tries of one request. The first definite response of any of them counts."""
+"""Tracks the copies of one hedged request that are in flight. The first definite response to any copy is the result."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class OpenTries:
-    """The unanswered tries of one request, each in a task. Call `cancel_all` when the request ends."""
+    """The in-flight copies (tries) of one hedged request, each in its own task. Call `cancel_all` when the request ends."""
 
     def __init__(self, clock: Clock, state: RetryState) -> None:
         self._clock = clock
@@ -43,17 +43,17 @@ class OpenTries:
         self._tasks.append(self._latest)
 
     def cancel_oldest(self) -> None:
-        """Abandon the oldest try, whose outcome stays unknown."""
+        """Cancel the oldest in-flight copy of the request, and record that it may have taken effect."""
         self.state.may_have_acted = True
         _discard(self._tasks.pop(0))
 
     def cancel_all(self) -> None:
-        """Abandon all tries."""
+        """Cancel all in-flight copies of the request."""
         for task in self._tasks:
             _discard(task)
 
     async def drain(self, until: float) -> Response | None:
-        """Return the first definite response of the open tries, or None once all have failed or the time `until` is reached."""
+        """Wait for a definite response to any in-flight copy of the request. Return None if all fail or `until` is reached."""
         while self._tasks:
             self._latest = self._tasks[-1]
             outcome = await self.wait(until)
@@ -64,7 +64,7 @@ class OpenTries:
     async def wait(
         self, until: float, *interrupts: asyncio.Future[Any]
     ) -> Response | RetryableFailure | None:
-        """Return the first definite response of any try, or the failure of the latest try.
+        """Wait until any copy of the request gets a definite response or the newest copy fails, and return that outcome.
 
         Returns None at `until`, or when one of `interrupts` is done.
         """
@@ -109,6 +109,6 @@ class OpenTries:
 
 
 def _discard(task: asyncio.Task[Any]) -> None:
-    """Cancel the task of an unneeded try. If the task has ended, retrieve its exception so that asyncio does not log it."""
+    """Cancel `task`. If it has already ended, retrieve its exception so that asyncio does not log it."""
     if not task.cancel() and not task.cancelled():
         task.exception()

@@ -67,7 +67,7 @@ FirstTry: TypeAlias = Response | FailedTry | PendingCall | UnansweredTry
 
 @hashable_dataclass
 class FinalResponse:
-    """The definite response to a request, and whether an earlier try may have taken effect."""
+    """The response that ended a request's retries, and whether an earlier send of that request may have taken effect."""
 
     response: Response
     may_have_acted: bool
@@ -98,9 +98,9 @@ class Requester:
         )
 
     def send_on_fast_path(self, entry: Entry, seconds: float) -> PendingCall | None:
-        """Send a first try on the fast path: directly on an open stream, without a coroutine.
+        """Send the request `entry` directly on an open WebSocket, avoiding the cost of a coroutine.
 
-        Returns None if no stream can take it now. In that case, or if the try fails or is slow, call `send_and_retry`
+        Returns None if no connection is ready. In that case, or if the request fails or is slow, call `send_and_retry`
         or `send_waiting_acquire`, and pass the decoded outcome as `first`.
         """
         streams: Mapping[str, StreamConnection] | None = getattr(
@@ -181,9 +181,9 @@ class Requester:
         ended: asyncio.Future[str],
         first: FirstTry | None = None,
     ) -> FinalResponse | None:
-        """Send an acquire that waits in the queue, and resend it before each try's wait expires or if its node is silent.
+        """Send an acquire that queues for the lock. Resend it before its server-side wait expires, or if the node stops responding.
 
-        `request_for(wait_ms)` builds the request. A resend attaches to the same waiter, and the superseded try's error
+        `request_for(wait_ms)` builds the request. A resend keeps its place in the queue, and the superseded try's error
         is ignored. The first definite response of any try counts. Returns None if the session has `ended`, and gives up
         `request_timeout` seconds after `wait_until`.
         """
@@ -271,7 +271,7 @@ class Requester:
         give_up_at: float,
         wait_until: float = math.inf,
     ) -> Response | None:
-        """Fail over and back off if the last try failed, and raise if no retry is left. An unanswered try needs no backoff.
+        """Prepare to resend a request: switch endpoints and back off if `failed` is set. Raise if no retry is left.
 
         Returns the response of an earlier try if one arrives meanwhile. A node's `retry_after` never extends the
         caller's own wait, which ends at `wait_until`.
@@ -299,7 +299,7 @@ class Requester:
     def _fail_over(
         self, state: RetryState, failed: RetryableFailure, give_up_at: float
     ) -> float | None:
-        """Record a failed try and leave its endpoint; return the seconds before the retry, or None to give up."""
+        """Record the failure and switch to another endpoint. Return the seconds to wait before retrying, or None to give up."""
         now, endpoints = self.clock.now(), self.endpoints
         state.record_failure(failed)
         if failed.is_overloaded:

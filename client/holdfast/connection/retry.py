@@ -23,7 +23,7 @@ A try without time for a response would only turn `Unreachable` into `UnknownOut
 
 
 class FailureKind(Enum):
-    """The reason why a try got no definite response."""
+    """The ways in which sending a request can fail: never sent, temporarily refused, or outcome unknown."""
 
     NOT_SENT = "not_sent"  # no connection: took no effect
     REFUSED = "refused"  # no_leader, overloaded: took no effect
@@ -32,7 +32,7 @@ class FailureKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
-    """The backoff bounds in seconds, and the try limit."""
+    """The first and the maximum backoff in seconds, and the maximum number of times that a request is sent."""
 
     backoff_first: float = 0.05
     backoff_max: float = 1.0
@@ -52,9 +52,9 @@ def next_retry_delay(
 ) -> float | None:
     """Return the seconds to wait before the next try, or None to give up.
 
-    `tries` counts those already made, `draw` is uniform in [0, 1), and `retry_after` is the delay that the node
-    requested, if any. Failing over from a dead endpoint to an untried one needs no backoff. Nor does a delay of zero, with which
-    a stalled node asks for another node to be tried.
+    `tries` is the number of sends so far, `draw` is a random number in [0, 1), and `retry_after` is the delay that the node
+    requested, if any. There is no backoff when failing over from a dead endpoint to an untried one, or when a stalled node
+    sends a `retry_after` of zero to redirect the client to another node.
     """
     if tries >= policy.tries_max or now >= give_up_at:
         return None

@@ -68,7 +68,7 @@ class NoResponse(Exception):
 
 @hashable_dataclass
 class FailedTry:
-    """A try that got no response: its endpoint and its error."""
+    """The endpoint and the error of a request that could not be sent, or got no response."""
 
     endpoint: str
     error: NotSent | NoResponse
@@ -76,7 +76,7 @@ class FailedTry:
 
 @hashable_dataclass
 class UnansweredTry:
-    """A try that was sent on a connection which is closed now, so its response will never arrive."""
+    """The endpoint and send time of a request whose connection has since closed, so that its response will never arrive."""
 
     endpoint: str
     sent_at: float
@@ -96,7 +96,7 @@ class DirectExchange(Protocol):
     """The interface through which a blocking caller's thread sends a request directly to a store, bypassing the event loop."""
 
     def exchange(self, entry: Entry, seconds: float) -> tuple[Entry | None, float] | None:
-        """Send a request, and return its response (None if unknown) and its send time. Return plain None if nothing was done."""
+        """Send `entry` and return (response, send time), with None for an unknown response. Return None if nothing was executed."""
 
 
 @runtime_checkable

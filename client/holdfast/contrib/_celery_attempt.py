@@ -38,7 +38,7 @@ _failed_attempt: Final[ContextVar[TaskAttempt | None]] = ContextVar("holdfast st
 
 
 class TaskFunction(OnceFunction):
-    """The `OnceFunction` of a Celery task. It takes arguments as they are in the message, before any pydantic conversion."""
+    """Applies `once` to a Celery task. It receives the raw arguments of the task message, before any pydantic conversion."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class TaskFunction(OnceFunction):
         /,
         **keywords: Unpack[OnceKeywords],
     ) -> None:
-        """Wrap the task's `run`. `run_step(step, args, kwargs)` must call `step` with the `TaskAttempt` for those arguments."""
+        """Wrap the task's `run` method. `run_step(step, args, kwargs)` must pass the call's `TaskAttempt` to `step`."""
         self._models = models
         self._run_step = run_step
 
@@ -61,7 +61,7 @@ class TaskFunction(OnceFunction):
         super().__init__(body, key, **keywords)
 
     def bind_arguments(self, args: _Args, kwargs: _Kwargs) -> dict[str, Any]:
-        """Return the arguments by name, with pydantic models for the arguments whose attributes a key or `payload` reads."""
+        """Map parameter names to arguments. Attach a pydantic model where a key template or `payload` reads an attribute."""
         return super().bind_arguments(*self._models.prepare_arguments(args, kwargs))
 
     def build_recover_call(self, args: _Args, kwargs: _Kwargs) -> Call:
@@ -71,7 +71,7 @@ class TaskFunction(OnceFunction):
         return Call(self._run_step, (lambda it: it.call_recover(recover), args, kwargs), {})
 
     def classify_error(self, error: Exception) -> tuple[ErrorKind | None, Exception]:
-        """Classify a failure by the exception of the body or `recover`, not by what the task's wrappers have made of it."""
+        """Classify a task failure by the original exception of its body or `recover`, even if a wrapper raised another one."""
         attempt = _failed_attempt.get()
         _failed_attempt.set(None)
         kind, own = (None, error) if attempt is None else attempt.classify_failure(error)
@@ -81,9 +81,9 @@ class TaskFunction(OnceFunction):
 
 
 class TaskAttempt:
-    """One call of a `OnceTask`, which records how the body ended inside the wrappers (layers) of Celery and the base classes.
+    """The state of one `OnceTask` call. It records the body's own outcome, which Celery's and base classes' wrappers may hide.
 
-    `call_task` calls those layers, which reach `run_body_or_recover` in place of the task's function.
+    `call_task` calls those wrappers (layers), and they call `run_body_or_recover` instead of the task's function.
     """
 
     def __init__(self, call_task: Callable[[], Any], function: TaskFunction) -> None:
@@ -131,9 +131,9 @@ class TaskAttempt:
         return result
 
     def find_answer(self, error: BaseException | None) -> Exception | None:
-        """Return the final error or `Pending` of the body or `recover`, if `error` is it or wraps it.
+        """Return the `final` or `Pending` exception that the body or `recover` raised, if `error` is or wraps that exception.
 
-        An error that merely happened while it was being handled, such as a failed commit, does not stand for it.
+        Return None for a separate error, such as a failed commit, that occurred while that exception was being handled.
         """
         own = _unwrap_retry(error if self.is_running else self.body_error)
         if not isinstance(own, Exception):
@@ -143,7 +143,7 @@ class TaskAttempt:
         return own if is_answer and _is_wrapped_in(own, error) else None
 
     def classify_failure(self, raised: Exception) -> tuple[ErrorKind | None, Exception]:
-        """Return whether the task's exception counts as `final`, as `no_effect` or as neither (None), and the error to record."""
+        """Classify `raised` by the `once` options `final` and `no_effect`. Return (the kind or None, the exception to record)."""
         if raised is self._refusal:
             return None, raised
         if self.find_answer(raised) is raised:
@@ -195,7 +195,7 @@ def _unwrap_retry(error: BaseException | None) -> BaseException | None:
 
 
 def _is_wrapped_in(inner: BaseException, outer: BaseException | None) -> bool:
-    """Return whether `outer` is `inner`, has it as an argument, or was raised in its place with `from`."""
+    """Return whether the exception `outer` is `inner`, or wraps `inner` through its `args` or a `raise ... from` chain."""
     for _ in range(CAUSES_MAX):
         if (outer := _unwrap_retry(outer)) is None:
             break
@@ -206,7 +206,7 @@ def _is_wrapped_in(inner: BaseException, outer: BaseException | None) -> bool:
 
 
 def complete_error_args(error: Exception) -> None:
-    """Give an error the `args` that its constructor requires, from its attributes of the same names.
+    """Fill `error.args` with the required constructor arguments, read from the error's attributes of the same names.
 
     Celery rebuilds a task's error as `cls(*args)`, and reports another class if that fails, as for Stripe's `CardError`.
     """

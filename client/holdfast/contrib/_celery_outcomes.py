@@ -1,4 +1,4 @@
-"""Lets the outcomes of payments pass through Celery's JSON, as the results and arguments of tasks."""
+"""JSON serialization of payment outcomes such as `Paid` and `Declined`, so that Celery tasks can accept and return them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from holdfast.runtime.durations import Seconds
 
 @functools.cache
 def register_outcomes() -> None:
-    """Register the outcomes with kombu. As dicts they would be true, so that a decline could pass for a success."""
+    """Register the payment outcome classes with kombu's JSON codec. Decoded as a plain dict, a decline would be truthy."""
     for kind in typing.get_args(Outcome):
         marker = f"holdfast.{kind.__name__}"
         register_type(kind, marker, dataclasses.asdict, functools.partial(_build_outcome, kind))

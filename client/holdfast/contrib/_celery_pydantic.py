@@ -1,9 +1,9 @@
-"""Celery's `pydantic=True` conversion of arguments and results, reproduced for lock keys, digests and `once_recover`.
+"""Reproduces Celery's `pydantic=True` conversion of arguments and results, for lock keys, argument hashes and `once_recover`.
 
 Celery wraps the function of such a task: the wrapper turns the dicts of a message into models, and a returned model into a dict.
 The lock is taken outside of that wrapper, and `once_recover` runs in its place, so both need the same conversions.
 
-Invariant: a key or a digest that names a whole argument uses it as it was sent. Only dotted names read the model.
+Invariant: keys and hashes use a whole argument exactly as it was sent. Only dotted names such as `order.id` read the model.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class TaskModels:
     def __init__(
         self, run: Callable[..., Any], templates: Iterable[_Names], payload: _Names = None
     ) -> None:
-        """Inspect the task's bound `run`, and the key templates and payload that read its arguments."""
+        """Find Celery's pydantic wrapper around `run`, and the argument attributes that `templates` and `payload` refer to."""
         self._run = run
         found = inspect.unwrap(run, stop=_is_pydantic_wrapper)
         self._wrapper: Any = found if _is_pydantic_wrapper(found) else None
@@ -49,7 +49,7 @@ class TaskModels:
         self._dotted_names = {path.partition(".")[0] for path in paths if "." in path}
 
     def prepare_arguments(self, args: _Args, kwargs: _Kwargs) -> tuple[_Args, _Kwargs]:
-        """Attach models to the arguments that a dotted name such as `order.id` reads. Raise if the message is invalid."""
+        """Attach a pydantic model to each argument that is read by a dotted name such as `order.id`. Raise if validation fails."""
         if self._wrapper is None or not self._dotted_names:
             return args, kwargs
         sent = signature_of(self._run).bind(*args, **kwargs)
@@ -68,7 +68,7 @@ class TaskModels:
         return sent.args, sent.kwargs
 
     def declare_result(self, body: Any) -> None:
-        """Tell `once` that `body` returns dumps of the annotated model, so that it does not refuse the model's field types."""
+        """Declare that `body` returns its pydantic model already serialized, so that `once` accepts the model's field types."""
         if self._wrapper is None:
             return
         try:
@@ -104,7 +104,7 @@ class TaskModels:
         return adapted
 
     def dump_result(self, result: Any, args: _Args, kwargs: _Kwargs) -> Any:
-        """Return what the task would return if its body returned `result`, such as a model that an operator has stored."""
+        """Serialize `result` as Celery would if it is a pydantic model. Return any other value unchanged."""
         if self._wrapper is None or not is_model(type(result)):
             return result
         return self._call_wrapper(lambda *_, **__: result, args, kwargs)
@@ -112,7 +112,7 @@ class TaskModels:
     def _takes_model(
         self, recover: Callable[..., Any], parameter: inspect.Parameter | None, name: str
     ) -> bool:
-        """Return whether `recover` gets a model: as its annotation says, or else if a dotted name reads the argument."""
+        """Return whether `recover` expects argument `name` as a pydantic model. If unannotated, a use like `order.id` means yes."""
         hint: Any = Any
         if parameter is not None and parameter.annotation is not parameter.empty:
             try:
@@ -122,7 +122,7 @@ class TaskModels:
         return name in self._dotted_names if hint in (Any, object) else _names_model(hint)
 
     def _validate(self, args: _Args, kwargs: _Kwargs) -> dict[str, Any]:
-        """Return the models that Celery makes of the arguments, by name."""
+        """Run Celery's pydantic validation on the task's arguments, and return the resulting models by parameter name."""
         signature = signature_of(self._run)
         skipped = int(isinstance(self._wrapper, MethodType))
         converted: inspect.BoundArguments = self._call_wrapper(
@@ -131,7 +131,7 @@ class TaskModels:
         return {name: each for name, each in converted.arguments.items() if is_model(type(each))}
 
     def _call_wrapper(self, function: Callable[..., Any], args: _Args, kwargs: _Kwargs) -> Any:
-        """Call a copy of Celery's wrapper that calls `function` in place of the body.
+        """Call `function` through a copy of Celery's pydantic wrapper, so that it gets the same conversions as the task's body.
 
         Celery keeps `pydantic_strict`, `pydantic_context` and `pydantic_dump_kwargs` nowhere but in the wrapper's closure.
         """
@@ -163,7 +163,7 @@ def _is_pydantic_wrapper(function: Any) -> bool:
 
 
 def _names_model(hint: Any) -> bool:
-    """Return whether an annotation is a model or an optional model, which is what Celery converts."""
+    """Return whether `hint` is a pydantic model or an optional one. Celery converts only arguments with such annotations."""
     is_union = typing.get_origin(hint) in (typing.Union, UnionType)
     options = [it for it in (typing.get_args(hint) if is_union else (hint,)) if it is not NoneType]
     return len(options) == 1 and is_model(options[0])
@@ -174,14 +174,14 @@ def _as_list(names: _Names) -> list[str]:
 
 
 def _copy_data(value: Any) -> Any:
-    """Copy the dicts and lists of a message. Anything else may be a connection that a direct call passes."""
+    """Copy the dicts and lists in `value` recursively. Share all other objects, which may be uncopyable, such as connections."""
     if type(value) is dict:
         return {key: _copy_data(each) for key, each in value.items()}
     return list(map(_copy_data, value)) if type(value) is list else value
 
 
 def _refuse_generated_default(value: Any, attributes: list[str], path: str) -> None:
-    """Raise `ValueError` if a key would read a field that the message lacks, and that a default factory makes up."""
+    """Raise `ValueError` if a key template reads a pydantic field filled by a default factory, which may differ per delivery."""
     for attribute in attributes:
         if not is_model(type(value)):
             return

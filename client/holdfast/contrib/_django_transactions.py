@@ -1,7 +1,7 @@
-"""The open transactions of Django, for `once`. It is imported only after the program has imported `django.db`, and runs no SQL.
+"""Lets `once` wait for Django transactions to commit. This module runs no SQL, and is imported only after `django.db`.
 
-Django has no documented way to recognize a `TestCase`, a block without autocommit or a caller of `async_to_sync`. Where the
-attribute that shows one is missing, a result waits for the commit, or a warning is omitted.
+Detecting a `TestCase`, disabled autocommit or an `async_to_sync` caller relies on undocumented attributes. If such an
+attribute is missing, `once` falls back to waiting for the commit, or omits a warning.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class DjangoTransaction:
 
     @property
     def obstacle(self) -> str | None:
-        """The reason why the commit cannot be observed, if there is one."""
+        """A message that explains why Holdfast cannot detect this transaction's commit, or None if it can."""
         if self.owner.in_atomic_block and getattr(self.owner, "commit_on_exit", True):
             return None
         return (
@@ -47,7 +47,7 @@ class DjangoTransaction:
 
     @property
     def sqlite_file(self) -> str | None:
-        """The name of the database, if it is SQLite."""
+        """The path of the database file, or None if the database is not SQLite."""
         return str(self.owner.settings_dict["NAME"]) if self.owner.vendor == "sqlite" else None
 
     def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
@@ -70,7 +70,7 @@ class DjangoTransaction:
 
 
 class _WatchingWrapper:
-    """A Django execute wrapper that tracks a transaction's statements. It stays while its observers' commit callbacks exist."""
+    """A Django execute wrapper that tracks a transaction's SQL statements. It removes itself when no commit callback is left."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
@@ -88,7 +88,7 @@ class _WatchingWrapper:
         transaction.on_commit(functools.partial(self.watch.end, waiting), self._connection.alias)
 
     def _note_dropped_callback(self, reference: weakref.ref[WaitingObserver]) -> None:
-        """End an observer whose callback Django has dropped, which is the only sign of a rollback."""
+        """Notify an observer of a rollback when its commit callback is garbage-collected. Django has no rollback hook."""
         observer = self.observers.pop(reference)
         if not self.observers:
             self.remove()
@@ -146,7 +146,7 @@ def _is_in_transaction(connection: Any) -> bool:
 
 
 def _is_in_test_case(connection: Any) -> bool:
-    """Return whether the outermost `atomic` block is a `TestCase`'s, which never commits and alone allows `durable=True` inside."""
+    """Return whether a Django `TestCase` opened the outermost `atomic` block. Only such a block allows `durable=True` inside."""
     if not (blocks := getattr(connection, "atomic_blocks", None)):
         return False
     try:

@@ -1,7 +1,7 @@
-"""Detects whether the connections of a SQLAlchemy session have really committed, which the session's own events do not tell.
+"""Detects whether the connections of a SQLAlchemy session have really committed. The session's own events do not show this.
 
-A connection reports a commit only before it is sent. It has succeeded if no error is reported before the connection begins again
-or returns to its pool.
+SQLAlchemy fires a connection's commit event before sending COMMIT. The commit counts as successful if no error follows before
+the connection begins another transaction or returns to its pool.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _dialects: Final[weakref.WeakSet[Dialect]] = weakref.WeakSet()
 
 
 class ConnectionWatch:
-    """A tracker of the connections in one session transaction. A connection passed to the session may commit after the session."""
+    """Tracks the commits of a SQLAlchemy session's connections. A caller-supplied connection may commit after the session."""
 
     def __init__(self) -> None:
         self.statements: Final = StatementWatch(_await_if_needed)
@@ -55,7 +55,7 @@ class ConnectionWatch:
         self._has_session_ended = False
 
     def attach(self, connection: Connection) -> None:
-        """Follow the open transaction of a connection to its end."""
+        """Start tracking the open transaction of `connection`, until it commits or rolls back."""
         if connection not in self._open:
             listeners = _find_listeners(connection) or _Listeners(connection)
             listeners.watches.append(self)
@@ -63,7 +63,7 @@ class ConnectionWatch:
             self._commits_outstanding += 1
 
     def end_after_commits(self, waiting: list[WaitingObserver]) -> None:
-        """Notify the observers of an ended session: now, or after its remaining connections have committed."""
+        """Record the end of the session's transaction, and notify the `waiting` observers once all connections have committed."""
         self._ready, self._has_session_ended = waiting, True
         if not waiting:
             for listeners in filter(None, map(_find_listeners, self._open)):
@@ -75,12 +75,12 @@ class ConnectionWatch:
         return self._has_session_ended and not any(each.in_transaction() for each in self._open)
 
     def note_commit(self) -> bool:
-        """Count a commit that is about to be sent. Return whether observers wait for its outcome, as the session has ended."""
+        """Record that a connection is about to commit. Return True if the session has ended and observers are still waiting."""
         self._commits_outstanding -= 1
         return bool(self._ready)
 
     def note_rollback(self) -> None:
-        """Discard the waiting results at a connection's rollback. Their observers are ended once the session has ended too."""
+        """Record a connection's rollback, and discard the `once` results that were waiting for the commit."""
         self._commits_outstanding -= 1
         self.statements.discard_after()
         self.end_if_committed()
@@ -102,7 +102,7 @@ def _await_if_needed(result: object) -> None:
 
 
 class _Listeners:
-    """The listeners of one connection. They stay, because SQLAlchemy does not allow their removal during an event."""
+    """The SQLAlchemy event listeners of one connection. They are never removed, because SQLAlchemy forbids that during an event."""
 
     def __init__(self, connection: Connection) -> None:
         self.watches: list[ConnectionWatch] = []
@@ -150,7 +150,7 @@ def _find_driver_connection(connection: Connection) -> object:
 
 
 def _will_roll_back(connection: Connection) -> bool:
-    """Return whether PostgreSQL will turn the commit into a rollback. With a driver such as asyncpg, only a statement tells."""
+    """Return whether the PostgreSQL transaction is aborted. Run a test query if the driver, such as asyncpg, cannot tell."""
     driver_connection = _find_driver_connection(connection)
     if connection.dialect.name != "postgresql" or reports_status(driver_connection):
         return is_aborted(driver_connection)

@@ -1,4 +1,4 @@
-"""The open transaction of a SQLAlchemy session, for `once`. It is imported only after the program has imported SQLAlchemy's ORM."""
+"""Lets `once` wait for a SQLAlchemy session to commit. This module is imported only after the program has imported the ORM."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def _find_own_transactions() -> weakref.WeakSet[SessionTransaction]:
 
 
 def list_own_sessions() -> list[Session]:
-    """Return the sessions whose open transaction the calling task or thread has begun since `track_connections`."""
+    """Return the SQLAlchemy sessions with an open transaction that this task or thread began while tracking was enabled."""
     track_connections()
     begun = _find_own_transactions()
     return [each.session for each in begun if each.session.get_transaction() is each]
@@ -135,7 +135,7 @@ def watch_writes(session: Session) -> Callable[[], bool]:
 
 
 def watch_other_sessions(named: Session | None) -> Callable[[], bool]:
-    """Return a function that tells whether a session of the caller other than `named` has new uncommitted changes."""
+    """Return a function that checks the caller's SQLAlchemy sessions, except `named`, for uncommitted changes since this call."""
     checks = {each: watch_writes(each) for each in list_own_sessions()}
 
     def has_written(session: Session) -> bool:
@@ -157,7 +157,7 @@ def watch_other_sessions(named: Session | None) -> Callable[[], bool]:
 
 
 def is_free_to_commit(session: Session) -> bool:
-    """Return whether a commit of the session would end no transaction that its caller relies on."""
+    """Return whether Holdfast may commit `session`: it has no transaction, or only an implicit one that has written nothing."""
     return not is_in_transaction(session) or SessionCommit.of(session).has_only_read
 
 
@@ -169,7 +169,7 @@ def end_transaction(session: Session, *, commits: bool) -> Any:
 
 
 def resolve_session(given: object, *, is_async: bool) -> Session | None:
-    """Return the `Session` that `given` is, returns when called, or wraps as an `AsyncSession`. Return None for anything else."""
+    """Extract the `Session` from `given`, which may be a session, an `AsyncSession` or a callable. Return None if there is none."""
     track_connections()
     asyncio = sys.modules.get("sqlalchemy.ext.asyncio")  # importing it would require greenlet
     if isinstance(given, sessionmaker) or (
@@ -188,7 +188,7 @@ def is_in_transaction(session: Session) -> bool:
 
 
 class SessionCommit:
-    """The `Transaction` of a SQLAlchemy session: it tells waiting `once` results of commits and rollbacks, also of savepoints."""
+    """Watches a SQLAlchemy session, and notifies waiting `once` calls of commits and rollbacks, including savepoint rollbacks."""
 
     obstacle: Final = None
     is_awaitable: Final = True
@@ -214,7 +214,7 @@ class SessionCommit:
 
     @property
     def owners(self) -> tuple[object, ...]:
-        """The session and its connections, whose transactions may span several sessions."""
+        """The objects that identify this transaction: the session, and its open connections, which other sessions may share."""
         return self._session, *_list_open_connections(self._session)
 
     @property
@@ -232,12 +232,12 @@ class SessionCommit:
 
     @property
     def sqlite_file(self) -> str | None:
-        """The name of the session's default database, if it is SQLite."""
+        """The file path of the session's default database, or None if that database is not SQLite."""
         bind = self._session.bind
         return bind.engine.url.database if bind and bind.dialect.name == "sqlite" else None
 
     def observe(self, observer: TransactionObserver) -> Callable[[], bool]:
-        """Tell `observer` when the transaction ends. Return a function that polls for the end, which may go unreported."""
+        """Notify `observer` when the transaction ends. Return a function that polls for the end, in case no event is fired."""
         watch = self._watch or ConnectionWatch()
         waiting = watch.statements.add(observer)
         for connection in _list_open_connections(self._session):
@@ -266,7 +266,7 @@ class SessionCommit:
         self._committed = self._find_innermost()
 
     def _end_discarded(self, _: Session) -> None:
-        """End the observers that a failed flush has rolled back. The session's own transaction lasts until its caller ends it."""
+        """Notify the observers whose writes a failed flush has rolled back, before the session's own transaction ends."""
         for each in [each for waiting in self._waiting.values() for each in waiting]:
             if each.is_discarded and self._watch is not None:
                 self._watch.statements.end(each)

@@ -1,6 +1,6 @@
 """Tracks a transaction's SQL statements to detect writes, and rollbacks that invalidate `once` results waiting for the commit.
 
-A framework reports a commit although a raw `ROLLBACK TO SAVEPOINT` has undone the rows, or PostgreSQL has rolled back because a
+A framework may report a commit even though a raw `ROLLBACK TO SAVEPOINT` undid the writes, or PostgreSQL rolled back because a
 statement failed. Where the effect of a failure is unknown, the key stays in doubt.
 """
 
@@ -57,14 +57,14 @@ class TransactionObserver(Protocol):
     """A listener for the end of one database transaction. Both methods may be called repeatedly."""
 
     def discard(self) -> None:
-        """Note that the rows of the call are rolled back, or will be."""
+        """Record that the database writes of the `once` call have been, or will be, rolled back."""
 
     def end(self) -> Any:
-        """Note that the rows are committed, unless they were discarded. With an `async def`, await what this returns."""
+        """Handle the transaction's end, which is a commit unless `discard` was called. For an async function, await the result."""
 
 
 class WaitingObserver:
-    """An observer that waits for a commit, and its position among the transaction's savepoints and failures."""
+    """An observer waiting for a commit. `position` is a sequence number that orders it against savepoints and failed statements."""
 
     def __init__(self, observer: TransactionObserver) -> None:
         self.observer: Final = observer
@@ -72,13 +72,13 @@ class WaitingObserver:
         self.is_discarded: bool = False
 
     def discard(self) -> None:
-        """Note that the observer's rows are rolled back."""
+        """Tell the observer that the database writes of its `once` call were rolled back."""
         self.is_discarded = True
         self.observer.discard()
 
 
 class StatementWatch:
-    """The writes, savepoints and failures of a transaction since some moment. It does not keep a `WaitingObserver` alive."""
+    """Tracks the writes, savepoints and failed statements of one transaction. Observers are held by weak reference."""
 
     def __init__(self, finish: Callable[[Any], object] = bool) -> None:
         """Start tracking. `finish` is called with the return value of each observer's `end`, which may need awaiting."""
@@ -90,7 +90,7 @@ class StatementWatch:
         self._failures: list[int] = []
 
     def add(self, observer: TransactionObserver) -> WaitingObserver:
-        """Return the handle of an observer whose rows have just been written."""
+        """Register `observer` at the current point in the transaction. The caller must keep the returned handle alive."""
         waiting = WaitingObserver(observer)
         self._waiting.append(weakref.ref(waiting))
         return waiting
@@ -123,7 +123,7 @@ class StatementWatch:
             self.end(waiting)
 
     def discard_after(self, position: int = 0) -> list[WaitingObserver]:
-        """Forget the failures after a position, and discard and return the observers after it."""
+        """Handle a rollback to `position`: forget later failures, and discard the observers added later. Return those observers."""
         while self._failures and self._failures[-1] > position:
             self._failures.pop()
         discarded = []
@@ -137,11 +137,11 @@ class StatementWatch:
         return discarded
 
     def note_failure(self) -> None:
-        """Record that the transaction cannot commit, unless it rolls back to an earlier savepoint."""
+        """Record a failed statement. The transaction then cannot commit unless it rolls back to an earlier savepoint."""
         self._failures.append(next_position())
 
     def end(self, waiting: WaitingObserver) -> None:
-        """Tell an observer that the transaction has ended. Discard its result first if a failure may have rolled back its rows."""
+        """Tell an observer that the transaction has ended. Report a rollback if a statement failed after the observer was added."""
         if not waiting.is_discarded and self._failures and self._failures[-1] > waiting.position:
             log.warning(
                 "a key stays in doubt, because a statement failed in its transaction and the database may have rolled back "
@@ -161,22 +161,22 @@ def _is_read(sql: str) -> bool:
 
 
 def reports_status(driver_connection: object) -> bool:
-    """Return whether the driver tells the status of a PostgreSQL transaction."""
+    """Return whether the database driver exposes PostgreSQL's transaction status on this connection."""
     return _read_status(driver_connection) is not None
 
 
 def is_aborted(driver_connection: object) -> bool:
-    """Return whether the driver knows that a commit would roll back."""
+    """Return whether the database driver reports an aborted PostgreSQL transaction, in which COMMIT would roll back."""
     return _read_status(driver_connection) == _IN_ERROR
 
 
 def is_uncommitted(driver_connection: object) -> bool:
-    """Return whether the driver knows that the transaction has not ended."""
+    """Return whether the database driver reports that a PostgreSQL transaction is still open."""
     return _read_status(driver_connection) in (_IN_TRANSACTION, _IN_ERROR)
 
 
 def has_survived_failure(driver_connection: object) -> bool:
-    """Return whether the driver knows that a failed statement has left the earlier ones in effect."""
+    """Return whether the database driver confirms that a failed statement did not roll back the statements before it."""
     if (status := _read_status(driver_connection)) is not None:
         return status in (_IDLE, _IN_TRANSACTION)
     return getattr(driver_connection, "in_transaction", None) is True  # SQLite

@@ -7,12 +7,12 @@
     @app.task(base=OnceTask, once="payments/{payment}/collect", once_recover=find_charge)
     def collect(payment: str, amount: int) -> dict: ...
 
-A `payment` handler needs no base class: any task can call it, or be it.
+A `payment` handler needs no base class: call it from any task, or register it as a task itself.
 
 The body never runs without the lock, and no message disappears silently. A task whose key is held returns to the queue. A
-task whose key is done or in doubt does not: waiting resolves no doubt, and would repeat the work when the done record expires.
+task whose key is done or in doubt is not requeued: waiting settles nothing, and the work would repeat once its result expires.
 
-A body cannot be cancelled. If the lock is lost while it runs, only the fence can refuse its writes.
+A body cannot be cancelled. If the lock is lost meanwhile, only a fencing token check at the resource can stop the body's writes.
 Each app has one client in each process, including Celery's forked workers.
 """
 
@@ -237,7 +237,7 @@ class _GuardedTask(_Task):
         return names[0] if len(names) == 1 else None
 
     def _requeue(self, error: Exception) -> NoReturn:
-        """Requeue the task after a backoff, or raise `error` if that has been done too often."""
+        """Requeue the task after a backoff, or raise `error` if the task was already requeued `lock_attempts_max` times."""
         attempts = int(self.request.get(ATTEMPTS_HEADER) or 0)
         if attempts >= self.lock_attempts_max:
             raise error
@@ -397,7 +397,7 @@ class OnceTask(_GuardedTask):
 
     The rules are those of `Client.once`; `lock` names further keys. Other base classes may come before or after this one. Their
     `__call__` runs inside the attempt, so the result is stored only after they have returned. `Client.settle` and
-    `Client.reconcile` take the task itself, and run `once_recover` inside the same layers.
+    `Client.reconcile` accept the task itself, and run `once_recover` inside those `__call__` methods too.
     """
 
     once: str | None = None
@@ -441,7 +441,7 @@ class OnceTask(_GuardedTask):
     def retry(
         self, args: Any = None, kwargs: Any = None, exc: Any = None, *more: Any, **options: Any
     ) -> Any:
-        """Retry as `Task.retry` does, but raise a final error or `Pending` instead, which no retry can change.
+        """Retry like `Task.retry`. If the cause is a `once_final` error or `Pending`, raise it instead, since a retry cannot help.
 
         With `throw=False`, the body's return value is not stored as the result.
         """
@@ -499,7 +499,7 @@ class OnceTask(_GuardedTask):
         )
 
     def _run_step(self, step: Callable[[TaskAttempt], Any], args: _Args, kwargs: _Kwargs) -> Any:
-        """Run the body or `recover` for the current call of the task, or as a direct call for `settle` and `reconcile`."""
+        """Call `step` with the running task's `TaskAttempt`, or with a new one if the caller is `settle` or `reconcile`."""
         attempts = self._call_states()
         if attempts and not attempts[-1].is_in_layers:
             return step(attempts[-1])
@@ -540,7 +540,7 @@ class OnceTask(_GuardedTask):
             raise
 
     def _follow_pending_key(self, pending: holdfast.Pending) -> NoReturn:
-        """Leave a pending key to `reconcile`, or requeue the task if its arguments or its Celery workflow would be lost."""
+        """Leave a pending key to `reconcile`. Requeue the task instead if its arguments or Celery workflow would be lost."""
         request, function = self.request, self._once_function
         checks = int(request.get(CHECKS_HEADER) or 0)
         if not function.has_recover or checks >= CHECKS_MAX:

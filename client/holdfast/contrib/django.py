@@ -8,7 +8,7 @@
 
 `settings.HOLDFAST_ADDRESS` is the address of the cluster or store. `handle` never runs without the lock. If the lock is
 lost, the command is interrupted (`KeyboardInterrupt` in the main thread, which rolls back its transactions) and ends with an
-error. Only the fence can refuse what it has already sent.
+error. Only a fencing token check at the resource can reject writes that the command has already sent.
 
 Exit codes: 0 already done, 1 held, in doubt or declined, 2 refused, 69 unreachable, 75 lost.
 """
@@ -216,7 +216,7 @@ def _connect_from_settings() -> holdfast.Client:
 
 
 class _LockLossInterrupter:
-    """An interrupter that stops the command's body when the lock is lost, but never code that runs after the body.
+    """Interrupts a management command's body when its lock is lost. Code that runs after the body is never interrupted.
 
     `on_lost` runs on another thread and sends the signal while holding the mutex. The main thread takes that mutex at the
     end of the body, so the interrupt always arrives inside `allow_interrupt`.
@@ -273,7 +273,7 @@ class ProcessHooks:
 
     @staticmethod
     def set_up() -> None:
-        """Load the settings and the models, unless that has been done."""
+        """Call `django.setup()` unless Django is already set up."""
         if not apps.ready:
             django.setup()
 
@@ -284,5 +284,5 @@ class ProcessHooks:
 
     @staticmethod
     async def aclose_old_connections() -> None:
-        """Close the broken and expired database connections of the thread that runs the queries of asynchronous code."""
+        """Close broken and expired database connections on the worker thread where Django runs queries for async code."""
         await sync_to_async(close_old_connections)()

@@ -71,10 +71,10 @@ async def lead(
     *,
     pause: Callable[[float], Awaitable[object]] = asyncio.sleep,
 ) -> None:
-    """Campaign for `key`, and run `work(grant)` whenever it is granted, until this is cancelled.
+    """Run for leader on `key` until cancelled, and call `work(grant)` each time this process is elected.
 
     If the work returns, this process stays the leader, so that no other one repeats the work. If the work raises or is cancelled,
-    the hold is recorded as failed. The campaign ends if the key is done or declined, and is suspended while the key is in doubt.
+    the lock is released as failed. The campaign ends if the key is done or declined, and is suspended while the key is in doubt.
 
     Args:
         client: The client that holds the lock.

@@ -1,4 +1,4 @@
-"""Client-side Prometheus metrics: lease margins, lost locks, writes refused by a fence, and the reconcilers of a SQL store.
+"""Client-side Prometheus metrics: lease time left at renewal, lost locks, rejected stale writes, and `reconcile` activity.
 
     metrics = ClientMetrics()
     hf = holdfast.connect(endpoints, **metrics.hooks())
@@ -105,9 +105,9 @@ class ClientMetrics:
 
 
 class ReconcilerMetrics(Collector):
-    """A collector of the reconciler metrics of a SQLite or PostgreSQL store, named as on a node. Each scrape reads the store.
+    """A Prometheus collector for `reconcile` activity on SQLite or PostgreSQL, with the same metric names as a cluster node.
 
-    Create it in a process that outlives the reconciler, such as a worker or the web application.
+    Each scrape reads the store. Create the collector in a process that outlives `reconcile`, such as a worker or web server.
 
     Args:
         client: A blocking client of the store.
@@ -132,7 +132,7 @@ class ReconcilerMetrics(Collector):
         return []
 
     def collect(self) -> list[GaugeMetricFamily]:
-        """Return the gauges. If the store fails, log that and return none, so that the rest of the scrape succeeds."""
+        """Read the gauges from the store. On failure, log the error and return none, so that the rest of the scrape succeeds."""
         try:
             thread = self._client._ensure_loop_thread()  # noqa: SLF001 - our own client
             summary = thread.run_coroutine(read_store_summary(thread.client))

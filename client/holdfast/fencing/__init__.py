@@ -156,13 +156,13 @@ def refusals_told(on_refused: Callable[[Stale], object] | None) -> Iterator[None
 
 
 class MemoryGuard:
-    """A thread-safe fence guard that keeps its floors in the memory of one process.
+    """A thread-safe guard that rejects stale fencing tokens. It keeps each key's highest token (its floor) in process memory.
 
     It serves for tests and as the reference for the other guards. It never forgets a key, so it does not suit an unbounded
     number of keys. A forked child continues with a copy of the floors.
 
     Args:
-        on_refused: Called with every `Stale`, in the refused thread.
+        on_refused: Called with each `Stale` error, on the thread whose write was rejected.
     """
 
     def __init__(self, *, on_refused: Callable[[Stale], object] | None = None) -> None:

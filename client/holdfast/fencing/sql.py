@@ -1,4 +1,4 @@
-"""A fence guard for SQLAlchemy, which checks a small fence table in the transaction that writes your tables.
+"""A SQLAlchemy guard that rejects stale fencing tokens, by checking a small table in the same transaction as your writes.
 
 `raise_floor` must be the first statement of the transaction that it protects, on the same connection. It both checks and
 locks: the row of the key stays locked until that transaction ends. So two holders of one key write one after the other, and the
@@ -13,8 +13,8 @@ A `Session` of the ORM is accepted too; the floor is raised on its connection. W
 `await connection.run_sync(guard.raise_floor, key, grant.fence)`. It runs on PostgreSQL and SQLite. It needs SQLAlchemy
 (`holdfast.runtime.extras.install_command("ledger")` has the command), which is why it is a module of its own.
 
-It does not begin, commit or retry a transaction, which the caller does, and deletes no rows. There is a row for every key that
-was ever guarded. You may delete a row once the business record itself refuses a repeat.
+The guard never begins, commits or retries a transaction, and deletes no rows. Its table has a row for every key that
+was ever guarded. You may delete a row once your own data prevents the work from being repeated.
 """
 
 from __future__ import annotations

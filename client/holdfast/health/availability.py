@@ -1,6 +1,6 @@
-"""The checks of `holdfast doctor` on whether a quorum can serve: data directories, learners, leader, connections and lag.
+"""The availability checks of `holdfast doctor`: quorum, data directories, learners, leader, peer connections and lag.
 
-A node that is refused, joining, damaged or starting gets one finding that says so. The other checks leave it out, because their
+A node that is rejected by its peers, joining, damaged or starting gets one finding. The other checks skip that node, as their
 advice would be wrong for it.
 """
 
@@ -130,9 +130,9 @@ def _check_leader(poll: ClusterPoll, explained: set[str]) -> list[Finding]:
 
 
 def _find_uncounted_voters(first: ClusterPoll, second: ClusterPoll) -> set[str]:
-    """Return the running voters that add nothing to the leader's quorum.
+    """Return the voters that are running but do not count toward the leader's quorum, judging by two successive polls.
 
-    The leader has no connection to them, has counted none of their acknowledgements, or has waited for one since the first poll.
+    Such a voter is disconnected from the leader, has a match index of 0, or has left entries unacknowledged since `first`.
     """
     if (leader := find_leader_report(second)) is None:
         return set()

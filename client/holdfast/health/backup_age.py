@@ -20,7 +20,7 @@ ADVICE: Final = (
 
 
 def check_backups(poll: ClusterPoll) -> list[Finding]:
-    """Report the age of the last backup, according to the ready node with the highest applied index, if any reports backups."""
+    """Report the age of the cluster's last backup, as known to the ready node with the highest applied index."""
     reports = [view for view in poll.views if view.ready and view.backups is not None]
     newest = max(reports, key=lambda view: view.applied_index, default=None)
     if newest is None or newest.backups is None:

@@ -193,5 +193,5 @@ def _describe(usage: LimitUsage) -> str:
 
 
 def _suggest_maximum(usage: LimitUsage) -> int:
-    """Suggest a new value for a limit: twice the limit or twice its usage, whichever is greater, as the alerts do."""
+    """Suggest a higher value for a limit: twice the current limit or twice the current usage, whichever is greater."""
     return 2 * max(usage.used, usage.maximum)

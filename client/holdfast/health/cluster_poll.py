@@ -84,9 +84,9 @@ def find_rolled_back_nodes(poll: ClusterPoll) -> set[str]:
 
 
 def find_unadmitted_nodes(poll: ClusterPoll) -> set[str]:
-    """Return the responding voters whose data directory is not the one that the cluster knows.
+    """Return the responding voters whose data directory was wiped or replaced, so that the cluster does not recognize it.
 
-    Peers report such a voter. Older peers do not, so then a voter at term 0, whose peers have had a leader, counts as empty.
+    Peers report such voters. With older peers that do not, a voter counts if it is at term 0 although the cluster has had a leader.
     """
     best = find_best_informed(poll)
     if best is None:
@@ -118,7 +118,7 @@ def find_refused_nodes(poll: ClusterPoll) -> set[str]:
 
 
 def has_never_had_leader(poll: ClusterPoll) -> bool:
-    """Return whether all members respond but none has ever seen a leader: they wait with empty data directories."""
+    """Return whether all members respond but none has ever seen a leader, as when all data directories are empty."""
     return find_members(poll) <= poll.by_node.keys() and all(
         report.leader is None and view_of(report).term == 0 for report in poll.reports
     )
@@ -131,7 +131,7 @@ def find_leader_report(poll: ClusterPoll) -> NodeReport | None:
 
 
 def find_foreign_urls(poll: ClusterPoll) -> set[str]:
-    """Return the failed URLs that belong to no member, or an empty set if one of them may be an alias of a member that is down."""
+    """Return the failed URLs that match no cluster member. Return none if a member that is down may be behind one of those URLs."""
     urls = {name: each.http for name, each in find_member_details(poll).items()}
     down = urls.keys() - find_live_members(poll)
     if not urls or any(urls[name] not in poll.errors_by_url for name in down):

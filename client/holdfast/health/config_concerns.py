@@ -41,7 +41,7 @@ _UNKNOWN_KIND: Final = ("a setting needs attention", "run holdfast config check 
 
 
 def check_config_concerns(poll: ClusterPoll) -> list[Finding]:
-    """Return one warning for each kind of concern, shared by the nodes that report the same settings."""
+    """Warn of the cluster.yml problems that nodes report. Nodes with the same problem in the same settings share one warning."""
     nodes_by_concern: dict[tuple[str, str], list[str]] = {}
     for report in poll.reports:
         concerns = config.concerns if (config := view_of(report).config) else {}

@@ -1,4 +1,4 @@
-"""The health checks for a node's record store (RocksDB): damage, and an overdue scrub, which would leave damage unnoticed."""
+"""The health checks for a node's record store (RocksDB): detected corruption, and an overdue background checksum scan."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ SCRUB_AGE_SECONDS_MAX: Final = 86_400
 
 
 def find_damaged_nodes(poll: ClusterPoll) -> set[str]:
-    """Return the nodes whose record store is damaged and awaits a peer's copy. Their reports describe an empty lock table."""
+    """Return the nodes that are waiting for a peer's copy to replace their damaged RocksDB store. Such nodes report no locks."""
     return {each.node for each in poll.reports if view_of(each).storage.damage}
 
 
 def check_stores(poll: ClusterPoll) -> list[Finding]:
-    """Report the nodes whose record store is damaged, was removed to free disk space, or has not been verified for a day."""
+    """Report the nodes whose RocksDB store is damaged, was removed to free disk space, or has had no checksum scan for a day."""
     return [finding for each in poll.reports if (finding := _check_store(each)) is not None]
 
 

@@ -1,6 +1,6 @@
-"""Recognizes a node that is running but does not let this command in: a 401, a 403 or a TLS failure.
+"""Recognizes errors from a node that is running but denies access: a 401, a 403 or a TLS failure.
 
-Such a node is never reported as unreachable, because that would send an operator, or a script, after an outage.
+Such a node is never reported as unreachable, because an operator or a script would then wrongly assume an outage.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Denial(NamedTuple):
-    """A reason why a node does not let a command in: its name in tables and JSON, a description, and the remedy."""
+    """A reason why a node denies access: a short code for tables and JSON, a description, and the remedy."""
 
     code: str
     summary: str
@@ -55,7 +55,7 @@ def classify_denial(error: HoldfastError) -> Denial | None:
 
 
 def classify_node_denial(url: str, error: HoldfastError) -> Denial | None:
-    """Classify an error as `classify_denial` does, but return None if `url` names a SQL or Redis store instead of a node."""
+    """Classify `error` as an authentication, permission or TLS failure. Return None for other errors or a non-HTTP `url`."""
     return classify_denial(error) if url.startswith(("http://", "https://")) else None
 
 
@@ -70,7 +70,7 @@ def find_denial(responses: Mapping[str, object]) -> Denial | None:
 
 
 def name_state(error: HoldfastError) -> str:
-    """Return the state that a table shows for a node or store whose poll has failed."""
+    """Return the status label for a node or store that failed with `error`: "unreachable", or the reason access was denied."""
     denial = classify_denial(error)
     return "unreachable" if denial is None else denial.code
 

@@ -1,1 +1,1 @@
-"""The list of closed keys that `holdfast closed` writes, and the decisions that `holdfast resolve --from` reads from that list."""
+"""Bulk resolution of keys: `holdfast closed` exports a list, an operator adds decisions, and `resolve --from` applies them."""

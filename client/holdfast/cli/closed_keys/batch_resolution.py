@@ -1,7 +1,7 @@
 """Applies an operator's decisions for `holdfast resolve --from`, skipping the keys that have changed since the export.
 
 Invariants:
-* A decision is sent with the token of its row, directly after its key was read again. It never replaces a result.
+* Each key is read again just before its decision is sent with the exported fencing token. A decision never replaces a result.
 * A request whose outcome is unknown is repeated only after the same check, so nothing is applied twice.
 """
 
@@ -47,7 +47,7 @@ class Status(StrEnum):
 
 @dataclass(slots=True)
 class Item:
-    """One row's decision and its status. `closed` is the key's state in the preview, if the key still had the row's token."""
+    """An operator's decision and its status. `closed` is the key's state, if its fencing token is unchanged since the export."""
 
     decision: Decision
     status: Status
@@ -56,7 +56,7 @@ class Item:
 
     @property
     def is_open(self) -> bool:
-        """Whether another round may still apply the decision, or learn its outcome."""
+        """Whether the decision is unfinished: it still has to be applied, or its outcome is unknown."""
         return self.status in (Status.READY, Status.BUSY, Status.UNKNOWN)
 
 
@@ -72,7 +72,7 @@ async def preview(client: holdfast.AsyncClient, decisions: Sequence[Decision]) -
 
 
 class Batch:
-    """Applies previewed decisions to the store, and updates each item's status at once, so an interrupted run can be reported."""
+    """Applies an operator's decisions to the store. Each item's status is kept current, for the report after an interruption."""
 
     def __init__(self, items: Sequence[Item], operator: str, retain: float | None) -> None:
         self._items = [each for each in items if each.is_open]
@@ -102,7 +102,7 @@ class Batch:
     async def _run_round(
         self, client: holdfast.AsyncClient, history: KeyHistory, items: Sequence[Item]
     ) -> None:
-        """Try each item once, or stop at an outage, in which every request would wait for its timeout."""
+        """Try to apply each decision once. Stop early if the store is down, since every further request would time out."""
         ended_count = len(self._items) - len(items)
         for start in range(0, len(items), CONCURRENT_REQUESTS):
             batch = items[start : start + CONCURRENT_REQUESTS]
@@ -157,7 +157,7 @@ class Batch:
 
 
 async def _find_key(client: holdfast.AsyncClient, history: KeyHistory, decision: Decision) -> Item:
-    """Check a decision against its key. If they do not match, try the spellings that the key may have had before editing."""
+    """Compare `decision` with its key's current state. On a mismatch, try other spellings in case a spreadsheet altered the key."""
     item = await _compare(client, history, decision)
     for spelling in decision.other_spellings if item.status is Status.SKIPPED else ():
         other = await _compare(client, history, replace(decision, key=spelling))
@@ -204,7 +204,7 @@ async def _compare(client: holdfast.AsyncClient, history: KeyHistory, decision: 
 def _compare_with_same_token(
     decision: Decision, closed: holdfast.Closure, *, is_held: bool
 ) -> Item:
-    """Check a decision against a key that still has the exported token, but may have become pending or done since."""
+    """Check whether `decision` still applies to a key whose token is unchanged. The key may have become pending or done."""
     state = describe_state(closed)
     if closed.result is not None and decision.result is not None:
         detail = f"it has another result ({format_result(closed.result)}); only `holdfast resolve KEY` replaces one"
@@ -223,7 +223,7 @@ def _compare_with_same_token(
 
 
 def awaits_booking(closed: holdfast.Closure | None, result: str | None) -> bool:
-    """Return whether a payment's key is open only until an operator's `result` has been booked."""
+    """Return whether an operator has resolved a payment with `result`, but the payment's `book` callback has yet to record it."""
     doubt = None if closed is None else closed.doubt
     return (
         doubt is not None and result is not None and doubt.note == wire.build_resolved_note(result)
@@ -238,7 +238,7 @@ def _records_decision(event: holdfast.Record, decision: Decision) -> bool:
 
 
 def _is_reopened(lock: holdfast.LockInfo, token: int) -> bool:
-    """Return whether a key is open, and no work has run under it since it was closed with `token`."""
+    """Return whether a key that was blocked under fencing token `token` is available again, and no work has run on it since."""
     previous = lock.previous
     if lock.closed is not None or previous is None:
         return False

@@ -1,6 +1,6 @@
-"""The CSV list of closed keys, which `holdfast closed --csv` and the console write and `holdfast resolve --from` reads back.
+"""The CSV format for lists of done, in-doubt or delayed keys. `holdfast closed --csv` writes it, and `resolve --from` reads it.
 
-Invariant: a spreadsheet takes no text of a user for a formula, a number or a date, and rounds no token.
+Invariant: cells are escaped so that a spreadsheet never rounds a token or reads user text as a formula, number or date.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ _NEEDS_QUOTES: Final = re.compile(r'[",;\t\r\n]')
 
 
 def build_cells(closed: holdfast.Closure, protect: Callable[[str], str] | None = None) -> list[str]:
-    """Return the cells of a closed key, in the order of `COLUMNS`. `protect` replaces `protect_text` for users' texts."""
+    """Return one key's CSV cells, in the order of `COLUMNS`. `protect` escapes user text; the default is `protect_text`."""
     protect = protect or protect_text
     doubt = closed.doubt
     cells = {
@@ -75,7 +75,7 @@ def protect_text(text: str) -> str:
 
 
 def format_row(cells: Iterable[str]) -> str:
-    """Format one row as in RFC 4180, with its line end."""
+    """Format `cells` as one CSV row (RFC 4180), including the trailing CRLF."""
     return ",".join(map(_quote, cells)) + "\r\n"
 
 

@@ -1,6 +1,6 @@
-"""Writers that print a list of closed keys page by page, as a table, JSON or CSV, or save it as a workbook.
+"""The output formats of `holdfast closed`: a table, JSON or CSV printed page by page, or an .xlsx workbook.
 
-Invariant: a list that breaks off does not look complete, even to a reader who has only standard output.
+Invariant: if the listing fails partway, standard output alone shows that the list is incomplete.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ _DETAIL_TITLES: Final = ("HOLDER", "SINCE", "ERROR", "LATER ATTEMPTS", "ARGUMENT
 
 
 class ListedKey(NamedTuple):
-    """A closed key, both parsed and as the JSON object that the store sent."""
+    """One key listed by `holdfast closed`: its parsed state, and the raw JSON object that the store sent."""
 
     closed: holdfast.Closure
     raw: Mapping[str, Any]
 
 
 class ListWriter(Protocol):
-    """An output format for a list of closed keys. `write` is called for each page, and then `finish` or `break_off`."""
+    """An output format of `holdfast closed`. Call `write` for each page, then `finish` on success or `break_off` on failure."""
 
     def write(self, rows: Sequence[ListedKey]) -> None:
-        """Print the keys of one page."""
+        """Print one page of listed keys."""
 
     def finish(self, total: int, following: str | None) -> None:
         """Finish the output after `total` keys. `following` is the `--after` value that continues a list cut short by `--limit`."""
@@ -49,14 +49,14 @@ class ListWriter(Protocol):
 
 
 class TableWriter:
-    """Prints closed keys as a table. When a page first needs an optional column, the header is printed again with that column."""
+    """Prints the output of `holdfast closed` as a table. The header is printed again whenever a page adds a column."""
 
     def __init__(self, *, has_done_times: bool) -> None:
         self._has_done_times = has_done_times
         self._widths: dict[str, int] = {}
 
     def write(self, rows: Sequence[ListedKey]) -> None:
-        """Print the keys of one page."""
+        """Print one page of listed keys."""
         from rich.cells import cell_len
 
         table = [self._build_cells(each.closed) for each in rows]
@@ -73,7 +73,7 @@ class TableWriter:
             click.echo("  ".join(padded).rstrip())
 
     def finish(self, total: int, following: str | None) -> None:
-        """Print the header if the list was empty, so that no page has printed it."""
+        """Print the header row if it has not been printed yet, which happens when the list is empty."""
         self.write(())
 
     def break_off(self) -> None:
@@ -105,38 +105,38 @@ class TableWriter:
 
 
 class JsonWriter:
-    """Prints closed keys as one JSON object. If the listing fails, the object stays unclosed, so that no parser accepts it."""
+    """Prints the listed keys as one JSON object. A failed listing leaves the object unterminated, so that no parser accepts it."""
 
     def __init__(self) -> None:
         self._separator = '{"closed": ['
 
     def write(self, rows: Sequence[ListedKey]) -> None:
-        """Print the keys of one page."""
+        """Print one page of listed keys."""
         click.echo(self._separator + ", ".join(format_json(each.raw) for each in rows), nl=False)
         self._separator = ", "
 
     def finish(self, total: int, following: str | None) -> None:
-        """Close the object with its cursor and total."""
+        """End the JSON object with the fields `next` (the pagination cursor) and `total`."""
         start = "" if total else self._separator
         click.echo(f'{start}], "next": {format_json(following)}, "total": {total}}}')
 
     def break_off(self) -> None:
-        """End the line without closing the object."""
+        """End the line but leave the JSON object unterminated, so that an incomplete list cannot be parsed."""
         click.echo()
 
 
 class CsvWriter:
-    """Prints the CSV of `closed_csv` as UTF-8, whatever the locale."""
+    """Prints the output of `holdfast closed` as CSV, in UTF-8 regardless of the locale."""
 
     def __init__(self) -> None:
         self._header = closed_csv.BYTE_ORDER_MARK + closed_csv.format_row(closed_csv.COLUMNS)
 
     def write(self, rows: Sequence[ListedKey]) -> None:
-        """Print the keys of one page."""
+        """Print one page of listed keys."""
         self._print([closed_csv.build_cells(each.closed) for each in rows])
 
     def finish(self, total: int, following: str | None) -> None:
-        """Print the header if the list was empty, so that no page has printed it."""
+        """Print the header row if it has not been printed yet, which happens when the list is empty."""
         self._print([])
 
     def break_off(self) -> None:
@@ -151,7 +151,7 @@ class CsvWriter:
 
 
 class WorkbookWriter:
-    """Saves the columns of `closed_csv` as a new .xlsx file, which appears only when the list is complete."""
+    """Saves the output of `holdfast closed` as a new .xlsx file. The file is created only when the list is complete."""
 
     def __init__(self, file: Path) -> None:
         with explain_missing_extras("xlsx", "--xlsx"):
@@ -161,11 +161,11 @@ class WorkbookWriter:
         self._rows: list[Sequence[str]] = [closed_csv.COLUMNS]
 
     def write(self, rows: Sequence[ListedKey]) -> None:
-        """Collect the keys of one page."""
+        """Buffer one page of listed keys until `finish` saves the workbook."""
         self._rows += [closed_csv.build_cells(each.closed, protect=str) for each in rows]
 
     def finish(self, total: int, following: str | None) -> None:
-        """Write the file, or exit with an error. An existing file may have a person's decisions, and is never replaced."""
+        """Save the workbook, or exit with an error. Never replace an existing file, which may contain an operator's edits."""
         try:
             with stage_output(self._file, may_replace=False) as (stream, _):
                 stream.write(self._build(self._rows))

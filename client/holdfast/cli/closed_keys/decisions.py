@@ -1,4 +1,4 @@
-"""Reads and validates the decisions in a list of closed keys, for `holdfast resolve --from`. No store is involved."""
+"""Parses and validates the file of operator decisions for `holdfast resolve --from`, without contacting the store."""
 
 from __future__ import annotations
 
@@ -50,19 +50,19 @@ _KEEP_DIGITS: Final = (
 
 
 class InvalidCell(ValueError):
-    """A cell cannot be used. The message gives its value and the remedy."""
+    """A spreadsheet cell has an invalid value. The message quotes the value and says how to fix it."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:
-    """The options of the command that decide what a row means.
+    """The options of `holdfast resolve --from` that control how the file's rows are interpreted.
 
     Attributes:
-        reason: The reason for the history, to which a row's note is added.
-        result: The result for a `done` row that has none.
-        declined: The error class for a `declined` row that has none.
+        reason: The reason to record in each key's history. The row's note is appended.
+        result: The default result for rows marked `done`.
+        declined: The default error class for rows marked `declined`.
         is_text: Whether results are stored as they are typed, instead of having to be JSON.
-        result_field: The name of the only field of a JSON object, whose value is the typed result.
+        result_field: If set, each result is wrapped in a JSON object, as the value of this field.
         encoding: The encoding of a file without a byte-order mark.
     """
 
@@ -76,16 +76,16 @@ class ReadOptions:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """An operator's decision about one closed key, read from one row of the file.
+    """An operator's decision to reopen a key or mark it as done or declined, read from one row of a `resolve --from` file.
 
     Attributes:
         row: The number of the row.
         key: The key.
         token: The token that the key had at the export.
-        state: Its state at the export, or an empty string if the column was removed.
+        state: The key's state at the export, or an empty string if the column was removed.
         action: `done`, `declined`, `reopen` or `reopen-new-key`.
         result: The result to store, or None to reopen the key.
-        reason: The reason for the history.
+        reason: The reason to record in the key's history.
         other_spellings: What the key may have been before a spreadsheet dropped an apostrophe, or a person added a space.
     """
 
@@ -101,7 +101,7 @@ class Decision:
 
 @dataclass(slots=True)
 class DecisionList:
-    """The decisions read from a file. None may be applied if there are `problems`, which describe the invalid rows."""
+    """The operator decisions read from a file. `problems` describes the invalid rows; if there are any, apply no decision."""
 
     decisions: list[Decision] = field(default_factory=list)
     undecided_count: int = 0
@@ -110,7 +110,7 @@ class DecisionList:
 
 
 def read_decisions(data: bytes, options: ReadOptions) -> DecisionList:
-    """Read all rows of a file, merging duplicates, or raise `UnreadableTable`."""
+    """Parse an operator's decisions from CSV or .xlsx `data`, merging duplicate rows. Raise `UnreadableTable` for a bad file."""
     rows, is_assumed = _read_table(data, options.encoding)
     found = DecisionList()
     rows_with_numbers = []
@@ -146,7 +146,7 @@ def read_decisions(data: bytes, options: ReadOptions) -> DecisionList:
 
 
 def _read_table(data: bytes, encoding: str | None) -> tuple[Iterable[spreadsheet.Row], bool]:
-    """Return the rows of a workbook or text file, and whether its encoding is only assumed."""
+    """Return the rows of an .xlsx or CSV file, and whether the file's text encoding had to be guessed."""
     if data.startswith(spreadsheet.ZIP_SIGNATURE):
         with explain_missing_extras("xlsx", "reading a workbook"):
             from holdfast.cli.closed_keys.workbook import read_rows
@@ -171,12 +171,12 @@ def merge_duplicates(decisions: Iterable[Decision]) -> tuple[list[Decision], lis
 
 
 def is_json(text: str) -> bool:
-    """Return whether `once` can parse a text as JSON."""
+    """Return whether `text` is JSON that `once` can parse as a stored result."""
     return _canonicalize_json(text) is not None
 
 
 def is_same_result(one: str | None, other: str | None) -> bool:
-    """Return whether two results are equal apart from JSON's spacing and order, or are errors of the same class."""
+    """Return whether two stored results are equal, ignoring JSON whitespace and field order. Errors are compared by class."""
     if one is None or other is None or one == other:
         return one == other
     if (error := wire.stored_error_name(one)) is not None:
@@ -186,7 +186,7 @@ def is_same_result(one: str | None, other: str | None) -> bool:
 
 
 def build_declined_result(name: str) -> str:
-    """Return the result that stores an error of the class `name`, or raise `InvalidCell`."""
+    """Encode the error class `name` as the stored result of a declined key. Raise `InvalidCell` if `name` is not a class name."""
     is_name = all(each.isidentifier() for each in name.split("."))
     if not is_name or len(name.encode()) > wire.ERROR_BYTES_MAX:
         raise InvalidCell(
@@ -239,7 +239,7 @@ def _read_row(
 
 
 def _refuse_converted_cells(row: spreadsheet.Row) -> None:
-    """Raise `InvalidCell` if the spreadsheet has converted a cell of a decided row from text to a number, date or formula."""
+    """Raise `InvalidCell` if `row` has a decision and a spreadsheet has turned one of its cells into a number, date or formula."""
     if not strip_invisible(row.cells["decision"]):
         return
     for name, (address, kind) in (row.converted or {}).items():
@@ -261,7 +261,7 @@ def _read_action(cell: str) -> str:
 
 
 def _read_key(cell: str, *, is_exact: bool) -> list[str]:
-    """Return the valid keys that a cell may stand for, the most literal first. `is_exact` is true for a workbook's text cell."""
+    """Return the possible spellings of the key in `cell`, most literal first. `is_exact` means that the cell is .xlsx text."""
     if not is_exact and (_SCIENTIFIC_NUMBER.fullmatch(cell) or _FORMULA_ERROR.fullmatch(cell)):
         raise InvalidCell(f"a spreadsheet has turned the key into {cell!r}; {_COPY_AGAIN}")
     literal = cell if is_exact else cell.removeprefix("'")
@@ -335,7 +335,7 @@ def _convert_typed_result(typed: str, options: ReadOptions) -> str:
 
 
 def _repair_json(text: str) -> str | None:
-    """Return `text` as JSON, undoing what spreadsheets and word processors do to it, or None if it is no JSON."""
+    """Undo autocorrections such as curly quotes in `text`, and return valid JSON, or None if the text is still invalid."""
     if text.casefold() in ("true", "false", "null"):
         return text.casefold()
     for quoted in (text, _CURLY_QUOTE.sub('"', text)):

@@ -1,4 +1,4 @@
-"""Reads the newest events of many keys, for commands that also work on stores without a history."""
+"""Reads the latest history events of keys for CLI commands. A store that keeps no history yields no events instead of an error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The dialog of `holdfast resolve --from`: validate a file, preview it, ask, apply and report."""
+"""The steps of `holdfast resolve --from`: validate the file, preview the changes, ask for confirmation, apply them and report."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class FileRequest:
 
 
 def resolve_file(request: FileRequest) -> None:
-    """Preview the decisions of a file and apply them once they are confirmed. Exit with an error unless all are in effect."""
+    """Preview the operator's decisions in a file, and apply them after confirmation. Exit with an error if any is not applied."""
     found = _read_or_exit(request)
     items = call_client_or_exit(
         request.endpoints, lambda client: batch_resolution.preview(client, found.decisions)
@@ -140,7 +140,7 @@ def _apply_or_exit(request: FileRequest, report: _Report) -> None:
 
 
 class _Report:
-    """Prints the rows of a file before and after they are applied. `open_items` are those that the preview found applicable."""
+    """Prints the preview and the final report of `holdfast resolve --from`. `open_items` are the decisions to be applied."""
 
     def __init__(self, items: list[Item], undecided_count: int, as_json: bool) -> None:
         self.items = items
@@ -169,7 +169,7 @@ class _Report:
             self._print(f"warning, for {format_count(count, 'key')}: {risk}")
 
     def finish(self, outcome: str, *, has_run: bool = False) -> None:
-        """Print the final report: as JSON or, after a run, as the rows that could not be applied and the totals."""
+        """Print the final report. Without `--json`, print only the unapplied rows and the totals, and only if `has_run` is true."""
         if self._as_json:
             counts = Counter(each.status for each in self.items)
             totals = {each.value: counts[each] for each in Status} | {
@@ -198,7 +198,7 @@ class _Report:
 
 
 def list_risks_of_reopening(closed: holdfast.Closure, new_idempotency_key: bool) -> list[str]:
-    """Return what an operator should know before reopening a key, with or without a new idempotency key."""
+    """Return the warnings to show an operator before a key is reopened, such as that its stored result will be deleted."""
     risks = []
     if closed.result is not None:
         risks.append("the stored result is deleted, and the work runs again")

@@ -1,4 +1,4 @@
-"""Reads a table from a text file as spreadsheets save it: in any of their encodings, separators and line ends."""
+"""Reads CSV files saved by spreadsheet programs, detecting the encoding, the separator and the line endings."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ _XLS_SIGNATURE: Final = b"\xd0\xcf\x11\xe0"
 
 
 class UnreadableTable(ValueError):
-    """A file is not a table with the required columns. The message follows the file's name, and gives the cause and remedy."""
+    """A file cannot be read as a table with the required columns. The message is worded to be printed after the file name."""
 
 
 class Row(NamedTuple):
-    """A row with its number as a spreadsheet shows it. `has_excess` tells that it has more cells than the header.
+    """One spreadsheet row: its number, its cells by column name, and whether it has more cells than the header (`has_excess`).
 
-    `converted` has the address and kind of each cell that is not text. It is None for a text file, which does not tell.
+    `converted` has the address and type of each non-text cell. It is None for a CSV file, whose cells have no types.
     """
 
     number: int
@@ -45,7 +45,7 @@ class Row(NamedTuple):
 
 
 def decode_table(data: bytes, encoding: str | None) -> tuple[str, bool]:
-    """Return the text of a file, and whether its encoding is only assumed. A byte-order mark overrides `encoding`."""
+    """Decode `data`, and return the text and whether the encoding had to be guessed. A byte-order mark overrides `encoding`."""
     if data.startswith(_XLS_SIGNATURE):
         raise UnreadableTable(
             "is an .xls workbook, or has a password; open it and save it as .xlsx without a password"
@@ -67,7 +67,7 @@ def decode_table(data: bytes, encoding: str | None) -> tuple[str, bool]:
 
 
 def read_rows(text: str, required: Collection[str], optional: Collection[str]) -> Iterator[Row]:
-    """Yield the rows below the header, with the cells of the named columns. An absent cell is empty.
+    """Yield the data rows of CSV `text`, keeping only the `required` and `optional` columns. A missing cell reads as empty.
 
     Raises:
         UnreadableTable: The header is missing or ambiguous, or a quoted cell does not end.
@@ -116,7 +116,7 @@ def _parse(text: str, separator: str, *, is_strict: bool) -> Iterator[list[str]]
 def _find_header(
     text: str, separators: str, required: Collection[str]
 ) -> tuple[str, int, list[str]]:
-    """Return the separator, and the number and titles of the first row that has all required columns."""
+    """Find the first CSV row that has all `required` column titles. Return its separator, its row number and its titles."""
     missing = list(required)
     head = text[: csv.field_size_limit()]  # a wrong separator may make one cell of the rest
     for separator in separators:
@@ -134,5 +134,5 @@ def _find_header(
 
 
 def normalize_title(cell: str) -> str:
-    """Return a column's title without differences of case and spacing."""
+    """Normalize the case and whitespace of a column title, so that titles can be compared."""
     return normalize_text(cell).casefold()

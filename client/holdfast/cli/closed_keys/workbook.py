@@ -1,4 +1,4 @@
-"""The list of closed keys as an .xlsx workbook, which needs the extra `xlsx`.
+"""Writes and reads the key list of `holdfast closed` as an .xlsx workbook. Requires the `xlsx` extra.
 
 Invariant: every cell and column is formatted as text, so a spreadsheet keeps what a person types, digit for digit.
 """
@@ -47,7 +47,7 @@ _SAVE_AGAIN: Final = "save it from the spreadsheet as .xlsx, or export the list 
 
 
 def build_workbook(rows: Sequence[Sequence[str]]) -> bytes:
-    """Return a workbook whose first row has the titles. Raise `UnreadableTable` if it is too large to be read back."""
+    """Build an .xlsx file from `rows`, header first. Raise `UnreadableTable` if the file would be too large to read back."""
     book = openpyxl.Workbook(write_only=True)
     sheet = book.create_sheet("closed keys")
     sheet.freeze_panes = "B2"
@@ -71,7 +71,7 @@ def read_rows(data: bytes, required: Collection[str], optional: Collection[str])
     """Return the rows of the one sheet that has the required columns.
 
     Raises:
-        UnreadableTable: The file is damaged, too large or no workbook, or not exactly one sheet has the columns.
+        UnreadableTable: The file is damaged, too large or not a workbook, or no sheet or several sheets have the columns.
     """
     try:
         with warnings.catch_warnings():
@@ -112,7 +112,7 @@ def _check_size(archive: zipfile.ZipFile, packed_bytes: int) -> None:
 
 
 def _unpack(data: bytes) -> io.BytesIO:
-    """Return an uncompressed copy of a workbook, in which no part is larger than the original declares."""
+    """Return an uncompressed copy of an .xlsx archive. Each member is limited to its declared size, to guard against zip bombs."""
     stream = io.BytesIO()
     with zipfile.ZipFile(io.BytesIO(data)) as archive, zipfile.ZipFile(stream, "w") as copy:
         _check_size(archive, len(data))
@@ -130,7 +130,7 @@ def _unpack(data: bytes) -> io.BytesIO:
 
 
 def _find_header(sheets: Sequence[Any], required: Collection[str]) -> tuple[Any, int, list[str]]:
-    """Return the sheet with the list, and the number and titles of its header row."""
+    """Find the sheet that has the `required` columns. Return the sheet, its header's row number and its column titles."""
     found = []
     for sheet in sheets:
         sheet.reset_dimensions()  # a declared size that is too small would hide rows

@@ -24,7 +24,7 @@ NO_ANSWER: Final = "does not answer"
 
 
 def open_anonymous_session() -> aiohttp.ClientSession:
-    """Open an HTTP session with the current command's TLS settings, but without its token."""
+    """Open an HTTP session that uses the command's TLS settings but sends no bearer token."""
     import aiohttp
 
     connector = aiohttp.TCPConnector(ssl=load_credentials().tls or True)

@@ -1,7 +1,7 @@
-"""Requests to the cluster administration API, which the client's `Requester` sends with its retries and failover.
+"""Sends requests to the cluster administration API, using the client's `Requester` for retries and failover.
 
 Unlike a lock request, an admin request has no request id. Unless it is idempotent, it is never sent again after a try
-that may have acted.
+that may have taken effect.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _RANK_BY_CODE: Final[dict[object, int]] = {
 
 
 class AdminRequestError(Exception):
-    """An admin request that no node confirmed, with the most informative reason as its message.
+    """No node confirmed an admin request. The message is the most informative error among all tries.
 
     `may_have_acted` is true if any try had an unknown outcome, even if a later one was refused.
     """
@@ -67,7 +67,7 @@ class AdminRequestError(Exception):
         self.may_have_acted = False
 
     def describe_outcome(self) -> str:
-        """Return the error message, with a warning first if the request may have changed the cluster nevertheless."""
+        """Return the error message, preceded by a warning if the failed request may still have taken effect."""
         if not self.may_have_acted:
             return str(self)
         return f"the outcome is unknown: the request may have taken effect, or may still do so. The last error was: {self}"
@@ -119,7 +119,7 @@ def _exit_code_for_error(code: object) -> int:
 
 
 def classify_probe_failure(url: str, error: Exception) -> NotSent:
-    """Convert the failure of a request that has no effect, such as a health check, to a `NotSent`."""
+    """Convert the `error` of a read-only request, such as a health check, to `NotSent`, which marks a failure as safe to retry."""
     from holdfast.connection import connect_errors
 
     if isinstance(error, connect_errors.CONNECT_ERRORS):
@@ -215,7 +215,7 @@ async def send_or_exit(
 ) -> dict[str, Any]:
     """Send a request that changes the cluster and return the response body, or print the error and exit.
 
-    The exit code is `unconfirmed_exit_code` if a node reports that it has waited in vain for the change.
+    Exit with `unconfirmed_exit_code` if a node reports that it timed out waiting for the change to take effect.
     """
     async with open_http_session(ADMIN_TIMEOUT_SECONDS) as http:
         try:
@@ -227,7 +227,7 @@ async def send_or_exit(
 
 
 class _AdminTransport:
-    """The transport of one admin request.
+    """Sends the HTTP tries of one admin request, and decides when to stop retrying.
 
     Attributes:
         error: The most informative failure so far.
@@ -282,7 +282,7 @@ class _AdminTransport:
     def _record_failure(
         self, request: AdminRequest, error: AdminRequestError, *, may_have_acted: bool
     ) -> None:
-        """Remember the most informative error. Stop retrying if a retry is unsafe, or no node or election is left to wait for."""
+        """Keep the most informative error. Stop retrying if that is unsafe, or if all nodes failed and no election is awaited."""
         is_unsafe = may_have_acted and not request.is_idempotent
         if is_unsafe or _RANK_BY_CODE.get(error.code, 0) >= _RANK_BY_CODE.get(self.error.code, 0):
             self.error = error
@@ -295,7 +295,7 @@ class _AdminTransport:
     async def _require_reachable(self, endpoint: str) -> None:
         """Raise `NotSent` unless the endpoint responds to a health check.
 
-        A frozen node still accepts connections, and could execute a request when it resumes. That would rule out a failover.
+        A frozen node accepts connections and may execute a request later. Sending to it would make a retry on another node unsafe.
         """
         import aiohttp
 

@@ -72,7 +72,7 @@ def _merge_polls(earlier: ClusterPoll, later: ClusterPoll) -> ClusterPoll:
 async def _probe_members(
     client: AsyncClient, names: set[str], tls: ssl.SSLContext | None
 ) -> dict[str, HoldfastError]:
-    """Probe the members in `names` directly, bypassing any proxy, and return an error for each URL that reports a stall."""
+    """Probe the members in `names` directly, bypassing any proxy. Return an error, by URL, for each that reports being stalled."""
     statuses = (await client.statuses()).values()
     urls = sorted(
         {

@@ -37,7 +37,7 @@ CLOSING_EVENTS_MAX: Final = 4
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Query:
-    """The keys to list. With `needs_done_times`, the holder and time of done keys are looked up in the history."""
+    """The filters of `holdfast closed`. `needs_done_times` asks to read from the history who completed each done key, and when."""
 
     prefix: str
     by: Literal["delay", "in_doubt", "pending", "done", "declined"] | None
@@ -52,7 +52,7 @@ class _Query:
         return self.since is not None or self.until is not None
 
     def may_include(self, moment: datetime | None) -> bool:
-        """Return whether a time is in the range, or unknown."""
+        """Return whether `moment` lies between `since` and `until`. An unknown time (None) counts as a match."""
         return moment is None or (self.since or moment) <= moment <= (self.until or moment)
 
 
@@ -154,7 +154,7 @@ def closed(
 
 
 class _Listing:
-    """One pass over the pages of a query, which counts what it prints."""
+    """Fetches and prints the keys that match a `holdfast closed` query, page by page, and counts them by state."""
 
     def __init__(self, query: _Query, writer: ListWriter) -> None:
         self._query = query
@@ -222,7 +222,7 @@ class _Listing:
 
 
 async def _add_done_time(history: KeyHistory, row: ListedKey) -> ListedKey:
-    """Return the row of a done key with the owner and time of its result, if the history still has that event."""
+    """Return `row` with the owner that completed the key and the completion time added, if the history still has that event."""
     closed = row.closed
     if closed.result is None or closed.ended_at is not None:
         return row

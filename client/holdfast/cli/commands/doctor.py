@@ -60,7 +60,7 @@ SQL_STORES: Final = ("sqlite", "postgresql")
 
 
 class _Diagnosis(NamedTuple):
-    """The findings of `doctor`, with the keys in doubt, verification periods and reconcilers for `--json` (None if unknown)."""
+    """The findings of `holdfast doctor`. The other fields are extra details for `--json`, and are None if unknown."""
 
     findings: list[Finding]
     unsettled: doubts.Doubts | None = None

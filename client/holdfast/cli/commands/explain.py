@@ -57,7 +57,7 @@ def explain(key: str, endpoints: str, as_json: bool) -> None:
 async def _read(
     client: holdfast.AsyncClient, key: str
 ) -> tuple[holdfast.Explanation, holdfast.Record | None]:
-    """Return the explanation of a key, and the event of the import that has closed it, if any."""
+    """Fetch the explanation of `key` and, if the key's record was imported from another store, the history event of that import."""
     explanation = await client.explain(key)
     closed, last_end = explanation.lock.closed, explanation.last_end
     if closed is None or (last_end is not None and last_end.token == closed.token):

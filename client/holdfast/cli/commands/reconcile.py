@@ -1,4 +1,4 @@
-"""The `holdfast reconcile` command, which repeats passes of `reconcile` for an application's functions."""
+"""The `holdfast reconcile` command, which periodically settles the in-doubt keys of an application's `once` functions."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ class _Stopped(Exception):
 
 
 class _PassLoop:
-    """Runs the passes of `holdfast reconcile`. Blocking functions run outside the event loop, and async ones share one loop."""
+    """The main loop of `holdfast reconcile`. Async `once` functions share one event loop, and blocking ones run outside it."""
 
     def __init__(
         self,
@@ -147,14 +147,14 @@ class _PassLoop:
         self._keys: list[ReconciledKey] = []
 
     def handle_signal(self, number: int, _frame: object) -> None:
-        """Stop after the running lookups, or at once at the second signal."""
+        """Handle a stop signal. The first signal lets running provider lookups finish; a second one exits immediately."""
         if self._signal is not None:
             raise SystemExit(128 + number)
         self._signal = number
         self._loop.call_soon_threadsafe(self._stop_requested.set)
 
     def run_single(self) -> int:
-        """Make one pass, and return the exit code."""
+        """Run `reconcile` once on each client, and return the command's exit code."""
         if errors := self._run_pass():
             return max(map(print_error_and_get_exit_code, errors))
         if self._signal is not None:
@@ -162,7 +162,7 @@ class _PassLoop:
         return exit_codes.FAILED if any(map(is_in_doubt, self._keys)) else exit_codes.OK
 
     def repeat(self, every: float) -> int:
-        """Make passes until a signal or a refusal, and return the exit code."""
+        """Run `reconcile` with pauses of `every` seconds until a stop signal or a permanent error, and return the exit code."""
         pause, was_failing = every, False
         while self._signal is None:
             errors = self._run_pass()
@@ -180,7 +180,7 @@ class _PassLoop:
         return exit_codes.OK
 
     def close_clients(self) -> None:
-        """End the sessions of the application's clients."""
+        """Close the Holdfast clients of the imported application, ending their sessions."""
         for client in self._by_client:
             if isinstance(client, holdfast.AsyncClient):
                 self._runner.run(client.aclose())
@@ -188,7 +188,7 @@ class _PassLoop:
                 client.close()
 
     def _run_pass(self) -> list[holdfast.HoldfastError]:
-        """Run one pass of `reconcile` on each client, print the results, and return the errors of the clients' stores."""
+        """Run `reconcile` once on each client, print the results, and return any store errors."""
         self._keys, errors = [], []
         self._reporter.begin_pass()
         for client, functions in self._by_client.items():

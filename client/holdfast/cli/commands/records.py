@@ -143,7 +143,7 @@ def _create(file: Path, force: bool) -> contextlib.AbstractContextManager[IO[byt
 def _write_export(
     pool: RequestPool, prefix: str, endpoints: str, stream: IO[bytes]
 ) -> dict[str, int]:
-    """Export the records whose keys start with `prefix`, and return the counts of records and the fence floor."""
+    """Write the records under `prefix` to `stream`. Return the record counts and the source's fencing token high-water mark."""
     progress, results, doubts = Progress(), 0, 0
     started = format_time(datetime.now(UTC))
     pages = read_pages(pool, prefix, is_cluster=_is_cluster(endpoints))
@@ -226,7 +226,7 @@ def _import_stream(
 
 
 def _check_file(stream: IO[bytes], progress: Progress) -> int:
-    """Read a whole export, go back to its start, and return the number of its records."""
+    """Verify the whole export file in `stream`, rewind the stream, and return the number of records."""
     start, count = stream.tell(), 0
     for block in ExportReader(stream).read_blocks():
         count += len(block.records)
@@ -237,7 +237,7 @@ def _check_file(stream: IO[bytes], progress: Progress) -> int:
 
 @dataclass(slots=True)
 class _ImportReport:
-    """Counts and prints the confirmed outcomes of an import. `floor` is None until the store has confirmed a batch."""
+    """Counts and prints the results of `holdfast records import`, covering only the batches that the store has confirmed."""
 
     is_cluster: bool
     lists_all_conflicts: bool

@@ -1,4 +1,4 @@
-"""The `holdfast resolve` command, which reopens closed keys or marks their work as done or declined."""
+"""The `holdfast resolve` command, which reopens done, in-doubt or delayed keys, or marks their work as done or declined."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from holdfast.table.rules.validation import check_operator_request
 
 
 class TokenType(click.IntRange):
-    """A token argument, written as `17` or, as `holdfast closed --csv` prints it, as `t17`."""
+    """A click type for a fencing token. It accepts `17`, and also `t17` as printed by `holdfast closed --csv`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Parse the token, or raise a usage error."""
@@ -243,7 +243,7 @@ def _refuse_options(values: Mapping[str, object], complaint: str) -> None:
 
 
 def _check_file_options(options: decisions.ReadOptions, operator: str) -> None:
-    """Raise a usage error for an option that would fail in every row."""
+    """Validate the options of `resolve --from` up front, so that a bad one raises a usage error instead of failing each row."""
     if refusal := check_operator_request(Resolve("key", 1, options.reason, operator)):
         raise click.UsageError(f"--{refusal.detail}")
     if options.is_text and options.result_field is not None:
@@ -263,7 +263,7 @@ def _check_file_options(options: decisions.ReadOptions, operator: str) -> None:
 def _confirm_or_exit(
     closed: holdfast.Closure, result: str | None, *, new_idempotency_key: bool
 ) -> None:
-    """Ask before a change that loses a result or may repeat work that the provider has accepted."""
+    """Ask the operator to confirm a change that discards a stored result or may repeat accepted work. Exit if unconfirmed."""
     risks = list_risks_of_reopening(closed, new_idempotency_key) if result is None else []
     if result is not None and closed.result not in (None, result):
         risks = ["the stored result is replaced"]

@@ -1,4 +1,4 @@
-"""The `holdfast sql-schema` command, which prints the DDL and grants of the PostgreSQL store or of the ledger."""
+"""The `holdfast sql-schema` command, which prints the DDL and GRANT statements for the PostgreSQL store or the ledger."""
 
 from __future__ import annotations
 

@@ -99,7 +99,7 @@ async def _read(
 
 
 def _is_refusal(url: str, view: holdfast.ClusterInfo | holdfast.HoldfastError) -> bool:
-    """Return whether a node or a store is running, but has not let the command in."""
+    """Return whether the status response `view` is an authentication, permission or TLS error, as opposed to an outage."""
     return isinstance(view, holdfast.NotAllowed) or denials.find_denial({url: view}) is not None
 
 

@@ -1,4 +1,4 @@
-"""The `holdfast verification` commands, which show, start, shorten and end verification periods."""
+"""The `holdfast verification` commands, which manage the periods after possible record loss when `once` calls `recover` first."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def _change_and_print(
     endpoints: str,
     as_json: bool,
 ) -> None:
-    """Change the verification periods, and then print them. A failure to list the periods does not fail the command."""
+    """Run `change`, then print the verification periods for `prefix`. The command succeeds even if only the listing fails."""
 
     async def change_and_list(
         client: holdfast.AsyncClient,

@@ -31,7 +31,7 @@ ENV_DJANGO_SETTINGS: Final = "DJANGO_SETTINGS_MODULE"
 
 @dataclass(frozen=True, slots=True)
 class FoundFunction:
-    """A decorated function, bound method or task, with the name under which it was found."""
+    """A `once` function, method or Celery task found in an application's module, together with its name in that module."""
 
     name: str
     decorated: Any
@@ -39,7 +39,7 @@ class FoundFunction:
 
     @property
     def bound_to(self) -> tuple[object, ...]:
-        """The instance of a bound method."""
+        """A tuple with the instance that the method is bound to, or an empty tuple for a plain function."""
         return (self.decorated.__self__,) if inspect.ismethod(self.decorated) else ()
 
     @property
@@ -50,7 +50,7 @@ class FoundFunction:
 
 
 def load_django_hooks() -> ProcessHooks | None:
-    """Return Django's hooks if the environment names its settings."""
+    """Return the hooks that set up Django and clean up its connections, or None if DJANGO_SETTINGS_MODULE is not set."""
     if not os.environ.get(ENV_DJANGO_SETTINGS):
         return None
     from holdfast.contrib.django import ProcessHooks
@@ -59,7 +59,7 @@ def load_django_hooks() -> ProcessHooks | None:
 
 
 def find_functions_by_client(targets: Sequence[str]) -> dict[Any, list[FoundFunction]]:
-    """Import `MODULE[:NAME]` targets, and group their `once` functions with `recover` by client. Exit if there are none."""
+    """Import the `MODULE[:NAME]` targets. Return the `once` functions that have `recover`, by client, or exit if there are none."""
     if (directory := str(Path.cwd())) not in sys.path:
         sys.path.insert(0, directory)
     # All imports come first, because a later module may create the Celery app of a shared task.
@@ -148,7 +148,7 @@ def _find_in_module(module: ModuleType) -> list[FoundFunction]:
 
 
 def _iterate_members(module: ModuleType) -> Iterator[tuple[str, object]]:
-    """Yield the values of a module, and the `once` methods of its classes and instances. No property is evaluated."""
+    """Yield (name, value) for each global of `module` and each `once` method of those globals, without evaluating properties."""
     for name, value in list(vars(module).items()):
         yield f"{module.__name__}:{name}", value
         owner = value if issubclass(type(value), type) else type(value)

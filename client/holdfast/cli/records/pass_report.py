@@ -1,4 +1,4 @@
-"""The output of `holdfast reconcile`: progress during a pass, and afterwards what has changed."""
+"""The output of `holdfast reconcile`: progress messages while it checks keys, and then the keys whose outcome has changed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _WAITING_OUTCOMES: Final = frozenset({"young", "backoff", "busy"})
 
 
 def is_in_doubt(key: ReconciledKey) -> bool:
-    """Return whether a key is still unsettled after a pass, and is not merely pending at the provider."""
+    """Return whether `reconcile` left `key` unresolved for any reason other than being pending at the provider."""
     return key.is_open and key.outcome != "pending"
 
 
@@ -43,7 +43,7 @@ class PassReporter:
         self._progress = Progress()
 
     def print_progress(self, count: int, total: int) -> None:
-        """Print the progress of a long pass, if it is time to."""
+        """Print that `count` of `total` keys have been checked, unless a progress message was printed recently."""
         if count < total:
             self._progress.report(f"{count:,} of {total:,} keys")
 
@@ -92,7 +92,7 @@ def _print_keys(keys: Sequence[ReconciledKey]) -> None:
 
 
 class NoticeHandler(logging.Handler):
-    """Prints the library's warnings for an application that has not set up logging, and each kind of traceback once."""
+    """A log handler that prints warnings if the application has not set up logging. Each exception type is printed only once."""
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)

@@ -1,4 +1,4 @@
-"""Formats and checks verification periods, for `holdfast verification`, `doctor` and `records import`."""
+"""CLI helpers for verification periods: the times after possible record loss in which `once` calls `recover` before running."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def _is_cluster_too_old(error: holdfast.HoldfastError) -> bool:
 
 @contextlib.contextmanager
 def explain_refusal(action: str, rights: str) -> Iterator[None]:
-    """Add a remedy to the error if the cluster refuses `action` because it is too old, or because the caller lacks `rights`."""
+    """Add advice to an error raised in the block if the cluster's version is too old for `action`, or the caller lacks `rights`."""
     try:
         yield
     except holdfast.Refused as error:
@@ -58,7 +58,7 @@ def format_keys(prefix: str) -> str:
 
 
 def format_period(period: holdfast.VerificationPeriod) -> str:
-    """Describe a period in one line: its keys, the time left and its cause."""
+    """Describe a verification period in one line: the keys that it covers, the time left, and why it started."""
     if not period.remaining:
         return f"{format_keys(period.prefix)}: exempt, because their period was ended"
     if period.cause == "replaced":
@@ -72,7 +72,7 @@ def format_period(period: holdfast.VerificationPeriod) -> str:
 
 
 def period_to_json(period: holdfast.VerificationPeriod) -> dict[str, Any]:
-    """Return the `--json` representation of a period."""
+    """Convert a verification period to the dict that `--json` prints."""
     names = {"age": "age_seconds", "remaining": "remaining_seconds"}
     return {names.get(name, name): value for name, value in asdict(period).items()}
 
@@ -89,7 +89,7 @@ def select_periods(
 async def check_periods(
     client: holdfast.AsyncClient,
 ) -> tuple[list[Finding], list[holdfast.VerificationPeriod] | None]:
-    """Return the findings of `doctor` about verification periods, and the periods, or None if they cannot be listed."""
+    """Check the verification periods for `holdfast doctor`. Return (findings, periods); periods is None if the listing fails."""
     try:
         periods = await client.verification_periods()
     except holdfast.NotAllowed:

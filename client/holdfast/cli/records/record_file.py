@@ -6,7 +6,7 @@
     {"line":"end","records":1234,"floor":45,"sha256":"..."}                      a file without it was cut off
 
 `sha256` covers the header and all records so far, each with a line feed, and then that line's `floor` in decimal. The reader
-encodes each line again for it, so a tool such as jq may change spaces, escapes and the order of members.
+re-encodes each line before hashing, so a tool such as jq may safely change spaces, escapes and the order of fields.
 
 Invariant: the reader yields a record only after its checksum has matched, so no damaged record is imported even from a pipe.
 """
@@ -60,7 +60,7 @@ Floor = Annotated[int, msgspec.Meta(ge=0, le=wire.IMPORTED_FLOOR_MAX)]
 
 
 class InvalidExport(Exception):
-    """A file is not a whole export. The message gives the line, the fault and the remedy."""
+    """An export file is malformed, damaged or truncated. The message gives the line number, the problem and the remedy."""
 
 
 class Header(msgspec.Struct, frozen=True, tag_field="line", tag="records"):
@@ -84,7 +84,7 @@ class _End(_Check, frozen=True, tag="end"):
 
 
 class Block(NamedTuple):
-    """Verified records, each with an upper bound of its size as JSON, and the source's fence floor when they were read."""
+    """A block of exported records whose checksum matched, as (record, maximum JSON size). `floor` bounds the source's tokens."""
 
     records: list[tuple[PortableRecord, int]]
     floor: int
@@ -108,7 +108,7 @@ class _Checksum:
 
 
 def _encode_line(value: msgspec.Struct) -> bytes:
-    """Encode a line in ASCII, which no code page alters and no terminal takes for a command."""
+    """Encode `value` as one JSON line in printable ASCII, so that it survives code page conversions and is safe in a terminal."""
     line = msgspec.json.encode(value) + b"\n"
     if line.isascii() and b"\x7f" not in line:
         return line
@@ -128,7 +128,7 @@ class ExportWriter:
         stream.write(line)
 
     def write(self, records: Iterable[PortableRecord], floor: int) -> None:
-        """Write a page of records, which the source has returned with `floor`."""
+        """Write `records`, with a checksum after each full block. `floor` is the source store's fencing token high-water mark."""
         self.floor = max(self.floor, floor)
         for record in records:
             self._stream.write(line := _encode_line(record))
@@ -164,7 +164,7 @@ class ExportReader:
         self._checksum.add(_encode_line(self.header))
 
     def read_blocks(self) -> Iterator[Block]:
-        """Yield the blocks of records, of which there is at least one."""
+        """Yield each block of records after verifying its checksum. Even an export without records yields one block."""
         records: list[tuple[PortableRecord, int]] = []
         count, first = 0, 1
         for line in self._lines:
@@ -260,7 +260,7 @@ class ExportReader:
 
 
 class _RewoundStream(io.RawIOBase):
-    """A stream that returns the bytes already taken from another one, and then its rest. It never closes that stream."""
+    """A stream that replays the already consumed bytes `head`, and then reads from the stream `rest`. It never closes `rest`."""
 
     def __init__(self, head: bytes, rest: Any) -> None:
         self._head, self._rest = io.BytesIO(head), rest
@@ -273,7 +273,7 @@ class _RewoundStream(io.RawIOBase):
 
 
 def _open_text(stream: IO[bytes] | gzip.GzipFile) -> io.TextIOWrapper:
-    """Return the text of a buffered stream that need not be seekable, or raise `NotText`."""
+    """Wrap `stream` as text without seeking, decompressing gzip if needed. Raise `NotText` if the content is not text."""
     head = stream.read(text_encoding.HEAD_BYTES)
     if head.startswith(_GZIP_MAGIC):
         stream = gzip.GzipFile(fileobj=io.BufferedReader(_RewoundStream(head, stream)))
@@ -291,7 +291,7 @@ def _open_text(stream: IO[bytes] | gzip.GzipFile) -> io.TextIOWrapper:
 
 
 def _decode_object(line: bytes) -> dict[str, Any]:
-    """Return the members of a JSON object, or none if the line is anything else."""
+    """Parse `line` as a JSON object. Return an empty dict if it is not one."""
     try:
         return msgspec.json.decode(line, type=dict[str, Any])
     except (msgspec.DecodeError, UnicodeError, RecursionError):

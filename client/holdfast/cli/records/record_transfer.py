@@ -1,6 +1,6 @@
 """Streams records between a store and an export, with a bounded number of requests in flight.
 
-The main thread reads and writes the file, so Ctrl-C works while a pipe is silent. Other threads wait for the store.
+The main thread does the file I/O, so that Ctrl-C can interrupt a blocked pipe. Worker threads send the requests to the store.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class RequestPool:
         return request()
 
     def _choose_pause(self, error: holdfast.HoldfastError) -> float | None:
-        """Return the seconds before a retry, or None if none can help. A wrong address fails at once."""
+        """Return the seconds to wait before retrying after `error`, or None if a retry cannot help, as with a wrong address."""
         if isinstance(error, holdfast.LimitReached) and error.retry_after is not None:
             return min(max(error.retry_after, RETRY_PAUSE_SECONDS), RETRY_PAUSE_SECONDS_MAX)
         is_outage = isinstance(error, holdfast.Unreachable) and self._has_responded
@@ -81,7 +81,7 @@ class RequestPool:
 def read_pages(
     pool: RequestPool, prefix: str, *, is_cluster: bool
 ) -> Iterator[holdfast.RecordPage]:
-    """Yield a store's pages of records, at least one. The next page is fetched while the caller writes the current page."""
+    """Yield one or more pages of the records under `prefix`, prefetching the next page while the caller works."""
     limit = RECORDS_PER_PAGE_MAX if is_cluster else RECORDS_PER_SQL_PAGE
     read = functools.partial(pool.client.read_records, prefix, limit=limit)
     page = pool.submit(read).result()
@@ -93,7 +93,7 @@ def read_pages(
 
 
 def split_into_batches(block: Block) -> Iterator[list[PortableRecord]]:
-    """Split a block of records into batches that fit a request. An empty block gives one batch, to import the fence floor."""
+    """Split `block` into request-sized batches. An empty block yields one empty batch, which still raises the target's tokens."""
     batch: list[PortableRecord] = []
     batch_bytes = 0
     for record, size in block.records:
@@ -110,7 +110,7 @@ def import_blocks(
 ) -> Iterator[tuple[list[PortableRecord], holdfast.ImportResult]]:
     """Import blocks of records, and yield each batch with its result, in order.
 
-    The first batch is sent alone, so that a wrong address or a missing right fails once.
+    The first batch is sent alone, so that a wrong address or a missing permission causes only one failed request.
     """
     send = functools.partial(pool.client.import_records, prefix=prefix, operator=operator)
     in_flight: deque[tuple[list[PortableRecord], Future[holdfast.ImportResult]]] = deque()

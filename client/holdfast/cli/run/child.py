@@ -84,7 +84,7 @@ class SignalRelay:
             self._handler = None
 
     def record_signal(self, number: signal.Signals) -> None:
-        """Set `stopped_by` if the signal is a stop signal that is in effect, or SIGKILL."""
+        """Record the signal in `stopped_by` if it is SIGKILL or one of `stop_signals`."""
         if number in self.stop_signals or number == signal.SIGKILL:
             self.stopped_by = number
 
@@ -108,7 +108,7 @@ async def run_child(
 ) -> int:
     """Run `command` until its process group has ended, and return its exit status (negative if a signal killed it).
 
-    With `inherits_input`, it gets standard input and all other descriptors that this process has inherited.
+    With `inherits_input`, the command gets standard input and all other descriptors that this process has inherited.
     On cancellation, calls `stopping`, sends SIGTERM to the group and SIGKILL after `grace` seconds, then re-raises.
     Raises OSError if the command cannot be executed; `started` has not been called then.
     """
@@ -127,7 +127,7 @@ async def run_child(
 async def _wait_for_leader(
     process: subprocess.Popen[bytes], relay: SignalRelay, grace: float, stopping: Callable[[], None]
 ) -> int:
-    """Return the exit status of the command's first process. Its group has the terminal and gets all signals until then."""
+    """Wait for `process` and return its exit status. Meanwhile, give its process group the terminal and forward signals to it."""
     group = process.pid
     with (
         relay.route_to(functools.partial(_forward_signal, group)),
@@ -148,7 +148,7 @@ async def _wait_for_leader(
 async def _wait_for_leftovers(
     group: int, relay: SignalRelay, grace: float, stopping: Callable[[], None]
 ) -> signal.Signals | None:
-    """Wait for the processes that outlive the group's leader, and return the signal on which they were stopped, if any.
+    """Wait for the processes left in `group` after its leader exits. If a stop signal arrives, kill them and return that signal.
 
     Ctrl-C is not merely forwarded, because the background processes of a script ignore it.
     """
@@ -285,7 +285,7 @@ def witness_signals(
         time 1   Ctrl-C sends SIGINT to that group only, and the command's trap exits with 0
         time 2   without a witness, this process takes the unfinished work for a success
 
-    The witness is a process in that group. It starts with all signals blocked, so they stay pending until it is asked for them.
+    The witness is a helper process in that group. It blocks all signals, and reports the pending ones when the block ends.
     """
     witness = _start_witness(leader, signals)
     try:

@@ -1,4 +1,4 @@
-"""Runs a child command while holding a lock, for `holdfast lock` and `holdfast elect`. `holdfast once` shares its parts.
+"""Runs a child command while holding a lock, for `holdfast lock` and `holdfast elect`. `holdfast once` reuses the helpers.
 
 The child never runs without the lock: it starts after the grant and is stopped if the lock is lost. Otherwise its own
 exit status is returned. Messages go to standard error, because standard output belongs to the child.
@@ -92,7 +92,7 @@ def waiting_options(command: CommandFunction) -> CommandFunction:
 
 
 def parse_wait(nonblock: bool, wait: float | None) -> float | None:
-    """Return the seconds to wait for the lock, or raise a usage error."""
+    """Convert the `-n` and `-w` options to the seconds to wait for the lock. Raise a usage error if both are given."""
     if nonblock and wait is not None:
         raise click.UsageError("-n and -w cannot be combined: -n does not wait")
     return 0.0 if nonblock else wait
@@ -136,7 +136,7 @@ def parse_child_command(command: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def warn_of_empty_key_part(key: str) -> None:
-    """Print a warning if `key` looks as if a shell variable in it was unset. `--quiet` does not suppress it."""
+    """Warn, even with `--quiet`, if `key` has an empty segment, which suggests an unset shell variable."""
     if key and _EMPTY_KEY_PART.search(_HARMLESS_SEPARATORS.sub("x", key)):
         print_notice(
             f"warning: the key {key!r} has an empty part, so unrelated runs may share it; "
@@ -153,10 +153,10 @@ async def run_under_lock(request: LockCommandArguments) -> int:
 async def run_with_signals(
     run: Callable[[SignalRelay, list[int]], Awaitable[int]], *, late_signals_ignored: int = 0
 ) -> int:
-    """Return the exit code of `run`, which is cancelled by a signal that arrives while no child runs.
+    """Await `run` and return its exit code. Cancel `run` if a signal arrives while no child process is running.
 
-    `run` appends the exit code to its list as soon as it is known. From then on a signal cannot change the code, and the first
-    `late_signals_ignored` of them cancel nothing.
+    `run` receives a list, and appends the exit code to it as early as possible. Later signals cannot change that code, and the
+    first `late_signals_ignored` signals then do not cancel `run` either.
     """
     interrupted_by: list[signal.Signals] = []
     ended: list[int] = []
@@ -223,7 +223,7 @@ async def _acquire_and_run(
 
 
 def report_start_failure(request: LockCommandArguments, error: OSError) -> int:
-    """Print why the command could not be started, and return the exit code that a shell would."""
+    """Print why the command could not be started, and return the shell's exit code for "not found" or "not executable"."""
     command = request.command
     print_notice(
         f"cannot run {command[0]!r} under {request.key!r}: {error.strerror}{_suggest_shell_wrapper(command)}"
@@ -233,7 +233,7 @@ def report_start_failure(request: LockCommandArguments, error: OSError) -> int:
 
 
 def schedule_wait_notice(request: LockCommandArguments) -> asyncio.TimerHandle:
-    """Start the timer that tells a terminal user about a long wait. Cancel it at the grant."""
+    """Start a timer that tells the user that the command is still waiting for the lock. Cancel the timer once the lock is held."""
     return asyncio.get_running_loop().call_later(WAIT_NOTICE_SECONDS, _print_wait_notice, request)
 
 
@@ -270,7 +270,7 @@ def _untyped_lock_method(client: holdfast.AsyncClient) -> Callable[..., holdfast
 
 
 def build_child_environment(key: str, grant: holdfast.Grant) -> Mapping[str, str]:
-    """Return this process's environment with the variables that describe the grant."""
+    """Return a copy of the environment plus the variables that describe the held lock, such as `HOLDFAST_TOKEN`."""
     deadline = boot_seconds() + grant.remaining()
     fence = {} if grant.fence is None else {"HOLDFAST_FENCE": str(grant.fence)}
     return {

@@ -1,7 +1,7 @@
 """Runs a child command as the body of a `once` function, for `holdfast once`.
 
-Invariant: the exit code is 0 only if the work is done, or if `-E 0` asks for it while another process holds the key. After the
-command has succeeded it is always 0, even if the success could not be recorded.
+Invariant: the exit code is 0 only if the work is done, or if another process holds the key and `-E 0` was given. After the
+command has succeeded, the exit code is always 0, even if the success could not be recorded.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class NoEffect(CommandFailed):
 
 
 class _TextCodec(ResultCodec):
-    """Passes results through as text, so that a result of any function or language reads as done."""
+    """A codec that leaves results as plain text, so that `holdfast once` accepts a result stored by any function or client."""
 
     def encode(self, value: object) -> str:
         return str(value)
@@ -67,7 +67,7 @@ class _TextCodec(ResultCodec):
 class _CommandFunction(OnceFunction):
     """The `once` function that wraps a child command. The key is its only argument.
 
-    Its payload is empty, because command lines differ between machines, and a key may be shared with a function that has arguments.
+    Duplicate calls are not compared by arguments: command lines differ between machines, and a function may use the same key.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ async def run_once(request: OnceCommandArguments) -> int:
 
 
 class _OnceRun:
-    """One invocation of `holdfast once`. It appends the exit code to `ended` as soon as that is known."""
+    """One invocation of `holdfast once`. The exit code is appended to the list `ended` as soon as the code is known."""
 
     def __init__(self, request: OnceCommandArguments, relay: SignalRelay, ended: list[int]) -> None:
         self._request, self._lock = request, request.lock
@@ -205,10 +205,10 @@ class _OnceRun:
         raise CommandFailed
 
     async def _outwait_previous_command(self, grant: holdfast.Grant) -> None:
-        """Wait out the grace period of a previous holder that lost the lock, assuming that it had the same `--ttl` and `--grace`.
+        """If the previous holder lost the lock, wait until its command must have stopped. Assume the same `--ttl` and `--grace`.
 
         time 0   a lease expires; its command gets SIGTERM, and keeps working
-        time 1   a lookup without this wait finds nothing, and the command starts again
+        time 1   without this wait, `--recover` finds no result, and the command starts again
         time 2   the first command finishes within its grace period
         """
         age_ms, previous = hold_of(grant).response.attempt.doubt_age_ms, grant.previous
@@ -252,7 +252,7 @@ class _OnceRun:
     # -- outcomes
 
     async def _record_success_again(self, client: holdfast.AsyncClient, cause: Exception) -> None:
-        """Retry recording the child command's success after `cause` prevented it, and warn if the key may stay in doubt."""
+        """Retry storing the child command's success after the error `cause`. Warn if the key may remain in doubt."""
 
         async def confirm(key: str) -> str | holdfast.NotDone:
             recovering = hold_of(holdfast.current_grant()).response.attempt.recovering

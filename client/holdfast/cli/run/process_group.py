@@ -1,8 +1,8 @@
-"""Signals a process group, and finds out whether any of its processes can still act.
+"""Sends signals to a process group, and checks whether any of its processes is still alive.
 
-A zombie cannot act, but it stays in its group until its parent reaps it, which the first process of a container may never do.
-Linux shows zombies in /proc. Elsewhere every member counts; on macOS, launchd reaps orphans at once.
-A stopped process always counts.
+A zombie is dead, but stays in its group until it is reaped, and PID 1 of a container may never reap it.
+On Linux, /proc identifies zombies. Elsewhere every group member counts as alive; on macOS, launchd reaps orphans at once.
+A stopped process always counts as alive.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def signal_group(group: int, number: int) -> None:
 
 
 async def wait_until_ended(group: int) -> None:
-    """Return when no process of a group can act any more. The group's leader must have been reaped."""
+    """Wait until the process group is empty or has only zombies. The caller must already have reaped the group's leader."""
     seconds = POLL_SECONDS_MIN
     zombies: dict[int, bool] = {}
     while _has_members(group):
@@ -68,7 +68,7 @@ def _has_members(group: int) -> bool:
 
 
 def _read_members(group: int) -> dict[int, bool]:
-    """Return whether each process of a group can still act, by id. The result is empty without a usable /proc."""
+    """Map each PID in the process group to True if alive, or False for a zombie. Return an empty dict without a usable /proc."""
     try:
         is_own_namespace = (PROC / "self").readlink().name == str(os.getpid())
         names = [each.name for each in PROC.iterdir()] if is_own_namespace else []

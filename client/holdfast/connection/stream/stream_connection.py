@@ -438,9 +438,9 @@ class StreamConnection:
         )
 
     def _expire_overdue_calls(self) -> None:
-        """Report slow calls, time out overdue calls, and close the connection if the node was silent throughout an overdue call.
+        """Wake the callers of slow requests and fail timed-out ones. Disconnect if the node sent nothing during a whole timeout.
 
-        A waiting acquire is no evidence of a dead node.
+        An acquire that is queued for a lock never causes a disconnect, because a healthy node also leaves it unanswered.
         """
         self._timer, self._timer_at = None, math.inf
         now = self._clock.now()

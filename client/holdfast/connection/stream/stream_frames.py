@@ -1,4 +1,4 @@
-"""Conversion of typed requests to stream entries, and of received frames to responses.
+"""Converts typed requests to WebSocket messages (entries), and received frames to responses.
 
 Request values are not validated here. A request that no entry can represent exactly is sent over plain HTTP, so a field added
 to a request type is never dropped.
@@ -39,7 +39,7 @@ def is_session_request(request: Request) -> bool:
 
 
 def encode_request(request: Request) -> Entry | None:
-    """Return the shortest stream entry that holds a request, or None if the request needs plain HTTP."""
+    """Convert `request` to the most compact WebSocket message that can represent it, or return None if it needs plain HTTP."""
     if (layouts := _entry_layouts(request.__class__)) is None:
         return None
     given = request_fields(request)
@@ -58,7 +58,7 @@ def encode_request(request: Request) -> Entry | None:
 
 @functools.cache
 def _entry_layouts(request_type: type[Request]) -> list[tuple[type[Entry], frozenset[str]]] | None:
-    """Return the entry types of a request with their field names, from the shortest to the longest."""
+    """Return the WebSocket message types for `request_type` with their field names, shortest first, or None if there are none."""
     if request_type not in entries.ENTRY_TYPES:
         return None
     bases = entries.ENTRY_TYPES[request_type].__mro__
@@ -79,7 +79,7 @@ def acquire_entry(
     context: str | None,
     terms: dict[str, Any] | None,
 ) -> Entry | None:
-    """Build the stream entry of an acquire for the fast path, or return None if the options in `terms` need the general path."""
+    """Build the WebSocket message for a simple acquire. Return None if `terms` has options that this fast path does not support."""
     names = keys[0] if len(keys) == 1 else list(keys)
     if not terms:
         return ShortAcquireEntry(
@@ -93,19 +93,19 @@ def acquire_entry(
 
 
 def release_entry(session: str, token: int) -> Entry:
-    """Build the entry of a clean release for the fast path."""
+    """Build the WebSocket message that releases a lock normally, without reporting a failure."""
     return ShortReleaseEntry(0, session, token)
 
 
 def complete_entry(session: str, token: int, result: str, retain_ms: int) -> Entry:
-    """Build the entry that completes all keys of a hold, for the fast path."""
+    """Build the WebSocket message that stores `result` for all keys locked under `token`, and releases them."""
     return ShortCompleteEntry(0, session, token, result, retain_ms)
 
 
 def mark_entry(
     session: str, token: int, mark: AttemptMark, check_after_ms: int | None, note: str
 ) -> Entry:
-    """Build the stream entry that records the progress of a `once` attempt together with a note, for the fast path."""
+    """Build the WebSocket message that records the progress of a `once` attempt, together with `note`."""
     return entries.MarkEntry(0, session, token, mark, check_after_ms, note)
 
 
@@ -113,7 +113,7 @@ def mark_entry(
 
 
 class UnreadableEntry(Entry):
-    """A received entry that is malformed, or of a kind that only newer clients know."""
+    """A placeholder for a received WebSocket message that is malformed, or of a kind that only newer clients know."""
 
     reason: str
     is_known_kind: bool
@@ -130,7 +130,7 @@ _KNOWN_KINDS: Final = [each.__struct_config__.tag for each in get_args(entries.A
 
 
 def decode_frame(data: bytes | bytearray | memoryview) -> list[Entry]:
-    """Decode a node's frame. Raises `ValueError` unless it is an array of entries."""
+    """Decode a WebSocket frame into its messages. Raise `ValueError` if `data` is not a MessagePack array of messages."""
     try:
         try:
             return _decode_entries(data)  # type: ignore[return-value]  # lists are invariant
@@ -157,7 +157,7 @@ _ACKNOWLEDGEMENTS: Final[dict[type[Entry], type[Entry]]] = {
 
 
 def is_acknowledgement(response: object, request: Entry) -> bool:
-    """Return whether the outcome of a release, completion or mark on the fast path reports its success."""
+    """Return whether `response` is the success message for `request`, which is a release, a completion or a progress update."""
     return type(response) is _ACKNOWLEDGEMENTS[type(request)]
 
 
@@ -200,7 +200,7 @@ _BODY_BUILDERS: Final[dict[type[Entry], Callable[[Any, Any], Any]]] = {
 def decode_outcome(
     entry: Entry, request: Request | None, sent_at: float, endpoint: str
 ) -> Response | FailedTry:
-    """Convert an entry to the response that the same request would get over HTTP, or to a failure if it is malformed."""
+    """Convert a received WebSocket message to the equivalent HTTP response, or to a `FailedTry` if the message is malformed."""
     if type(entry) is entries.ProblemEntry:
         return response_from_http(entry.status, entry.problem, sent_at, endpoint)
     if type(entry) is UnreadableEntry:
@@ -214,7 +214,7 @@ def decode_outcome(
 def decode_acquire_outcome(
     entry: Entry, keys: tuple[str, ...], sent_at: float, endpoint: str
 ) -> GrantResponse | Response | FailedTry:
-    """Convert the response to an exclusive acquire on the fast path."""
+    """Decode the WebSocket response to an exclusive acquire into a grant, another response, or a `FailedTry` if it is malformed."""
     if type(entry) is not GrantEntry:
         return decode_outcome(entry, None, sent_at, endpoint)
     try:
