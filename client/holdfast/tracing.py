@@ -101,7 +101,7 @@ class SpanRecorder:
     async def trace_acquire(
         self, acquire: Awaitable[ClientHold], keys: tuple[str, ...], may_skip: bool
     ) -> ClientHold:
-        """Acquire a lock in an acquire span, and start the span of its hold. With `may_skip`, a held lock is no error."""
+        """Await `acquire` in a span, then start a span for the held lock. With `may_skip`, a busy lock is not a span error."""
         with self._record_span("holdfast.acquire", keys, may_skip) as span:
             hold = await acquire
             attributes: dict[str, Any] = {

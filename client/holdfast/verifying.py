@@ -49,7 +49,7 @@ REQUIRED_FIELD_COUNT: Final = 5
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """The summary of an export that passed verification.
+    """The summary of an exported event log whose hash chain passed verification.
 
     Attributes:
         cluster: The cluster's name, which no hash covers.
@@ -79,8 +79,8 @@ class Verified:
 class Incomplete(HoldfastError):
     """The export has gaps, because the exporting node lost events to disk damage. Export from another node.
 
-    All its records match their hashes. No hash covers a gap, or ties the records before it to `head`: confirm the gaps with
-    `holdfast doctor`.
+    All exported records match their hashes. But the hashes cannot prove that a gap is genuine, or link the records before a gap to
+    the final hash. Confirm the gaps with `holdfast doctor`.
 
     Attributes:
         found: The summary of the export, with its `gaps`.
@@ -192,7 +192,7 @@ def _read_gap(reader: _ExportReader, line: dict[str, Any], revision: int) -> tup
 
 
 def _is_restore(expected: int, first: int) -> bool:
-    """Return whether a jump in revisions is that of a restore from backup. The hash chain must still continue across the jump."""
+    """Return whether a restore from backup explains why a block starts at revision `first` instead of `expected`."""
     return first > expected and first % REVISIONS_PER_INCARNATION == 1
 
 

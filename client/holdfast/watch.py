@@ -101,7 +101,7 @@ class Watch:
     Iteration raises `NoLongerKept` if unread events were dropped, `Refused` for other refusals, and `Unreachable` if no
     node responds within the client's `timeout`. Iterating again after `Unreachable` loses no events.
 
-    With asyncio, a cancellation loses none either.
+    With asyncio, cancelling a read loses no events either.
     """
 
     def __init__(

@@ -123,7 +123,7 @@ def stored_error_name(result: str) -> str | None:
 
 
 def build_resolved_note(result: str) -> str:
-    """Return the note of a payment whose outcome an operator has given as `result`, and which has yet to be booked."""
+    """Encode an operator's `result` as the text that is stored with a pending payment until the result is booked."""
     return f"{RESOLVED_NOTE_PREFIX}{json.dumps(result, ensure_ascii=False)}]}}"
 
 
@@ -133,9 +133,9 @@ def build_error_result(name: str) -> str:
 
 
 def to_error_label(name: str) -> str:
-    """Return the name of an error's class without control characters, and within `ERROR_BYTES_MAX`.
+    """Return the exception class name `name` without control characters, truncated to `ERROR_BYTES_MAX` bytes.
 
-    Replicas must agree on it, so it does not depend on the Unicode version of Python.
+    All replicas must compute the same label. So the filter uses fixed character ranges, as Unicode tables vary by Python version.
     """
     kept = "".join(each for each in name if " " <= each < "\x7f" or each > "\x9f")
     encoded = kept.encode(errors="ignore")[:ERROR_BYTES_MAX]

@@ -63,7 +63,7 @@ def validate_id(field: str, value: str | UUID) -> str:
 
 
 def validate_optional_id(field: str, value: str | UUID | None) -> str | None:
-    """Return the text of a capture id, refund id or reference, or None if there is none."""
+    """Validate `value` with `validate_id` and return it as text, or return None if `value` is None."""
     return None if value is None else validate_id(field, value)
 
 

@@ -1,4 +1,4 @@
-"""The statements that book, reverse and read captures and refunds, within the caller's transaction. Rows are only ever inserted."""
+"""SQL that books, reverses and reads captures and refunds in the caller's transaction. Rows are never updated or deleted."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def post_reversal(
     fence: int,
     exist_ok: bool,
 ) -> Payment:
-    """Insert the reversal of a booking with its two entries, and return the reversed booking."""
+    """Reverse a capture or refund by inserting a reversal row, a debit and a credit. Return the reversed booking."""
     lock_payment(connection, payment)
     booked = read_bookings(connection, payment)
     owner = None if reference is None else _read_by_reference(connection, action, reference)
@@ -137,7 +137,7 @@ def _read(connection: Connection, statement: Select[Any]) -> tuple[Payment, ...]
 
 
 def _identify(row: Payment) -> dict[str, str]:
-    """Return the primary key of a booking, by column."""
+    """Return the primary key of the booking `row`, as a dict from column name to value."""
     return {
         "payment": row.payment,
         "action": row.action,
@@ -169,7 +169,7 @@ def _warn_if_booked_under_other_keys(
 def _warn_if_only_the_id_is_new(booked: Sequence[Payment], row: Payment) -> None:
     """Warn if the new capture `row` equals an earlier capture that has no capture id.
 
-    The new capture may repeat one from before the application passed ids, or it may be a second part of the same amount.
+    The new capture may duplicate a capture booked before the application used ids, or may be a genuine second instalment.
     """
     twin = find_booking(booked, CAPTURE, None)
     if twin and twin.net_amount == row.net_amount and None in (twin.reference, row.reference):
@@ -207,7 +207,7 @@ def _insert_reference(connection: Connection, row: Payment) -> None:
 
 
 def _insert_debit_and_credit(connection: Connection, row: Payment) -> None:
-    """Insert the two entries of a booking or of its reversal, creating accounts in sorted order to avoid deadlocks."""
+    """Insert the debit and the credit for `row`. Missing accounts are created in sorted order, to avoid deadlocks."""
     revenue = row.amount if (row.action == CAPTURE) != row.reversed else -row.amount
     sides = {CUSTOMERS + row.customer: -revenue, REVENUE: revenue}
     for account in sorted(sides):

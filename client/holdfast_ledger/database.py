@@ -126,7 +126,7 @@ class Database:
         self.engine.dispose()
 
     def prepare(self) -> Table:
-        """Find, create or migrate the ledger's tables, and return its table of fences.
+        """Find, create or migrate the ledger's tables, and return the table that stores each key's highest fencing token.
 
         Raises `Unsuitable` if the PostgreSQL schema is ambiguous, or if the role may not use or create the tables.
         """

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 class Duplicate(HoldfastError):
     """The capture, refund or reversal is already booked, usually by an earlier delivery of the message.
 
-    Treat the message as done, unless `differences` shows that it reused the id or the reference for a different request. A
+    Treat the message as done, unless `differences` shows that the id or the reference was reused for a different request. A
     different `reference` means that the provider has moved money twice: book the second transfer under an id of its own.
 
     Attributes:
@@ -50,7 +50,7 @@ class NotCaptured(HoldfastError):
 
 
 class NotBooked(NotCaptured):
-    """The capture or refund to reverse has not been booked; retry after the booking, or report the message."""
+    """The capture or refund to reverse has not been booked. Retry once it is booked, or report the request for review."""
 
 
 class CaptureRefused(HoldfastError):
@@ -60,7 +60,7 @@ class CaptureRefused(HoldfastError):
 class RefundRefused(HoldfastError):
     """The refund exceeds the refundable amount, or its customer or currency differs from the capture.
 
-    Report the message; a retry fails in the same way, unless the error is a `NotYetRefundable` or another refund is reversed.
+    Report the request for review. A retry fails too, unless the error is a `NotYetRefundable` or another refund is reversed.
     """
 
 

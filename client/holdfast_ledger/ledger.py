@@ -240,7 +240,7 @@ class Ledger:
     ) -> Payment:
         """Undo a whole capture, such as a debit that bounced, by posting the opposite entries.
 
-        Its refunds stay booked, so the customer may then owe money. Charge the payment again under a new `capture_id`.
+        The payment's refunds stay booked, so the customer may then owe money. To charge again, use a new `capture_id`.
 
         Args:
             key: A grant; or the locked key or keys, together with `fence`.

@@ -1,7 +1,7 @@
 """Creation of the ledger's tables, and migration of the tables of earlier releases.
 
-Everything here runs in one transaction, and both databases roll DDL back: an interrupted migration leaves the old tables. The
-columns show the version. Every new column has a default, so workers of earlier releases can still insert.
+A migration runs in one transaction. SQLite and PostgreSQL both roll back DDL, so an interruption leaves the old tables. The version
+is inferred from the existing columns. Every new column has a default, so workers of earlier releases can still insert.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ _PRIVILEGES: Final = text(
 
 
 def build_creation_script(schema: str, roles: Sequence[str]) -> str:
-    """Return the SQL that creates the ledger's tables in a PostgreSQL schema, and grants `roles` their use."""
+    """Return a SQL script that creates the ledger's tables in the PostgreSQL `schema` and grants `roles` access to them."""
     triggers = build_trigger_ddl("postgresql")
     return ddl.build_script(
         TABLE_SET, schema, roles, tables=metadata.sorted_tables, further=triggers
@@ -78,7 +78,7 @@ def choose_ledger_schema(connection: Connection, named: str | None) -> namespace
 
 
 def prepare_tables(connection: Connection, placement: namespaces.Placement | None) -> Table:
-    """Create missing tables, migrate old ones, and return the table of fences. Write nothing if all is up to date."""
+    """Create or migrate the ledger's tables, and return the fencing token table. Write nothing if the tables are up to date."""
     own_fences, tables = fences, metadata.sorted_tables
     if placement is not None:
         fences_schema = _choose_fences_schema(connection, placement)
@@ -93,7 +93,7 @@ def prepare_tables(connection: Connection, placement: namespaces.Placement | Non
 
 
 def _choose_fences_schema(connection: Connection, placement: namespaces.Placement) -> str:
-    """Return the schema of the `fences` table, which the ledger may share with the application's guards in another schema."""
+    """Return the schema of the `fences` table. The ledger may share the application's `fences` table in another schema."""
     found = namespaces.find_schemas(connection, {fences.name: fences.c.keys()})
     if placement.schema in found:
         return placement.schema
@@ -171,7 +171,7 @@ def _add_columns(connection: Connection, columns: tuple[Column[Any], ...]) -> No
 
 
 def _copy_postgresql_privileges(connection: Connection) -> None:
-    """Copy each role's privileges on `payments` to the tables of references and reversals, so that its workers can still book."""
+    """Copy all privileges on `payments` to the reference and reversal tables, so that existing roles can still book."""
     for privilege, role in connection.execute(_PRIVILEGES).all():
         connection.exec_driver_sql(
             f"GRANT {privilege} ON {references.name}, {reversals.name} TO {role}",

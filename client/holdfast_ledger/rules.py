@@ -28,7 +28,7 @@ def find_booking_to_reverse(
     reference: str | None,
     owner: Payment | None,
 ) -> Payment | None:
-    """Return the booking that a reversal names, or None. `owner` is the booking that has `reference`, in any payment."""
+    """Find the booking in `booked` by `booking_id` or `reference`, or None. `owner` is the ledger's booking with `reference`."""
     if owner is not None:
         return owner if owner in booked and booking_id in (None, owner.booking_id) else None
     found = find_booking(booked, action, booking_id)
@@ -40,7 +40,7 @@ def find_booking_to_reverse(
 
 
 def list_differences(earlier: Payment, row: Payment) -> tuple[str, ...]:
-    """Return the fields in which `row` contradicts `earlier`. A missing reference contradicts nothing."""
+    """Return the names of the fields that differ between `earlier` and `row`. `reference` is compared only if both have one."""
     fields: tuple[str, ...] = _COMPARED_FIELDS
     if None not in (earlier.reference, row.reference):
         fields += ("reference",)
@@ -48,19 +48,19 @@ def list_differences(earlier: Payment, row: Payment) -> tuple[str, ...]:
 
 
 def refundable_amount(booked: Sequence[Payment]) -> int:
-    """Return what is left to refund: zero if a capture was reversed after its refund."""
+    """Return the amount left to refund after the bookings in `booked`. The amount is never negative."""
     _require_captures(booked)
     return max(0, sum(each.net_amount for each in booked))
 
 
 def check_capture(booked: Sequence[Payment], row: Payment) -> None:
-    """Refuse a further capture from another customer or in another currency."""
+    """Raise `CaptureRefused` if the new capture `row` differs in customer or currency from the payment's earlier bookings."""
     if booked and (mismatch := _describe_mismatch(booked[0], row)):
         raise CaptureRefused(f"the payment was captured {mismatch}; use another payment id")
 
 
 def check_refund(booked: Sequence[Payment], row: Payment) -> None:
-    """Refuse a refund that does not match the captures, or exceeds what is left of them."""
+    """Raise `RefundRefused` if the refund `row` has the wrong customer or currency, or exceeds the amount left to refund."""
     captures = _require_captures(booked)
     if mismatch := _describe_mismatch(captures[0], row):
         raise RefundRefused(f"the payment to refund was captured {mismatch}")

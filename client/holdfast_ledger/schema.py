@@ -49,7 +49,7 @@ CUSTOMERS: Final = "customers/"
 
 
 def _booking_id_column(*, primary_key: bool) -> Column[str]:
-    """Declare the column for a capture id or refund id. Earlier releases and applications' joins know it as `refund_id`."""
+    """Declare the column for a capture id or refund id. Its SQL name stays `refund_id`, for backward compatibility."""
     return Column(
         "refund_id",
         String(NAME_BYTES_MAX),

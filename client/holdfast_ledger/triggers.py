@@ -1,4 +1,4 @@
-"""The lock that orders the writers of a payment, and the triggers that hold workers of earlier releases to the same rules.
+"""A database lock that serializes writes to a payment, and triggers that enforce the booking rules on older workers.
 
 Fences do not order two writers that hold different lock keys:
 
@@ -65,13 +65,13 @@ def lock_payment(connection: Connection, payment: str) -> None:
 
 
 def create_triggers(connection: Connection) -> None:
-    """Create the triggers, replacing those of an earlier release."""
+    """Create the triggers that check inserts into `payments`, replacing any triggers from an earlier release."""
     for statement in build_trigger_ddl(connection.dialect.name):
         connection.exec_driver_sql(statement)
 
 
 def build_trigger_ddl(dialect: str) -> Iterator[str]:
-    """Yield the statements that create or replace the triggers, on the `payments` table that the search path finds."""
+    """Yield the SQL that creates or replaces the triggers on `payments`. The table name is not schema-qualified."""
     for name, action, condition, message in _RULES:
         trigger = (
             f"CREATE TRIGGER {name} BEFORE INSERT ON payments FOR EACH ROW "

@@ -117,13 +117,14 @@ class Probe(NamedTuple):
 
 
 class ArchiveDamaged(Exception):
-    """The archive cannot be read until the node has salvaged it. Ask another node, or retry."""
+    """The node's archive of lock events is damaged, and unreadable until the node repairs it. Ask another node, or retry."""
 
 
 class EventArchive(Protocol):
-    """An immutable, indexed copy of older sealed blocks. Its revisions jump at a restore. Reads raise `ArchiveDamaged`.
+    """An immutable, indexed copy of the event log's older blocks. Reading a damaged archive raises `ArchiveDamaged`.
 
-    A node replaces its archive after each snapshot and closes the old one, so keep neither it nor its iterators across an await.
+    Revision numbers jump where the cluster was restored from a backup. A node replaces its archive after each snapshot and closes
+    the old archive, so do not keep an archive or its iterators across an await.
     """
 
     @property
@@ -140,15 +141,15 @@ class EventArchive(Protocol):
 
     @property
     def chain_first_revision(self) -> int:
-        """The oldest revision from which the hash chain reaches `head` without a missing block, other than those in `gaps`."""
+        """The oldest revision from which all later blocks are present, apart from the known losses in `gaps`."""
 
     @property
     def gaps(self) -> Sequence[EventGap]:
-        """The events that were lost to damage and would still be retained, oldest first."""
+        """The ranges of events that were lost to disk damage, oldest first. Ranges too old to be retained are omitted."""
 
     @property
     def damage(self) -> str | None:
-        """The damage that has been found and still awaits its salvage, if any."""
+        """A description of the damage that was detected in the archive and is not yet repaired, or None."""
 
     @property
     def oldest_wall_ms(self) -> int | None:
@@ -170,7 +171,7 @@ class EventArchive(Protocol):
         """Yield the blocks that may match `query`, in its order, with at most a few reads between two probes."""
 
     def read_block_from(self, revision: int) -> tuple[bytes, SealedEventBlock] | None:
-        """Return the preceding hash and the block that contains `revision`, or else the next block. Return None past the end."""
+        """Return `(previous block's hash, block)` for the first block that ends at or after `revision`, or None."""
 
 
 class NoLongerKept(LookupError):
@@ -227,7 +228,7 @@ class EventLog:
         return self.blocks[-1].hash if self.blocks else self.before
 
     def append(self, record: RawRecord, keys: int) -> None:
-        """Append an event, and seal the open block if it is full.
+        """Append an event to the current block. If the block is then full, encode and hash the block.
 
         `record` has the fields of an `EventRecord` without the revision and trailing Nones. `keys` is its number of keys.
         """
@@ -282,7 +283,7 @@ class EventLog:
         self.keeps_unarchived = True
 
     def attach_archive(self, archive: EventArchive) -> None:
-        """Use a new event archive, and free the dropped blocks that were kept in memory until an archive contained them."""
+        """Switch to `archive`, and free the old in-memory event blocks that `archive` now contains."""
         self.archive = archive
         count = bisect_right(self.unarchived, archive.last_revision, key=lambda block: block.first)
         if count:
@@ -291,7 +292,7 @@ class EventLog:
             del self.unarchived[:count]
 
     def copy_blocks_in_memory(self, after: int = 0) -> tuple[bytes, list[SealedEventBlock]]:
-        """Return the sealed blocks in memory that have events after revision `after`, preceded by the hash that they chain to."""
+        """Return `(preceding hash, blocks)` for the full in-memory blocks that have events after revision `after`."""
         blocks = self.unarchived + self.blocks
         start = bisect_right(blocks, after, key=lambda block: block.last)
         if start:

@@ -110,12 +110,12 @@ class HoldAndSessionEndHistory:
             self.completed[token] = (*self.completed.get(token, ()), key)
 
     def store_if_unclean(self, key: str) -> None:
-        """Move the record of a key's last hold from `previous` to the record store, if it is an unresolved unclean end."""
+        """Move the record of the last lock on `key` to the record store, if that lock ended uncleanly and is unresolved."""
         if is_unresolved_unclean_end(end := self.previous[key]):
             self._store_unclean_end(key, end)
 
     def unstore_unclean_end(self, key: str) -> None:
-        """Move a key's unclean end, if it has one, from the record store to `previous`, to make room for its done record."""
+        """Move any unclean-end record of `key` into `previous`, so that the record store can hold the key's result instead."""
         if (end := self.records.find_unclean_end(key)) is not None:
             self._record_last_holds(end.token, {key: end})
 
@@ -128,9 +128,9 @@ class HoldAndSessionEndHistory:
             self.horizon = max(self.horizon, records.drop_first(UNCLEAN_END).token)
 
     def record_redis_key_end(self, key: str, ending: Previous) -> None:
-        """Record the end of a Redis key's lock. A force-release is also recorded by token, so that its retry can be answered.
+        """Record how the lock on a Redis key ended. A force-release is also indexed by token, to answer a retried request.
 
-        Keys that were migrated from one hold have the same token.
+        The token may be indexed already, because Redis keys that were migrated from one multi-key lock share a token.
         """
         if ending.floor is not None and ending.token not in self.endings:
             self._record_token_end(ending.token, "", (key,), ending.ended, ending.floor)

@@ -1,14 +1,14 @@
-"""Preparation of a restored backup for a new incarnation: a token range above all earlier tokens.
+"""Prepares a lock table from a backup for a new incarnation: an epoch whose fencing tokens exceed all earlier tokens.
 
 The cluster kept granting tokens after the backup was taken, so a restore does the following, identically on every node:
 
 * Tokens, shared fences and revisions continue above anything that the previous incarnation could have issued.
-* Records of clean ends are deleted and the horizon is raised, because a later hold may have ended differently. Records of
-  unclean ends, and closed keys, are kept.
-* Waiters are removed and origins are reset, because the nodes restart at boot 1.
+* Records of cleanly ended locks are treated as evicted, because a later lock on the key may have ended differently. Records of
+  unclean ends are kept, and so are done, in-doubt and delayed keys.
+* Waiters are removed, and each node's sequence numbers are reset, because the nodes' boot counters restart at 1.
 * Kept sessions and Redis keys get a full new lease. Holds that are not kept end as expired.
-* A verification period begins, and doubts age anew, because their bodies may have run again. A backup below format level 8
-  gets both when the cluster reaches that level.
+* Work may have run after the backup. So a verification period begins (`verification.py`), and the age of each in-doubt key restarts
+  at zero. For a backup below format level 8, both happen when the cluster reaches that level.
 """
 
 from __future__ import annotations

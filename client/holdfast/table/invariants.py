@@ -176,7 +176,7 @@ def _check_closed_keys(state: State) -> None:
 
 
 def _check_doubts(state: State) -> None:
-    """Check what format level 8 adds: the details of closed keys, the marks of attempts, and generations."""
+    """Check the invariants of in-doubt and delayed keys, of the progress of `once` attempts, and of idempotency key versions."""
     has_details = state.level >= DOUBT_DETAILS_LEVEL
     for closure in (*state.closures.values(), *state.recoveries.values()):
         details = closure.details
@@ -229,7 +229,7 @@ def _check_doubts(state: State) -> None:
 
 
 def _check_verification(state: State) -> None:
-    """Check the verification periods, and the attempts that were granted in one."""
+    """Check the invariants of verification periods, which follow possible record loss, and of attempts granted during them."""
     periods = state.periods
     _assert_invariant(
         not periods or state.level >= DOUBT_DETAILS_LEVEL, "a period predates its format level"
@@ -388,7 +388,7 @@ def _check_request_cache(state: State, session: Session) -> None:
 
 
 def _keeps_arguments(request: StoredAcquireOutcome) -> bool:
-    """Return whether a stored request has kept arguments outside its waiter or running hold."""
+    """Return whether `request` still stores the arguments of a `once` call where they should have been erased."""
     terms = [] if request.fingerprint is None else [request.fingerprint[-1]]
     if (hold := request.hold) is not None and hold.ended is not None:
         if hold.doubt is not None and hold.doubt.kept_bytes:

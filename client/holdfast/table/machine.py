@@ -238,7 +238,7 @@ class Machine:
 
     @property
     def has_deadlines(self) -> bool:
-        """Whether a session, waiter, closed key, Redis key or verification period needs cluster time to keep advancing."""
+        """Whether the lock table has a lease, expiry or age to track, so that the leader must keep advancing cluster time."""
         state, closed = self.state, self.state.tally.closed
         has_ages = closed["in_doubt"] and state.level >= levels.DOUBT_DETAILS_LEVEL
         return bool(
@@ -299,14 +299,14 @@ class Machine:
     def list_keys(
         self, kind: KeyFilter, prefix: str, after: str | None, limit: int
     ) -> tuple[list[str], str | None]:
-        """Return a page of the keys of one kind, without pausing, and the next cursor or None."""
+        """Return up to `limit` keys that match `kind` and `prefix`, and the cursor of the next page or None."""
         scan = KeyPageScan(kind, (prefix,), after, limit)
         while not scan.step(self.state):
             pass
         return scan.keys, scan.following
 
     def closure(self, key: str) -> ClosedView:
-        """Return the view of a closed key as listings show it, or raise `KeyError` if the key is not closed."""
+        """Return the listing entry of a done, in-doubt or delayed key. Raise `KeyError` for any other key."""
         if (closure := self.state.find_listed_closure(key)) is None:
             raise KeyError(key)
         return build_closed_key_view(self.state, closure)
@@ -418,12 +418,12 @@ class Machine:
         return snapshot.encode_state(self.state, "changes")
 
     def attach_store(self, store: RecordStore) -> None:
-        """Read done records and unclean ends from a record store, or raise `ValueError` if it belongs to another state."""
+        """Read on-disk records from `store` from now on. Raise `ValueError` if `store` is too old or too new for this table."""
         self.state.records.attach_store(store)
 
     @property
     def unstored_bytes(self) -> int:
-        """An estimate of the memory that a new record store would free: changed records, and events that await the archive."""
+        """The estimated memory size of the changed records and old events that are not yet in the on-disk record store."""
         return self.state.records.change_bytes + self.state.event_log.unarchived_size
 
     def state_hash(self) -> bytes:

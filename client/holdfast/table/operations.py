@@ -45,17 +45,17 @@ class _ArrayEncodedStruct(
 
 
 class Attempt(_ArrayEncodedStruct, frozen=True):
-    """The options that turn a lock request into a `once` attempt at the work of `key`, which is the request's first key.
+    """The options that turn a lock request into a `once` attempt: one run of the work that `key` identifies.
 
-    An attempt that ends without a result leaves `key` in doubt, unless it is a lookup.
+    An attempt that ends without a result leaves `key` in doubt, unless the attempt only queried the provider (a lookup).
 
     Attributes:
-        key: The key of the work.
+        key: The key of the work, which is the request's first key.
         digest: Identifies the arguments of the work.
         recover: Lets the request take over a key that an attempt left in doubt.
         arguments: Text to keep while the key is in doubt.
         lookup: The holder only runs `recover`, until it marks the start of the body. Only a lookup takes over a pending key.
-        any_digest: Whatever digest the key already has counts as equal, and stays.
+        any_digest: Skip the comparison of digests, and keep the digest that the key already has.
         verify: During a verification period, the first attempt at a key begins as a lookup.
         payment: The doubt that the attempt begins has a note and the time of the grant. On a closed key, which may be pending, the
             attempt begins as a lookup.
@@ -74,11 +74,11 @@ class Attempt(_ArrayEncodedStruct, frozen=True):
 
     @property
     def is_extended(self) -> bool:
-        """Whether the attempt sets a field that format level 8 has added."""
+        """Whether the attempt uses an option that requires log format level 8."""
         return self.arguments is not None or self.lookup or self.any_digest or self.verify
 
     def matches(self, digest: str | None) -> bool:
-        """Return whether a key's digest, if it has one, admits this attempt."""
+        """Return whether this attempt's arguments are compatible with the stored argument hash `digest`. None always matches."""
         return self.any_digest or digest in (None, self.digest)
 
 
@@ -123,7 +123,7 @@ class OpenSession(_ArrayEncodedStruct, tag=1, frozen=True):
 
 
 class ReopenSession(OpenSession, tag=31, frozen=True):
-    """The opening of a session by a client that has used the cluster `cluster_id`, and may acquire the keys below `prefixes`."""
+    """A request to open a session, from a client that last used cluster `cluster_id` and may lock keys under `prefixes`."""
 
     cluster_id: str = ""
     prefixes: tuple[str, ...] = ("",)
@@ -171,8 +171,8 @@ class ReleaseWithOutcome(Release, tag=17, frozen=True):
     """A release that also reports the outcome of the work done under the lock.
 
     `failed`: the work is unfinished, so the checkpoint stays. `unclean`: the same, and `on_unclean` and `require_clean` apply.
-    `no_effect`: a clean end, which deletes an attempt; from format level 8 on, a doubt that it inherited stays. `unused`: the work
-    never started, so the keys stay as the hold found them.
+    `no_effect`: the work changed nothing; from format level 8 on, a key that was already in doubt stays in doubt. `unused`: the
+    work never started, so the keys return to their state before the acquire.
     """
 
     outcome: ReleaseOutcome
@@ -187,8 +187,8 @@ class ReleaseWithError(ReleaseWithOutcome, tag=25, frozen=True):
 class MarkAttempt(_ArrayEncodedStruct, tag=26, frozen=True):
     """An operation that records the progress of a running `once` attempt.
 
-    `lookup`: the body has not begun, and will not before a `body` mark. `pending`: the provider will decide the work later, so
-    look it up after `check_after_ms`. `not_done`: a lookup has shown that the inherited doubt had no effect.
+    The mark `lookup` means that the work will not start before a `body` mark. `pending` means that the provider will decide later,
+    and should be asked after `check_after_ms`. `not_done` means that the earlier, in-doubt attempt had no effect.
     """
 
     session: str
@@ -198,7 +198,7 @@ class MarkAttempt(_ArrayEncodedStruct, tag=26, frozen=True):
 
 
 class MarkWithNote(MarkAttempt, tag=30, frozen=True):
-    """A `pending` mark that also replaces the note of the key, in which a payment records its outcome before it is booked."""
+    """An operation that marks a payment as pending, and saves the provider's outcome in `note` before the outcome is booked."""
 
     note: str = ""
 
@@ -270,7 +270,7 @@ class ResolveWithNewIdempotencyKey(Resolve, tag=27, frozen=True):
 
 
 class SetVerification(_ArrayEncodedStruct, tag=28, frozen=True):
-    """An operator's request that the keys below `prefix` be verified for at least (`start`) or at most (`end`) `duration_ms`."""
+    """An operator's request to start or end the period in which missing `once` records under `prefix` are not trusted."""
 
     action: Literal["start", "end"]
     prefix: str
@@ -280,7 +280,7 @@ class SetVerification(_ArrayEncodedStruct, tag=28, frozen=True):
 
 
 class ImportRecords(_ArrayEncodedStruct, tag=29, frozen=True):
-    """An operator's request to add records of another store, whose keys are below `prefix` and whose tokens reached `floor`."""
+    """An operator's request to import another store's records under `prefix`. `floor` is that store's highest token."""
 
     records: tuple[PortableRecord, ...]
     floor: Integer

@@ -48,8 +48,8 @@ class StoredCheckpoint(ImmutableRecord, frozen=True, gc=False):
 class ClosedView(ImmutableRecord, frozen=True, gc=False):
     """A view of a key that is not held but cannot be granted, because it is delayed, in doubt or done.
 
-    `remaining_ms` is None if the key stays closed until resolved. `result` is set for a done key. The fields after it describe
-    the first hold that closed any other key; a refusal does not have them.
+    `remaining_ms` is None if the key stays blocked until it is resolved. `result` is set for a done key. For other keys, the fields
+    after `result` describe the lock that first blocked the key. A refusal omits those fields.
     """
 
     key: str
@@ -168,9 +168,9 @@ class Closed(ImmutableRecord, frozen=True, gc=False):
 class Granted(ImmutableRecord, frozen=True, gc=False):
     """The outcome of a successful acquire.
 
-    `fence` is the token itself for an exclusive hold, the token that opened each key's shared phase for a shared hold, and None
-    for a semaphore. `previous` and `checkpoints` are parallel to `keys`; `checkpoints` is empty if no key has one. Previous
-    holds up to the token `previous_horizon` may have been evicted.
+    `fence` is the token for an exclusive lock, and None for a semaphore. For a shared lock it is, for each key, the token of the
+    holder that began the sharing. `previous` and `checkpoints` are parallel to `keys`; `checkpoints` is empty if no key has one.
+    Records of previous holders with tokens up to `previous_horizon` may have been evicted.
     """
 
     token: int
@@ -212,7 +212,7 @@ class Checkpointed(ImmutableRecord, frozen=True, gc=False):
 
 
 class Marked(ImmutableRecord, frozen=True, gc=False):
-    """The outcome of marking an attempt."""
+    """The confirmation that a `MarkAttempt` operation has recorded the progress of a `once` attempt."""
 
     token: int
 
@@ -235,7 +235,7 @@ class VerificationChanged(ImmutableRecord, frozen=True, gc=False):
 
 
 class Imported(ImmutableRecord, frozen=True, gc=False):
-    """The outcome of an import: what happened to each record, and a token `floor` below all future grants."""
+    """The outcome of an import: what happened to each record. All future fencing tokens will exceed `floor`."""
 
     outcomes: tuple[ImportOutcome, ...]
     floor: int

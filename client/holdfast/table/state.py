@@ -69,9 +69,9 @@ class UsageCounts:
 class OriginDeduplicator:
     """The last applied boot and sequence number of each node, so that each operation is applied once, in order.
 
-    Invariant: an operation is live if it continues the present boot of its node (sequence = last + 1) or begins a newer boot
-    (sequence = 1). All others are skipped without an outcome: they were seen before, come from an older boot, or follow a gap.
-    After a gap nothing acts, because the missing operation could then never act, although its sender relies on the order.
+    Invariant: an operation is applied if it continues its node's current boot (sequence = last + 1) or begins a newer boot
+    (sequence = 1). Duplicates, operations of older boots and operations after a sequence gap are skipped without an outcome.
+    Applying an operation after a gap would shut out the missing operation, and break the order on which the sender relies.
     """
 
     __slots__ = ("last",)
@@ -218,7 +218,7 @@ class State:
         return self.closures.get(key) or self._find_unexpired_done_record(key)
 
     def find_listed_closure(self, key: str) -> Closure | None:
-        """Return the record that a list of closed keys shows. A doubt stays listed while an attempt recovers it."""
+        """Return the done, in-doubt or delay record of `key` for listings, even if an attempt is now recovering the key."""
         return self.recoveries.get(key) or self.find_closure(key)
 
     def find_occupant(self, key: str) -> Occupant | None:

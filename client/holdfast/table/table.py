@@ -468,7 +468,7 @@ def check_options_allow_grant(state: State, keys: tuple[str, ...], terms: Terms)
 
 
 def _check_room_to_close_keys(state: State, keys: tuple[str, ...], terms: Terms) -> Refused | None:
-    """Refuse a hold that could leave a key in doubt or delayed once `in_doubt_max` is reached, unless it recovers such a key."""
+    """Refuse an acquire that could add an in-doubt or delayed key, if there are already `in_doubt_max` such keys."""
     can_close = terms.on_unclean != "grant" or terms.attempt is not None
     count_max = state.limits.in_doubt_max
     is_full = state.records.is_enabled and len(state.closures) >= count_max
@@ -576,7 +576,7 @@ def reopen_key(state: State, closure: Closure) -> None:
 
 
 def migrate_to_stored_records(state: State) -> Steps:
-    """Move the unclean ends and done records into `State.records`, when a cluster reaches format level 7."""
+    """Move stored results and records of uncleanly ended locks into `State.records`, on the upgrade to format level 7."""
     history, closures = state.history, []
     for closure in list(state.closures.values()):
         if closure.by == "done":

@@ -1,4 +1,4 @@
-"""The bundles that `holdfast init` writes: one for each node, one for the workers and one for the operator.
+"""The bundles (folders of configuration and credentials) that `holdfast init` writes for each node, the workers and the operator.
 
 The authority's key and the operator's token are only in the operator's bundle, and the workers' bundle has no cluster secret.
 
@@ -17,7 +17,7 @@ FOUNDING_RECORD_FILE: Final = "founded"
 
 
 class BundleError(Exception):
-    """The arguments or the operator's bundle are unusable. Nothing was written; the message gives the remedy."""
+    """The arguments or input files of `holdfast init` are invalid. Nothing was written; the message gives the remedy."""
 
 
 def read_packaged_file(name: str) -> str:

@@ -44,7 +44,7 @@ class Authority:
 
     @classmethod
     def create(cls, cluster: str, now: datetime) -> Self:
-        """Create the self-signed authority of a new cluster."""
+        """Create a self-signed certificate authority for a new cluster."""
         key = ec.generate_private_key(ec.SECP256R1())
         # The key's identifier keeps the subjects of two authorities apart while one replaces the other.
         identifier = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()
@@ -59,7 +59,7 @@ class Authority:
 
     @classmethod
     def load(cls, certificates: bytes, key: bytes) -> Self:
-        """Return the authority among the PEM `certificates` to which `key` belongs, or raise `ValueError`."""
+        """Load the CA from its private `key` and the matching certificate in the PEM `certificates`, or raise `ValueError`."""
         try:
             loaded = serialization.load_pem_private_key(key, password=None)
         except TypeError:
@@ -123,7 +123,7 @@ class Authority:
         return _export(builder.sign(self.key, hashes.SHA256()), key)
 
     def _build_key_identifier(self) -> x509.AuthorityKeyIdentifier:
-        """Return the authority's key identifier, copied from its certificate if possible: other tools derive it differently."""
+        """Return the CA's key identifier. Prefer the value in the CA certificate, as other tools compute it differently."""
         for extension in self.certificate.extensions:
             if isinstance(own := extension.value, x509.SubjectKeyIdentifier):
                 return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
@@ -145,7 +145,7 @@ def _start_certificate(
 
 
 def _build_name(owner: str, role: str) -> x509.Name:
-    """Return a subject whose common name has a space, so that no client takes it for a host name."""
+    """Return an X.509 subject with `role` as its common name. `role` has a space, so clients cannot take it for a host name."""
     unit = x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, owner)
     return x509.Name([unit, x509.NameAttribute(NameOID.COMMON_NAME, role)])
 

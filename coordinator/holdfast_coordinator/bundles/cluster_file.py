@@ -1,4 +1,4 @@
-"""The text of the cluster.yml in the bundles. Adding a node or an identity changes no other character of the operator's file."""
+"""Generates cluster.yml for `holdfast init`, and inserts nodes or identities without changing the rest of the file."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ def render_config(cluster: str, nodes: Sequence[Node], tokens: Mapping[str, str]
 
 
 def insert_nodes(text: str, nodes: Sequence[Node]) -> str:
-    """Return a valid cluster.yml with `nodes` at the end of its list, or raise `BundleError`."""
+    """Return the cluster.yml `text` with `nodes` appended to its node list, or raise `BundleError`."""
     return _insert_entries(text, ("nodes",), [_format_node(node) for node in nodes])
 
 
 def insert_backup_identity(text: str, token: str) -> str:
-    """Return a valid cluster.yml with the identity of the scheduled backups, or raise `BundleError`."""
+    """Return the cluster.yml `text` with an added identity that lets `token` take backups, or raise `BundleError`."""
     entry = f'{{name: {BACKUP_IDENTITY}, bearer_sha256: ["{hash_token(token)}"], may: [{{rights: [read, admin]}}]}}'
     return _insert_entries(text, ("access", "identities"), [entry])
 

@@ -1,4 +1,4 @@
-"""The files of each bundle, as a mapping from relative paths to contents. Nothing here writes to the disk."""
+"""Builds the files that `holdfast init` writes, as a mapping from relative paths to contents. Nothing here writes to disk."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _ENDPOINTS_LINE: Final = re.compile(rb"^export HOLDFAST_ENDPOINTS='([^'\n]+)(?='
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """The nodes, configuration, secret and authority from which the bundles are built."""
+    """The nodes, configuration, secret and certificate authority from which `holdfast init` generates its files."""
 
     nodes: Sequence[Node]
     config_text: str = field(repr=False)
@@ -63,7 +63,7 @@ def _generate_token() -> str:
 
 
 def create_backup_files() -> Files:
-    """Return a new token and the default settings for the scheduled backups."""
+    """Return the files for scheduled backups: a new bearer token and the default settings."""
     return {
         "backup.token": f"{_generate_token()}\n".encode(),
         "backup.env": read_packaged_file("backup.env").encode(),
@@ -87,7 +87,7 @@ def create_cluster(
 def build_node_bundles(
     cluster: Cluster, now: datetime, expiry: datetime, wheel: Mapping[str, bytes]
 ) -> Files:
-    """Return a bundle with new certificates for each node; `wheel` maps the names of any wheels to their contents."""
+    """Return every node's installation files, with new certificates. `wheel` has the Python wheels to include, by file name."""
     return {
         f"{node.name}/{name}": content
         for node in cluster.nodes
@@ -125,14 +125,14 @@ def _build_node_bundle(cluster: Cluster, node: Node, now: datetime, expiry: date
 
 
 def _compute_checksum(content: bytes) -> str:
-    """Return a file's checksum as install.sh computes it: without the incarnation, which a restore sets on each machine."""
+    """Return the SHA-256 of `content` as install.sh computes it: without the `incarnation:` line, which a restore rewrites."""
     lines = content.removesuffix(b"\n").split(b"\n")
     kept = b"".join(line + b"\n" for line in lines if not line.startswith(b"incarnation:"))
     return hashlib.sha256(kept).hexdigest()
 
 
 def build_caller_bundles(cluster: Cluster, tokens: Mapping[str, str], directory: Path) -> Files:
-    """Return the bundles of the workers and of the operator, which will be written to the absolute path `directory`."""
+    """Return the connection settings and credentials for the workers and the operator. `directory` is the absolute output path."""
     endpoints = ",".join(node.url for node in cluster.nodes)
     files = {
         f"{WORKERS}/holdfast.env": (

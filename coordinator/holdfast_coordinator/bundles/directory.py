@@ -1,7 +1,7 @@
 """Writes the bundles of `holdfast init` to disk, for a new cluster or an update, either completely or not at all.
 
-Only the owner can read what is written, whatever the umask. No file is replaced, except that added nodes are entered in the
-operator's cluster.yml and env.sh, and that a directory of release 0.2.0 is brought up to date. A failure does not undo the latter.
+Only the owner can read the files, whatever the umask. Existing files change in two cases only. Added nodes are entered in the
+operator's cluster.yml and env.sh. A directory written by release 0.2.0 is upgraded, and stays upgraded after a failure.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """What `holdfast init` has written: `folder` has a bundle for each of `nodes`, of which `added` are new."""
+    """The result of `holdfast init`. `folder` has installation files for each of `nodes`, and `added` lists the new nodes."""
 
     folder: Path
     operator: Path
@@ -96,7 +96,7 @@ def write_new_cluster(request: Request, name: str) -> Written:
 
 
 def write_update(request: Request) -> Written:
-    """Write new bundles for all nodes of the operator's cluster.yml, and for any further hosts, into `update-N`.
+    """Write new installation files for all existing nodes and for `request.hosts` into the next `update-N` folder.
 
     Raises:
         BundleError: An argument or the operator's bundle is invalid.
@@ -133,7 +133,7 @@ def _find_in_node_bundles(directory: Path, pattern: str) -> list[Path]:
 
 
 def _read_earlier_wheels(directory: Path) -> Files:
-    """Return the wheels of the last bundle that has this version, so that a renewed bundle can set up a bare machine too."""
+    """Return the Python wheels from the newest node bundle of this Holdfast version, for reuse in the renewed bundles."""
     found = _find_in_node_bundles(directory, f"holdfast_locks-{__version__}-*.whl")
     if not found:
         return {}
@@ -142,7 +142,7 @@ def _read_earlier_wheels(directory: Path) -> Files:
 
 
 def _defuse_bundles(operator: Path, secret: bytes) -> list[str]:
-    """Take `--bootstrap` out of this cluster's bundles of release 0.2.0, and return a warning that names them."""
+    """Remove the unsafe `--bootstrap` flag from node bundles written by release 0.2.0. Return a warning that lists them."""
     defused = []
     for folder in (operator, operator.absolute().parent):
         for file in _find_in_node_bundles(folder, "holdfast.env"):
@@ -161,7 +161,7 @@ def _defuse_bundles(operator: Path, secret: bytes) -> list[str]:
 
 
 def _load_backup_files(operator: Path) -> tuple[Files, list[str]]:
-    """Return the operator's files for scheduled backups, and warnings. Missing files are created."""
+    """Read the backup token and settings from the folder `operator`, creating missing files. Return the files and warnings."""
     files, warnings = contents.create_backup_files(), []
     if not any((operator / name).exists() for name in files):
         _replace_file(operator / FOUNDING_RECORD_FILE, b"by the bundles of release 0.2.0\n")
@@ -176,7 +176,7 @@ def _load_backup_files(operator: Path) -> tuple[Files, list[str]]:
 
 
 def _admit_backup_token(loaded: config.ClusterConfig, text: str, token: bytes) -> str:
-    """Return the text of cluster.yml with an identity for the token of the scheduled backups."""
+    """Return the cluster.yml `text`, adding an identity for the backup `token` if access control does not know the token yet."""
     if not re.fullmatch(rb"[!-~]+", token):
         raise BundleError(
             f"{loaded.file.with_name('backup.token')} has no token; delete it to get a new one"
@@ -206,7 +206,7 @@ def _has_only_staging(folder: Path) -> bool:
 
 
 def _plan_certificates(cluster: Cluster, request: Request) -> tuple[datetime, list[str]]:
-    """Return when the new certificates expire, and the warnings about them and about the nodes."""
+    """Return the expiry time for new node certificates, and any warnings about that expiry or the cluster's topology."""
     wanted, limit = request.now + timedelta(days=request.days), cluster.authority.expiry
     remedy = "replace the authority (docs/operations/security.md)"
     if limit <= request.now:
@@ -222,7 +222,7 @@ def _plan_certificates(cluster: Cluster, request: Request) -> tuple[datetime, li
 def _plan_edits(
     operator: Path, config_text: str, added: Sequence[Node]
 ) -> tuple[dict[Path, bytes], list[str]]:
-    """Return the operator's files with the added nodes, and a warning if env.sh cannot take them."""
+    """Return the new contents of cluster.yml and env.sh with the `added` nodes, and a warning if env.sh cannot be updated."""
     edits, script = {operator / "cluster.yml": config_text.encode()}, operator / "env.sh"
     before = script.read_bytes() if script.exists() else b""
     if (after := contents.append_endpoints(before, added)) == before:
@@ -253,7 +253,7 @@ def _find_operator_bundle(directory: Path) -> Path:
 
 
 def _load_cluster(operator: Path) -> tuple[Cluster, list[str]]:
-    """Read the operator's bundle, and return it with the warnings about its cluster.yml."""
+    """Load the cluster's configuration and credentials from the folder `operator`. Also return warnings about cluster.yml."""
     path = operator / "cluster.yml"
     loaded = config.load(path, {})
     if loaded.secondary_secret is not None:
@@ -308,7 +308,7 @@ def _lock_folder(folder: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _create_tree(directory: Path, files: Files) -> Iterator[None]:
-    """Write `files` into a missing or empty directory, and remove them again if that or the block fails."""
+    """Write `files` into a missing or empty `directory`. Remove the files if a write fails or the `with` block raises."""
     with contextlib.ExitStack() as undo:
         for folder in reversed([directory, *directory.parents]):
             if not os.path.lexists(folder):
@@ -333,7 +333,7 @@ def _create_tree(directory: Path, files: Files) -> Iterator[None]:
 
 
 def _require_empty(directory: Path) -> None:
-    """Raise `FileExistsError` if the directory has content, with the remedy that fits it."""
+    """Raise `FileExistsError` if `directory` is not empty. The message suggests a remedy based on the files found."""
     if not (names := sorted(each.name for each in directory.iterdir())):
         return
     remedy = "Choose another --directory"
@@ -361,7 +361,7 @@ def _write_files(root: Path, files: Files) -> None:
 
 
 def _replace_files(edits: Mapping[Path, bytes]) -> None:
-    """Replace the content of all files, or of none."""
+    """Write the new contents in `edits` to their paths. If a write fails, restore the files that were already changed."""
     with contextlib.ExitStack() as undo:
         for path, content in edits.items():
             before = path.read_bytes()

@@ -37,7 +37,7 @@ _NODE_NAME: Final = re.compile(r"n([0-9]{1,9})")
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """The name and the addresses of a node that gets a bundle."""
+    """The name and the addresses of a node that `holdfast init` sets up."""
 
     name: str
     http: Address
@@ -56,7 +56,7 @@ class Node:
 
 
 def plan_new_cluster(arguments: Sequence[str]) -> list[Node]:
-    """Return the nodes of a new cluster, or raise `BundleError`."""
+    """Parse the HOST `arguments` into the nodes of a new cluster. Raise `BundleError` if invalid or even in number."""
     nodes = plan_added_nodes(arguments, ())
     if (count := len(nodes)) % 2 == 0:
         raise BundleError(
@@ -67,7 +67,7 @@ def plan_new_cluster(arguments: Sequence[str]) -> list[Node]:
 
 
 def plan_added_nodes(arguments: Sequence[str], present: Sequence[Node]) -> list[Node]:
-    """Return the nodes that `arguments` add to those `present`, or raise `BundleError`."""
+    """Parse the HOST `arguments` into new nodes for a cluster that has the nodes `present`, or raise `BundleError`."""
     if (count := len(arguments) + len(present)) > NODES_MAX:
         raise BundleError(f"the cluster would have {count} nodes; at most {NODES_MAX} are allowed")
     pairs = [_parse_argument(text) for text in arguments]
@@ -92,7 +92,7 @@ def plan_added_nodes(arguments: Sequence[str], present: Sequence[Node]) -> list[
 
 
 def find_shared_machine_warnings(nodes: Sequence[Node]) -> list[str]:
-    """Return a warning for each host whose loss would cost the quorum of a cluster with several nodes."""
+    """Return a warning for each host that runs several nodes, if losing that host would leave the cluster without a quorum."""
     counts = Counter(_identify(node.raft)[0] for node in nodes)
     return [
         f"{count} of the {len(nodes)} nodes are on {host}, so the cluster stops with that machine"
@@ -102,7 +102,7 @@ def find_shared_machine_warnings(nodes: Sequence[Node]) -> list[str]:
 
 
 def _identify(address: Address) -> tuple[str, int]:
-    """Return a key that is equal for different spellings of an address."""
+    """Return a normalized `(host, port)` pair, so that different spellings of `address` compare equal."""
     host = str(parse_ip_or_none(address.host) or address.host.lower())
     return "127.0.0.1" if host == "localhost" else host, address.port
 
@@ -126,7 +126,7 @@ def _choose_names(hosts: Sequence[str], present: Sequence[Node]) -> list[str]:
 
 
 def _parse_argument(text: str) -> tuple[Address, Address]:
-    """Return the HTTP and the Raft address of one argument."""
+    """Parse one HOST argument of `holdfast init` into the node's HTTP address and Raft address."""
     try:
         host, http_text, raft_text = _split_argument(text)
         host = _normalize_host(host)

@@ -1,12 +1,12 @@
-"""A folder of dated backups, of which the newest are kept.
+"""Rotates the dated backups in a folder, keeping the newest.
 
-A backup replaces only older ones of its own series: the backups of one cluster, whose log index never falls. Otherwise:
+Each series is rotated separately. A series is the backups of one cluster whose log index never falls. This prevents the following:
 
     time 0  all machines are lost, and somebody founds an empty cluster under the old name
     time 1  the schedule backs it up, hour after hour
     time 2  the last backup with the records of the payments is removed
 
-The log index also orders a series, so a wrong clock never removes the newest backup.
+A series is sorted by log index rather than by date, so a wrong clock never removes the newest backup.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class BackupFolder:
         self.incoming = path / ".holdfast-incoming"
 
     def choose_name(self, cluster: str, index: int, now: datetime) -> Path:
-        """Return the path for a backup up to log entry `index`. An index below that of the last backup starts a new series."""
+        """Return the path for a backup up to log entry `index`. If the index has fallen, start a separately rotated series."""
         digest = hashlib.sha256(cluster.encode()).hexdigest()[:8]
         earlier = [
             (int(each["number"]), int(each["index"]))
@@ -56,14 +56,14 @@ class BackupFolder:
         return self._path / f"holdfast-{now:%Y%m%dT%H%M%SZ}-{series}-{index}.backup"
 
     def keep_undelivered(self, file: Path) -> Path:
-        """Rename the incoming backup to mark it as not yet uploaded, delete older backups with that mark, and return its path."""
+        """Rename the new backup to `*.undelivered.backup` and return that path. Delete older undelivered backups."""
         waiting = file.with_suffix(".undelivered.backup")
         self._rename(self.incoming, waiting)
         self._remove([each for each in self._list_earlier(waiting) if each["undelivered"]])
         return waiting
 
     def keep_newest(self, source: Path, file: Path, count: int) -> None:
-        """Rename `source` to `file`, and remove all but the newest `count` backups of its series."""
+        """Rename `source` to `file`, and delete all but the newest `count` backups of the same cluster history."""
         self._rename(source, file)
         self._remove(self._list_earlier(file)[count - 1 :])
 
@@ -80,7 +80,7 @@ class BackupFolder:
         return [match for each in files if (match := _NAME.fullmatch(each.name))]
 
     def _list_earlier(self, file: Path) -> list[re.Match[str]]:
-        """Return the other backups of the series of `file`, newest first."""
+        """Return the parsed names of the other backups from the same cluster history as `file`, newest first."""
         backups = {each.string: each for each in self._list_backups()}
         series = backups.pop(file.name)["series"]
         earlier = [each for each in backups.values() if each["series"] == series]
@@ -89,7 +89,7 @@ class BackupFolder:
 
 @contextlib.contextmanager
 def lock_backup_folder(path: Path) -> Iterator[BackupFolder]:
-    """Create the folder if it is missing, and lock it for the block. Exit if another backup has locked it."""
+    """Create the folder `path` if needed, and lock it during the `with` block. Exit if another backup process has the lock."""
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     descriptor = os.open(path, os.O_RDONLY)
     try:

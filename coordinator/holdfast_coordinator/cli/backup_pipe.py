@@ -67,7 +67,7 @@ def deliver_backup(file: Path, name: str, command: str) -> None:
 
 
 def _looks_like_backup(output: bytes) -> bool:
-    """Return whether a command's output is binary or an armored ciphertext, rather than a report."""
+    """Return whether `output` looks like backup data (binary or ASCII-armored) rather than a status message."""
     text = output.decode(errors="replace")[:-1]  # the last character may be cut
     return "\0" in text or "\ufffd" in text or text.startswith("-----BEGIN ")
 
@@ -75,7 +75,7 @@ def _looks_like_backup(output: bytes) -> bool:
 def _write_while_running(
     source: IO[bytes], pipe: IO[bytes], child: subprocess.Popen[bytes]
 ) -> bool:
-    """Copy `source` to `pipe`, and return False if the child exits first. Raises `TimeoutExpired` if it stops reading."""
+    """Copy `source` to `pipe`. Return False if `child` exits first, and raise `TimeoutExpired` if `child` stops reading."""
     os.set_blocking(pipe.fileno(), False)
     poller = select.poll()
     poller.register(pipe, select.POLLOUT)

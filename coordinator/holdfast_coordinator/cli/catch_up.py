@@ -1,4 +1,4 @@
-"""Tracks the progress of a new node that copies the leader's record store and replays the log, for commands that wait for it."""
+"""Tracks a new node's progress in copying the leader's data and replaying the log, so that commands can report it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class CatchUpProgress:
         self._quiet_polls = POLLS_PER_PROGRESS_LINE
 
     def record_poll(self, why_not_ready: str) -> bool:
-        """Note the node's reason for not being ready, and return whether its copy or its replay has advanced."""
+        """Parse the node's status `why_not_ready`, and return whether the node has copied or replayed more since the last poll."""
         self._quiet_polls += 1
         phase, _, position = why_not_ready.partition(": ")
         if phase == REPLAYING:
@@ -41,7 +41,7 @@ class CatchUpProgress:
 
 
 def parse_why_not_ready(problem: object) -> str:
-    """Return the reason in the body of a node's `/readyz`, or an empty string if it has none."""
+    """Return why a node is not ready, given its `/readyz` response body `problem`, or "" if the body has no reason."""
     detail = decode_problem(problem).detail if isinstance(problem, dict) else ""
     return detail.removeprefix("not ready: ")
 

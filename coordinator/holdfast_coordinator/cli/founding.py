@@ -1,7 +1,7 @@
-"""The steps of `holdfast found`: check all nodes, record the founding, ask each node to begin, and wait for the cluster.
+"""The steps of `holdfast found`, which creates a cluster: check the empty nodes, tell each to start, and wait for the cluster.
 
-No node votes before all have begun, so an interruption leaves no partial cluster. The record is written first, and names the
-data directories. A repeat therefore continues with the same directories, and refuses any others.
+No node votes before all have started, so an interruption leaves no partial cluster. The command first records the nodes' data
+directories in a file. A repeated command therefore continues with the same directories, and refuses any other directory.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _BEGIN: Final = AdminRequest("POST", "/cluster/founding", is_idempotent=True)
 
 
 async def found_cluster(urls: Sequence[str], config_path: Path | None, seconds: float) -> list[str]:
-    """Found the cluster of the nodes at `urls` and return the names of its nodes, or print the reason and exit."""
+    """Create a cluster from the empty nodes at `urls` and return their names. On failure, print the reason and exit."""
     async with admin_api.open_http_session(admin_api.ADMIN_TIMEOUT_SECONDS) as http:
         try:
             nodes = await _check_nodes(http, urls, seconds)
@@ -58,7 +58,7 @@ async def found_cluster(urls: Sequence[str], config_path: Path | None, seconds: 
 async def _check_nodes(
     http: aiohttp.ClientSession, urls: Sequence[str], seconds: float
 ) -> dict[str, FoundingStatus]:
-    """Return the status of every configured node by its URL, or raise `AdminRequestError` unless all can found one cluster."""
+    """Return each node's status by URL. Raise `AdminRequestError` unless all the nodes can form one new cluster together."""
     deadline = asyncio.get_running_loop().time() + seconds
 
     async def check(url: str) -> FoundingStatus:
@@ -125,7 +125,7 @@ async def _wait_until_ready(http: aiohttp.ClientSession, url: str, deadline: flo
 
 
 def _record_founding(folder: Path, nodes: Iterable[FoundingStatus]) -> None:
-    """Record the founding nodes' data directories in the operator's bundle, if `folder` is one. Exit if it lists other ones."""
+    """Record the data directories of `nodes` in `folder`, if it is the operator's bundle. Exit if an earlier record differs."""
     path = folder / FOUNDING_RECORD_FILE
     record = "".join(sorted(f"{each.node} {each.directory}\n" for each in nodes)).encode()
     try:

@@ -45,7 +45,7 @@ async def is_listening(address: str) -> bool:
 
 
 async def find_http_fault(view: ClusterView, node: str, url: str) -> str | None:
-    """Return why `url` does not reach `node`. Return None if it does, or if the member that sent `view` is unreachable too."""
+    """Return why `node` is unreachable at `url`, or None. Also return None if the member that sent `view` is unreachable too."""
     urls = {each.name: each.http or "" for each in view.nodes if each.name == view.node}
     fault = (await find_http_faults(view.cluster, urls | {node: url})).get(node)
     return fault and f"the HTTP address {url} of {node} {fault}"

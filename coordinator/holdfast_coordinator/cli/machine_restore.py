@@ -1,4 +1,4 @@
-"""The part of `install.sh --restore` that writes the node's data directory. It prints the incarnation for cluster.yml.
+"""Restores a node's data directory for `install.sh --restore`, and prints the new incarnation (fencing token epoch).
 
 The directory is written under another name and then renamed, so a failed or interrupted run can be repeated.
 
@@ -7,8 +7,8 @@ A bare machine cannot know from its bundle and the backup which incarnations wer
     time 0  all machines are lost, and restored from backup B as the next incarnation, 1
     time 1  all are lost again, and restored from B with the same bundles: incarnation 1 would repeat its fences
 
-So the first machine takes the number of the day, or more if it has any record of that incarnation. The others ask the nodes that
-already run, and so agree with it even after midnight.
+So the first machine uses the number of days since `DAY_ZERO`, or a higher number if it knows that this one was used. The other
+machines copy the incarnation from the running nodes, so all agree even if the restore continues past midnight.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ _START_OVER: Final = (
 def choose_incarnation(
     origin: Origin, used: int, today: date, reports: Mapping[str, NodeReportView]
 ) -> int:
-    """Choose a restore's incarnation, above `used` and the backup's. If restored nodes already run, choose their incarnation.
+    """Choose a fencing token epoch above `used` and the backup's epoch. If restored nodes already run, return their epoch.
 
     Raises:
         BackupError: The report of a running node shows other data, or an incarnation that cannot be used.
@@ -96,7 +96,7 @@ def choose_incarnation(
 
 
 async def _fetch_reports(config: ClusterConfig, node: str) -> dict[str, NodeReportView]:
-    """Return the report of every other node that runs, using the credential of the bundle in the current folder."""
+    """Fetch the status report of every running node except `node`, using backup.token from the current directory."""
     listening, reports = backups.find_listening_addresses(config), {}
     token = await asyncio.to_thread(Path("backup.token").read_text, "ascii")
     tls = holdfast.tls_context(ca_file="tls/ca.pem")
@@ -132,7 +132,7 @@ def _has_data(directory: Path) -> bool:
 
 
 def _format_receipt(incarnation: int, origin: Origin, directory: Path) -> bytes:
-    """Return the record of a restore: its incarnation, its backup, and the identity of the directory that it wrote."""
+    """Return the contents of a restore's receipt file: the fencing token epoch, the backup's hash and the directory's id."""
     identity = directory / datadir.IDENTITY_FILE
     line = f"{incarnation} {origin.sha256}\n".encode()
     return line + identity.read_bytes() if identity.exists() else line
@@ -148,7 +148,7 @@ def _read_incarnation(receipt: Path) -> int:
 def _restore_node(
     config: ClusterConfig, target: Path, file: Path | None, installed: int, *, has_unit: bool
 ) -> int:
-    """Restore the data directory `target` unless that is already done, and return its incarnation."""
+    """Restore the data directory `target` from `file`, unless it is already restored. Return its fencing token epoch."""
     node, progress = target.name, ByteProgress("reading the backup")
     origin = backups.EMPTY_ORIGIN if file is None else backups.read_origin(file, progress)
     # The bundle gets a copy, since it may outlive the machine's disk.

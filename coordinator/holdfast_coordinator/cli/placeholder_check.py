@@ -1,7 +1,7 @@
-"""Keeps a new cluster from starting with a placeholder as its secret or as a token.
+"""Refuses to start a new cluster whose secret or bearer token is still placeholder text.
 
-An existing cluster must start, because its secret can only be rotated while it runs. So must a node that joins it with an
-empty directory, and a restored cluster.
+An existing cluster may still start, because its secret can only be rotated while it runs. A node that joins an existing cluster
+with an empty directory may start too, and so may a restored cluster.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ PROBE_SECONDS: Final = 2.0
 
 
 def refuse_for_new_cluster(config: ClusterConfig, node: str | None = None) -> None:
-    """Raise `ConfigError` if the configuration has a placeholder and nothing shows that its cluster exists.
+    """Raise `ConfigError` if `config` has a placeholder secret or token, unless the cluster is known to exist already.
 
-    `node` is the node that is about to start with --bootstrap. Its peers are asked too, because a container keeps that flag
-    when it loses its volume.
+    `node` is the node that is about to start with `--bootstrap`. Its peers are asked whether the cluster exists, because a
+    container that has lost its volume restarts with that flag and looks like a new cluster.
     """
     placeholder = next((each for each in config.concerns if each.placeholder is not None), None)
     # Only a restore creates a cluster of a later incarnation.

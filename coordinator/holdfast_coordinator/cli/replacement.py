@@ -110,7 +110,7 @@ class ReplacementApi(Protocol):
         """Sleep for one poll interval, and return False once the deadline has passed."""
 
     def restart_timer(self) -> None:
-        """Restart the timeout, so that the deadline is one full wait from now."""
+        """Restart the timeout from now, with its full duration."""
 
 
 async def run_node_replacement(
@@ -270,10 +270,9 @@ async def _wait_until_started(
 
 
 async def _admit_replacement(plan: ReplacementPlan, api: ReplacementApi) -> bool:
-    """Admit the new node to the cluster; return False if it kept its data, or is catching up after an earlier admission.
+    """Admit the replacement node to the cluster. Return False if the node still has its data, or was already admitted.
 
-    Every peer is tried, because one that is not yet connected to the new node, or has already admitted it, rejects the
-    request.
+    Every peer is tried, because a peer rejects the request if it is not yet connected to the node or has already admitted it.
     """
     while True:
         await check_surviving_quorum(plan, api)
@@ -291,7 +290,7 @@ async def _admit_replacement(plan: ReplacementPlan, api: ReplacementApi) -> bool
 async def _wait_until_ready(
     plan: ReplacementPlan, api: ReplacementApi, report_progress: Callable[[str], None]
 ) -> None:
-    """Wait until the new node is ready. The time counts only from the last progress of its copy or replay."""
+    """Wait until the new node is ready. The timeout restarts whenever the node makes progress in catching up."""
     progress = CatchUpProgress(plan.node, report_progress)
     while True:
         status = await api.fetch_status(plan.node)
@@ -320,7 +319,7 @@ class PollTimer:
         self.restart_timer()
 
     def restart_timer(self) -> None:
-        """Restart the timeout, so that the deadline is one full wait from now."""
+        """Restart the timeout from now, with its full duration."""
         self._deadline = time.monotonic() + self._seconds  # noqa: TID251 - a command-line timeout
 
     async def wait_for_next_poll(self) -> bool:
@@ -377,7 +376,7 @@ class HttpReplacementApi(PollTimer):
     async def admit_replacement(self, by: Sequence[str], node: str) -> str | None:
         """Admit `node` to the cluster through one of the nodes `by`; return the error message, or None on success.
 
-        A repeated admission changes nothing but is refused, so the outcome stays unknown once any try may have acted.
+        A repeated admission is refused. So if an earlier request may have succeeded, a later refusal is an unknown outcome.
         """
         request = AdminRequest("POST", "/cluster/replace-node", {"node": node}, is_idempotent=True)
         try:
@@ -397,9 +396,9 @@ class HttpReplacementApi(PollTimer):
         return self._addresses[node].http.rstrip("/")
 
     async def _get(self, node: str, path: str) -> tuple[int, dict[str, Any]]:
-        """Read a path of one node and return the HTTP status (0 if there was no response) and JSON body.
+        """Send `GET path` to `node`, and return the HTTP status (0 if there was no response) and the JSON body.
 
-        Raises `UnsafeReplacementError` if the node is running but does not let this command in, so that it is not taken for lost.
+        Raises `UnsafeReplacementError` if the node denies access, so that a running node is not mistaken for a lost one.
         """
         import aiohttp
 

@@ -1,4 +1,4 @@
-"""Detection of valid settings that cannot mean what their author intended, or that leave the cluster exposed.
+"""Finds settings in cluster.yml that are valid, but are probably mistakes or leave the cluster exposed.
 
 A cluster may already run with such settings, so they never make loading the file fail. `cli.placeholder_check` keeps a new cluster
 from starting with a placeholder as its secret or token, and `reloading` keeps a reload from adding one.
@@ -49,7 +49,7 @@ _PLACEHOLDER_DIGESTS: Final = frozenset(
 
 
 def find_placeholder_secret(setting: str, secret: Secret | None) -> Iterator[Concern]:
-    """Yield a concern if the secret from `setting` is a placeholder."""
+    """Yield a warning if `secret`, which was loaded from `setting`, is placeholder text that was never replaced."""
     if secret is not None and is_placeholder(secret.reveal()):
         detail = (
             "is a placeholder that was not replaced, so anybody can guess it and act as a node. "
@@ -77,7 +77,7 @@ def find_in_access(access: AccessSettings | None) -> Iterator[Concern]:
 
 
 def find_in_quotas(quotas: Sequence[QuotaSection]) -> Iterator[Concern]:
-    """Yield a concern for each quota whose prefix or owner looks like a pattern."""
+    """Yield a warning for each quota whose prefix or owner looks like a wildcard pattern, because both are matched literally."""
     for number, quota in enumerate(quotas):
         for name, text in (("prefix", quota.prefix), ("owner", quota.owner)):
             if text is not None:
@@ -85,7 +85,7 @@ def find_in_quotas(quotas: Sequence[QuotaSection]) -> Iterator[Concern]:
 
 
 def find_plaintext_raft(nodes: Sequence[NodeConfig], *, has_tls: bool) -> Iterator[Concern]:
-    """Yield a concern if the nodes replicate over a network without TLS."""
+    """Yield a warning if Raft uses a non-loopback address without TLS."""
     exposed = [node.raft for node in nodes if not node.raft.is_loopback]
     if exposed and not has_tls:
         detail = (

@@ -1,7 +1,7 @@
-"""The rule for settings that are present in cluster.yml but empty.
+"""Rejects settings that are present in cluster.yml but empty.
 
-Commenting out the last line of a list, or a template variable without a value, leaves such a setting. Reading it as absent
-could grant every key or switch off TLS. So it is refused, unless `HARMLESS_IF_EMPTY` lists it; a new setting is safe by default.
+Commenting out a list's last item, or an unset template variable, leaves an empty setting. Treating it as absent could grant access
+to every key or switch off TLS. Only the settings in `HARMLESS_IF_EMPTY` may be empty, so new settings are safe by default.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The `http_tls` section of cluster.yml, and the certificate files that it gives each node.
+"""Defines the `http_tls` section of cluster.yml, and resolves the paths of each node's HTTPS certificate files.
 
 This module does no I/O; `server_certificates` reads the files.
 """

@@ -65,7 +65,7 @@ def find_setting_line(text: str, where: str) -> int | None:
 
 
 def find_setting_lines(text: str, paths: Sequence[str]) -> list[int | None]:
-    """Return the result of `find_setting_line` for each path, parsing the text at most once."""
+    """Return the line number in the YAML `text` of each setting in `paths`, or None where no line is found."""
     try:
         root = yaml.compose(text, Loader=yaml.SafeLoader) if paths else None
     except (yaml.YAMLError, RecursionError):

@@ -82,9 +82,9 @@ class Secret:
 
 @dataclass(frozen=True, slots=True)
 class Concern:
-    """A valid setting that is unsafe or cannot do what it was written for.
+    """A warning about a setting that is valid, but is unsafe or probably a mistake.
 
-    The node's report has only `kind` and `setting`, because `detail` may quote a key prefix.
+    A node's status report includes only `kind` and `setting`, because `detail` may reveal a key prefix.
     """
 
     kind: Literal["placeholder_secret", "placeholder_token", "literal_pattern", "plaintext_raft"]
@@ -97,7 +97,7 @@ class Concern:
 
     @property
     def name(self) -> str:
-        """The setting's path without the leading `$.`, which only error messages show."""
+        """The setting's path in cluster.yml, without the leading `$.`."""
         return self.setting.removeprefix("$.")
 
 
@@ -297,7 +297,7 @@ class ClusterConfig:
     """The settings that the last reload found changed in the file, but that take effect only after a restart."""
 
     def list_warnings(self) -> list[str]:
-        """Return `warnings`, and the concerns with their file, line and setting."""
+        """Return all warning messages: `warnings`, followed by each item of `concerns` with its file, line and setting."""
         return [
             *self.warnings,
             *(
@@ -307,7 +307,7 @@ class ClusterConfig:
         ]
 
     def summarize_concerns(self) -> dict[str, list[str]]:
-        """Map each kind of concern, and `needs_restart`, to the names of up to `REPORTED_SETTINGS_MAX` affected settings."""
+        """Map each kind of warning, including `needs_restart`, to the names of up to `REPORTED_SETTINGS_MAX` settings."""
         names = {"needs_restart": list(self.needs_restart)}
         for each in self.concerns:
             names.setdefault(each.kind, []).append(each.name)

@@ -1,8 +1,8 @@
 """Format levels: the versions of the log format and its semantics. The level of a cluster only rises.
 
-Invariant: code that decides or writes something in another way than at an earlier level checks the level of the STATE, never
-the version of the program. So an old and a new version that apply one log at one level are in the same state, byte by byte,
-also in their snapshots; and a version that does not know a level never reads data of that level.
+Invariant: behaviour that differs between levels depends on the level of the replicated STATE, never on the program's version. Old
+and new versions that apply the same log at the same level therefore have byte-identical states and snapshots. A version never reads
+data of a level that it does not know.
 
     level  what it brings
     1      entries of version 1, snapshots of version 2

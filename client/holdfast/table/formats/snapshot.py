@@ -158,7 +158,7 @@ class _SectionReader:
         return self._stream.unpack()
 
     def read_batches(self) -> Iterator[tuple[bool, list[Any]]]:
-        """Yield the next snapshot section as pairs of a flag and a batch of items. The flag tells the caller to pause first."""
+        """Yield `(should_pause, items)` for each batch of the next snapshot section. A pause lets other tasks run first."""
         unpack, left = self._stream.unpack, self._stream.read_array_header()
         while left:
             in_step = self._read % STEP_ITEMS
@@ -303,7 +303,7 @@ def _restore_last_hold_record(state: State, key: str, token: int, ended: Any, *m
 
 @lru_cache(maxsize=1_024)
 def _share_hold_end(session: str, ended: outcomes.Ended) -> tuple[str, outcomes.Ended]:
-    """Return one pair for all holds of a session that ended alike, which saves 200 bytes for each."""
+    """Return a cached `(session, ended)` tuple. Sharing equal tuples saves 200 bytes for each ended lock in memory."""
     return session, cast("outcomes.Ended", sys.intern(ended))
 
 

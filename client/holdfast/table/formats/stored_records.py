@@ -1,8 +1,8 @@
-"""The done records and unclean ends of the lock table, from format level 7 on: a `RecordStore` plus the changes since.
+"""Storage for the results of finished work (done records) and for the records of locks that ended uncleanly.
 
-Without a record store, as in `memory://`, the changes are all the records.
+From format level 7 on, they are in a `RecordStore` on disk, with newer changes in memory. `memory://` keeps them all in memory.
 
-Invariant: no answer depends on which changes the record store already includes. Replicas replace theirs at different times.
+Invariant: a read returns the same result whether a change is in memory or on disk, because replicas flush at different times.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ CHANGE_OVERHEAD_BYTES: Final = 350
 
 
 class StoreNotAttached(RuntimeError):
-    """The lock table was read before the record store that belongs to its snapshot was attached."""
+    """The lock table was loaded from a snapshot, and then read before its on-disk record store was attached."""
 
 
 class _UnattachedStore:
-    """The placeholder for a snapshot's record store, which fails every read."""
+    """A placeholder that raises `StoreNotAttached` on every read, until the real record store is attached."""
 
     def __init__(self, writes: int) -> None:
         self.writes = writes
@@ -45,7 +45,7 @@ class _UnattachedStore:
 
 
 class _DropOrder:
-    """The deletion order of one kind of records, from in-memory changes and from the record store. Both may have stale items."""
+    """The queues that decide which record is deleted next: one for memory and one for disk. Entries may be outdated."""
 
     __slots__ = ("changed", "dropped_until", "read_from", "stored")
 
@@ -57,7 +57,7 @@ class _DropOrder:
 
 
 class StoredRecords:
-    """The done records and unclean ends, by key.
+    """A map from each key to its stored result (done record), or to the record of a lock that ended uncleanly.
 
     Attributes:
         is_enabled: Whether the table has reached the format level that keeps its records here.
@@ -154,7 +154,7 @@ class StoredRecords:
     # --- in the order of dropping -------------------------------------------------------------------------------------
 
     def first_position(self, kind: int) -> int | None:
-        """Return the earliest deadline of the done records, or the lowest write number of the unclean ends, or None without any."""
+        """Return the sort position (deadline or write number) of the next record of `kind` to delete, or None."""
         first = self._find_first(kind) if self.counts[kind] else None
         return None if first is None else first[0]
 
@@ -210,7 +210,7 @@ class StoredRecords:
         return list(self._changes)
 
     def sorted_changes(self) -> list[tuple[str, bytes | None]]:
-        """Return the changes that the record store lacks, sorted by key. None stands for a deletion."""
+        """Return `(key, data)` for each change that is not yet on disk, sorted by key. `data` is None for a deletion."""
         changes = self._changes
         return [(key, changes[key][1]) for key in sorted(changes)]
 
@@ -226,7 +226,7 @@ class StoredRecords:
             start = found[-1][0] + "\0"
 
     def attach_store(self, store: RecordStore) -> None:
-        """Read from a record store from now on, and free the changes that it includes.
+        """Read records from `store` from now on, and free the in-memory changes that `store` already contains.
 
         Raises:
             ValueError: The store is older than the previous one, or ahead of this table.

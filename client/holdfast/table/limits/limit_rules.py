@@ -1,6 +1,6 @@
-"""The handler that changes the limits and quotas through the log, and the usage of each limit.
+"""Changes the lock table's limits and quotas through the Raft log, and reports how much of each limit is used.
 
-The contract of `lock_rules.py` applies. Lowering a limit drops nothing: what exceeds it stays, and only growth is refused.
+The handler never raises, and appends one outcome to `out`. Lowering a limit deletes nothing: only further growth is refused.
 """
 
 from __future__ import annotations

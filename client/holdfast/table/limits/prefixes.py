@@ -1,7 +1,7 @@
-"""The rule by which the key prefix of a right, a quota or a rate limit applies to the keys of Redis databases.
+"""Key prefix matching that understands Redis databases: the prefix `payments/` also covers `redis-db/2/payments/1`.
 
-The three share it, so that a tenant's quota counts every key that its rights allow. The lock table uses it from format level 8
-on, so changing it needs a new level.
+Access rights, quotas and rate limits all use this rule, so a tenant's quota counts every key that the tenant may access. Replicas
+apply the rule from format level 8 on, so changing the rule needs a new format level.
 """
 
 from __future__ import annotations
@@ -23,5 +23,5 @@ def covers_key(prefix: str, key: str) -> bool:
 
 
 def names_databases(prefix: str) -> bool:
-    """Return whether a key prefix is empty or starts with `redis-db`. A prefix such as `re` matches `redis-db/` by accident."""
+    """Return whether `prefix` is meant to match Redis database names, which is so if it is empty or starts with `redis-db`."""
     return not prefix or prefix.startswith(DATABASE_PREFIX.removesuffix("/"))

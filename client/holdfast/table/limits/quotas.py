@@ -3,8 +3,8 @@
 The `adjust_*` functions must be called wherever a record is added or removed. A quota is checked once, when a request arrives.
 Nothing here runs unless quotas are configured.
 
-From format level 8 on, a quota's prefix covers the same keys as a right's (`prefixes.py`). Below it, a key of the Redis port
-counts under its name within its database, and every other lock under its whole key.
+From format level 8 on, quotas match key prefixes as access rights do (`prefixes.py`). At lower levels, a key set through the Redis
+port is matched without its database prefix, and any other lock is matched by its whole key.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The rules of the lock table for `once`: attempts, doubts, done records, verification periods and imported records.
+"""The lock table's rules for `once`: running work, storing results, tracking unknown outcomes, and importing records.
 
 The SQL stores call the same functions to decide what happens to a single key.
 """

@@ -27,9 +27,9 @@ KEPT_BYTES_MIN: Final = 1 << 20
 
 
 def may_take_over_in_doubt_key(closure: Closure, terms: Terms) -> bool:
-    """Return whether a request may take over the key that an earlier attempt left in doubt, or may reopen a done key.
+    """Return whether a request with `terms` may acquire the in-doubt or done key that `closure` describes.
 
-    Only a payment takes a key with a recorded outcome. Another attempt would finish the key, and the outcome would never be booked.
+    If a payment outcome awaits booking, only a payment may acquire the key. Other work would finish the key without booking.
     """
     attempt = terms.attempt
     if attempt is None or closure.key != attempt.key or not attempt.matches(closure.digest):
@@ -65,12 +65,12 @@ def check_holder_digest_matches(state: State, attempt: Attempt) -> Refused | Non
 
 
 def find_closure_to_take(state: State, attempt: Attempt) -> Closure | None:
-    """Return the doubt or the done record that a grantable attempt takes over, or None if its key is free."""
+    """Return the in-doubt or done record that granting `attempt` would replace, or None if the attempt's key is free."""
     return state.find_closure(attempt.key) if attempt.reopen else state.closures.get(attempt.key)
 
 
 def check_room_for_attempt_result(state: State, attempt: Attempt) -> Refused | None:
-    """Refuse an attempt if the limits leave no room for its arguments, note or result. A closed key needs no new record."""
+    """Return a refusal if storing the arguments or the future result of `attempt` could exceed a capacity limit, or None."""
     closure = find_closure_to_take(state, attempt)
     result = None if closure is None else closure.result
     is_new_doubt = closure is None or result is not None
@@ -89,14 +89,14 @@ def check_room_for_kept_arguments(state: State) -> Refused | None:
 
 
 def add_attempt_fields(state: State, hold: Hold, granted: Granted) -> Granted:
-    """Add to the grant of an attempt the generation of its key and the doubt that it has inherited."""
+    """Return `granted` with the fields for `once`: the idempotency key version, and details of any earlier in-doubt attempt."""
     return describe_inheritance(state, hold, find_generation(state, hold.keys[0]), granted)
 
 
 def describe_inheritance(
     state: Moment, hold: Hold, generation: int | None, granted: Granted
 ) -> Granted:
-    """Return `granted` with the attempt's details: its inherited doubt, its verification period and its key's generation."""
+    """Return `granted` with details of any earlier in-doubt attempt or possible record loss, and the idempotency key version."""
     doubt = hold.doubt
     attempt = wire.AttemptDetails(
         recovering=None if doubt is None else doubt.token,

@@ -14,7 +14,7 @@ from holdfast.wire import DoubtView
 
 
 def classify_closed_key(state: Moment, closure: Closure) -> ClosedBy:
-    """Return why a key is closed. A pending key that is overdue counts as in doubt."""
+    """Classify the key of `closure` as done, declined, pending, delayed or in doubt. An overdue pending key is in doubt."""
     if closure.result is not None:
         is_error = closure.result.startswith(wire.ERROR_RESULT_PREFIX)
         return "declined" if is_error and state.level >= DOUBT_DETAILS_LEVEL else "done"
@@ -23,14 +23,14 @@ def classify_closed_key(state: Moment, closure: Closure) -> ClosedBy:
 
 
 def build_refusal_view(state: Moment, closure: Closure) -> ClosedView:
-    """Return the short view of a closed key that is stored with a refusal. A pending key shows as pending even when overdue."""
+    """Summarize a done, in-doubt or delayed key for a refused acquire. A pending key shows as pending even when overdue."""
     by = "pending" if closure.is_pending else classify_closed_key(state, closure)
     remaining_ms = _time_until(state, closure.deadline_ms)
     return ClosedView(closure.key, by, closure.token, closure.ended, remaining_ms, closure.result)
 
 
 def build_closed_key_view(state: Moment, closure: Closure) -> ClosedView:
-    """Return a read-only view of a closed key, with its details and the time left until it reopens."""
+    """Return a read-only view of a done, in-doubt or delayed key, including the time until the key can be acquired again."""
     head = (closure.key, classify_closed_key(state, closure), closure.token, closure.ended)
     remaining_ms = _time_until(state, closure.deadline_ms)
     if (details := closure.details) is None:
@@ -41,7 +41,7 @@ def build_closed_key_view(state: Moment, closure: Closure) -> ClosedView:
 
 
 def build_doubt_view(state: Moment, key: str, details: DoubtDetails) -> DoubtView:
-    """Build the response view of a key's doubt, converting the stored timestamps to ages."""
+    """Convert the stored `details` of an in-doubt key to their response form, in which timestamps become ages."""
     now_ms = state.cluster_time_ms
     return DoubtView(
         now_ms - details.body_ended_ms,

@@ -1,7 +1,7 @@
-"""Expiry of done records.
+"""Expiry of done records, which store the results of finished work.
 
-From format level 7 on, a done record stops counting as done at its deadline, but is deleted later if many expire at once. Until
-then it counts towards `done_max`.
+From format level 7 on, a key stops being done at its record's deadline. If many records expire at once, some are deleted later. An
+expired record counts towards the limit `done_max` until it is deleted.
 """
 
 from __future__ import annotations

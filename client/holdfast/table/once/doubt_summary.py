@@ -1,7 +1,7 @@
-"""The number of keys in doubt and of pending keys, and the age of the oldest doubt, for monitoring.
+"""Counts the in-doubt and pending keys for monitoring, and finds the age of the oldest in-doubt key.
 
-The scan works on the records that existed when it began. They are replaced and never changed, so the summary describes that moment
-however many entries are applied between its steps. As in a listing, the references are copied at once: 20 ms for a million.
+The scan starts by copying the references to all records, which takes 20 ms for a million. Records are never changed in place, so
+the summary describes the start of the scan, even if log entries are applied between the scan's steps.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ KEYS_PER_STEP: Final = 5_000
 
 
 class DoubtScan:
-    """An incremental count of the doubts of a lock table. Call `step` until it returns the summary."""
+    """An incremental count of a lock table's in-doubt and pending keys. Call `step` until it returns the summary."""
 
     def __init__(self, state: State) -> None:
         self._rest = [*state.closures.values(), *state.recoveries.values()]
@@ -25,7 +25,7 @@ class DoubtScan:
         self._summary = DoubtSummary(0, 0, 0, 0 if state.level >= DOUBT_DETAILS_LEVEL else None)
 
     def step(self) -> DoubtSummary | None:
-        """Examine the next keys, and return the summary if they were the last."""
+        """Examine the next batch of keys. Return the summary once the scan is complete, and None until then."""
         before, now_ms, wall_ms = self._summary, self._now_ms, self._wall_ms
         in_doubt, overdue, pending = before.in_doubt, before.overdue, before.pending
         ages_ms = [before.oldest_age_ms or 0]

@@ -1,7 +1,7 @@
-"""The rules for when the end of a hold leaves its key in doubt, and for the details that are stored from format level 8 on.
+"""Decides when a `once` attempt leaves its key in doubt, and what the record of the unknown outcome (the doubt) contains.
 
-Invariants from that level on:
-* Only a result, an operator or a `not_done` mark ends a doubt. `no_effect` speaks for its own attempt alone:
+Invariants from format level 8 on:
+* Only a result, an operator or a `not_done` mark ends a doubt. A `no_effect` release says nothing about earlier attempts:
 
       time 0   the first request times out, and waits in the provider's queue
       time 1   the second attempt is refused by the provider's rate limit
@@ -39,19 +39,19 @@ _HARMLESS_OUTCOMES: Final = ("no_effect", "unused")
 
 
 def read_attempt_digest(hold: Hold) -> str | None:
-    """Return the argument digest of an attempt, preferring the digest of a doubt that it took over. A plain lock gives None."""
+    """Return the hash of a `once` attempt's arguments, or None for a plain lock. An in-doubt key keeps its original hash."""
     if hold.doubt is not None:
         return hold.doubt.digest
     return None if hold.terms.attempt is None else hold.terms.attempt.digest
 
 
 def claims_digest(hold: Hold) -> bool:
-    """Return whether a running attempt refuses requests with other digests. A lookup of an unused key does not."""
+    """Return whether `hold` refuses requests with different arguments. A provider lookup does so only on an in-doubt key."""
     return hold.stage != "lookup" or hold.doubt is not None
 
 
 def apply_mark(state: Moment, hold: Hold, operation: MarkAttempt) -> Closure | None:
-    """Apply a valid progress mark to an attempt, and return the doubt that `not_done` ends. `lookup` after `body` is ignored."""
+    """Record the progress report `operation` on `hold`. Return the in-doubt record that a `not_done` report clears, or None."""
     if operation.mark == "not_done":
         doubt, hold.doubt = hold.doubt, None
         return doubt
@@ -67,7 +67,7 @@ def apply_mark(state: Moment, hold: Hold, operation: MarkAttempt) -> Closure | N
 def inherit_closed_key(
     state: Moment, hold: Hold, attempt: Attempt, closure: Closure | None
 ) -> None:
-    """Give a newly granted attempt the doubt of its key. A done key becomes a pending one, so the body never runs again."""
+    """Attach the key's existing record `closure` to the new `hold`. A done key becomes pending, so its work is not repeated."""
     if attempt.payment:
         hold.granted_wall_ms = state.wall_ms
     if closure is None or closure.by != "done":
@@ -84,9 +84,9 @@ def inherit_closed_key(
 def record_operator_result(
     state: Moment, closure: Closure | None, result: str, token: int
 ) -> Closure | None:
-    """Return a pending record that carries an operator's result until the payment books it, or None if the key is done at once.
+    """Return a record that keeps a payment pending until the operator's `result` is booked, or None to finish the key now.
 
-    Only a payment without a recorded outcome stays open. So an operator can always close one, at the latest with its new token.
+    A payment that already has a recorded outcome is finished now. So a second `resolve`, with the new token, always finishes it.
     """
     note = wire.build_resolved_note(result)
     if closure is None or closure.details is None or closure.note != "":
@@ -99,16 +99,16 @@ def record_operator_result(
 
 
 def repeats_operator_result(closure: Closure, result: str, token: int) -> bool:
-    """Return whether an operator has already resolved the hold `token` with `result`."""
+    """Return whether `closure` shows that a `resolve` request with this `token` and `result` was already applied."""
     if closure.result is not None:
         return closure.result == result and closure.token >= token
     return closure.token > token and closure.note == wire.build_resolved_note(result)
 
 
 def measure_first_age(state: Moment, details: DoubtDetails) -> int | None:
-    """Return the time since the first attempt of a doubt, or None if the doubt is from before format level 8.
+    """Return the milliseconds since the first attempt on an in-doubt key, or None if the record predates format level 8.
 
-    Cluster time stands still during an outage and goes back with a restore, so the wall time counts where it says more.
+    Cluster time stops during an outage and goes back after a restore, so the wall-clock age is used if it is greater.
     """
     if details.ended_wall_ms is None:
         return None
@@ -117,19 +117,19 @@ def measure_first_age(state: Moment, details: DoubtDetails) -> int | None:
 
 
 def read_first_time(details: DoubtDetails) -> int:
-    """Return the earliest cluster time at which the body of a doubt is known to have run."""
+    """Return the earliest cluster time at which the work of an in-doubt key is known to have run."""
     return details.body_ended_ms if details.began_ms is None else details.began_ms
 
 
 def begins_doubt(hold: Hold, outcome: ReleaseOutcome | None) -> bool:
-    """Return whether an attempt that ends without a result leaves its key in doubt under its own token."""
+    """Return whether ending the attempt `hold` without a result creates a new in-doubt record for its key."""
     if hold.doubt is None and hold.check_at_ms is not None:
         return True
     return hold.stage != "lookup" and outcome not in _HARMLESS_OUTCOMES
 
 
 def leaves_key_as_found(state: Moment, hold: Hold, outcome: ReleaseOutcome | None) -> bool:
-    """Return whether an attempt that ends without a result leaves its key's previous-hold record and checkpoint unchanged."""
+    """Return whether ending `hold` without a result keeps the key's checkpoint and its record of the previous holder."""
     has_looked_up = hold.stage == "lookup" or hold.doubt is not None
     return has_looked_up and state.level >= DOUBT_DETAILS_LEVEL and not begins_doubt(hold, outcome)
 
@@ -137,7 +137,7 @@ def leaves_key_as_found(state: Moment, hold: Hold, outcome: ReleaseOutcome | Non
 def find_doubt_after_attempt(
     state: Moment, hold: Hold, ended: Ended, outcome: ReleaseOutcome | None
 ) -> Closure | None:
-    """Return the doubt or restored done record that an attempt without a result leaves, or None if the key is free."""
+    """Return the key's in-doubt or done record after `hold` ends without a result, or None if the key becomes free."""
     if (done := hold.reopened) and hold.check_at_ms is None and outcome in _HARMLESS_OUTCOMES:
         return done if (done.deadline_ms or 0) > state.cluster_time_ms else None
     inherited, is_new = hold.doubt, begins_doubt(hold, outcome)
@@ -159,7 +159,7 @@ def find_doubt_after_attempt(
 
 
 def describe_hold_end(state: Moment, hold: Hold) -> DoubtDetails | None:
-    """Return the details of a key that `hold` is closing now, or None below format level 8."""
+    """Return the details to store when `hold` leaves its key in doubt or delayed, or None below format level 8."""
     if state.level < DOUBT_DETAILS_LEVEL:
         return None
     attempt = hold.terms.attempt
@@ -204,13 +204,13 @@ def _add_later_attempt(
 
 
 def restart_age(details: DoubtDetails, since_ms: int) -> DoubtDetails:
-    """Return a doubt's details with its age counting from `since_ms`, because a lost attempt may have run until then."""
+    """Return `details` with the in-doubt key's age restarted at `since_ms`, as unrecorded work may have run until then."""
     later_ms = None if details.later_ms is None else max(details.later_ms, since_ms)
     return replace(details, body_ended_ms=since_ms, later_ms=later_ms)
 
 
 def describe_attempt_end(hold: Hold, outcome: ReleaseOutcome | None, *, failed: bool) -> str | None:
-    """Return the `reason` of the event that records the end of an attempt, from format level 8 on."""
+    """Return the `reason` field for the history event that is logged when the `once` attempt `hold` ends."""
     if hold.ended == "completed":
         return hold.error and f"{wire.REASON_DECLINED}: {hold.error}"
     if hold.check_at_ms is not None:
@@ -225,7 +225,7 @@ def describe_attempt_end(hold: Hold, outcome: ReleaseOutcome | None, *, failed: 
 
 
 def without_kept_arguments(terms: Terms) -> Terms:
-    """Return the terms of a request without the arguments that its attempt keeps."""
+    """Return the request options `terms` without the stored arguments of the `once` call."""
     attempt = terms.attempt
     if attempt is None or attempt.arguments is None:
         return terms
@@ -233,14 +233,14 @@ def without_kept_arguments(terms: Terms) -> Terms:
 
 
 def erase_kept_arguments(state: State, hold: Hold) -> None:
-    """Erase the arguments and the note from an ended attempt, which its session stores until the request is acknowledged."""
+    """Erase the call arguments and payment outcome from the ended `hold`, which stays in memory to answer retries."""
     if state.level >= DOUBT_DETAILS_LEVEL:
         hold.terms = without_kept_arguments(hold.terms)
         hold.doubt = hold.note = hold.reopened = None
 
 
 def add_details_to_closed_keys(state: State) -> Steps:
-    """Give the delayed and in-doubt keys their details when a cluster reaches format level 8. Their age counts from now."""
+    """Add `DoubtDetails` to every delayed and in-doubt key on the upgrade to format level 8. Each key's age starts at zero."""
     details = DoubtDetails(state.cluster_time_ms)
     for closure in list(state.closures.values()):
         closure.details = details

@@ -1,7 +1,7 @@
-"""The generations of keys that an operator has reopened under a new provider idempotency key.
+"""Idempotency key versions (generations), which let an operator retry a key's work under a new provider idempotency key.
 
-A generation is the token that was resolved. Every later attempt at the key gets it with its grant. It is dropped once the key is
-found free `RETAIN_MS` later, when providers have long forgotten both idempotency keys.
+The version is the token of the attempt that the operator resolved. Every later attempt on the key receives the version in its
+grant. The version is deleted if the key is free `RETAIN_MS` later, when providers have long forgotten both idempotency keys.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ EXPIRIES_PER_ENTRY: Final = 16
 
 
 def find_generation(state: State, key: str) -> int | None:
-    """Return the generation of a key, or None if it has its first idempotency key."""
+    """Return the idempotency key version of `key`, or None if `key` still uses its original provider idempotency key."""
     found = state.generations.get(key)
     return None if found is None else found[0]
 
@@ -32,14 +32,14 @@ def check_room_for_generation(state: State, key: str) -> Refused | None:
 
 
 def keep_generation(state: State, key: str, generation: int | None) -> None:
-    """Keep the generation of a key, if it has one, for another `RETAIN_MS`."""
+    """Store `generation` as the idempotency key version of `key` for the next `RETAIN_MS`. Do nothing if it is None."""
     if generation is not None:
         state.generations[key] = (generation, state.cluster_time_ms + RETAIN_MS)
         state.generations.move_to_end(key)
 
 
 def forget_expired_generations(state: State) -> None:
-    """Drop a few expired generations of free keys, and extend those of keys that are held or closed."""
+    """Delete a batch of expired idempotency key versions. If a version's lock key is not free, renew the version instead."""
     for _ in range(min(EXPIRIES_PER_ENTRY, len(state.generations))):
         key, (generation, deadline_ms) = next(iter(state.generations.items()))
         if deadline_ms > state.cluster_time_ms:

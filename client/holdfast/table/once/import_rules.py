@@ -1,6 +1,6 @@
-"""Handlers that set verification periods and import `once` records, and the query that reads a record for export.
+"""Imports and exports `once` records, and sets verification periods, in which a missing record is not trusted.
 
-The contract of `lock_rules.py` applies.
+Each handler appends exactly one outcome to `out`, and never raises.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from holdfast.table.table import close_key, reopen_key
 def set_verification(
     state: State, origin: Origin, operation: SetVerification, out: OutcomeList
 ) -> None:
-    """Start or shorten the verification period of the keys below a prefix."""
+    """Start or shorten a verification period, in which missing `once` records under `operation.prefix` are not trusted."""
     refusal = check_verification_request(operation)
     if refusal is None:
         periods = verification.apply_operator_request(
@@ -40,7 +40,7 @@ def set_verification(
 
 
 def start_period_after_restore(state: State) -> None:
-    """Start a verification period if the table was ever restored, which its revisions show."""
+    """Start a verification period, in which missing records are not trusted, if the table was ever restored from a backup."""
     if state.event_log.last_revision >> INCARNATION_BITS:
         state.periods = verification.start_after_loss(
             state.periods, state.last_token + 1, state.cluster_time_ms, "restore", None
@@ -86,7 +86,7 @@ def _import_in_steps(
 
 
 def _find_token_above(last_token: int, floor: int) -> int:
-    """Return the next token above `floor`, skipping to the next incarnation's range if the floor's range may be nearly used up."""
+    """Return a token above `last_token` and `floor`. Skip to the next token epoch if the epoch of `floor` may be nearly full."""
     if floor <= last_token:
         return last_token + 1
     is_own_incarnation = floor >> INCARNATION_BITS == last_token >> INCARNATION_BITS
@@ -153,7 +153,7 @@ def _write(state: State, record: PortableRecord, decision: ImportDecision, opera
 
 
 def read_portable_record(state: State, key: str) -> PortableRecord | None:
-    """Return the record of a key for an export, or None if it has none."""
+    """Return the `once` record of `key` in export form, or None if the key has no record."""
     found = state.find_occupant(key)
     is_attempt = type(found) is Hold and found.terms.attempt is not None and found.keys[0] == key
     own = found if type(found) is Closure or (type(found) is Hold and is_attempt) else None

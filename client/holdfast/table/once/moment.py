@@ -1,4 +1,4 @@
-"""The part of the state on which the rules for a single doubt depend, so that the SQL stores can apply the same rules."""
+"""The `Moment` protocol, which lets the `once` rules read the time and format level from a lock table or a SQL store."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ class Moment(Protocol):
 
     @property
     def level(self) -> int:
-        """The format level."""
+        """The version of the stored format and its rules that is in force."""
 
     @property
     def cluster_time_ms(self) -> int:
-        """The time by which ages and deadlines are measured."""
+        """The store's current time in milliseconds, used for ages and deadlines."""
 
     @property
     def wall_ms(self) -> int | None:
@@ -23,4 +23,4 @@ class Moment(Protocol):
 
     @property
     def recoveries(self) -> Container[str]:
-        """The keys whose doubt a running attempt has inherited."""
+        """The in-doubt keys that a running attempt is recovering."""

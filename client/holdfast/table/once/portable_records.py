@@ -1,9 +1,9 @@
 """The rules for exporting and importing the `once` record of a key, shared by the lock table and the SQL stores.
 
 Invariants:
-* A running attempt is exported as the doubt that it would leave.
-* An import never changes a result or a digest, and ends only a doubt that an earlier import has brought. The same holds for
-  replacing a recorded note. So it can be repeated, with the same export or a later one.
+* A running attempt is exported as if its lease had expired, which usually leaves its key in doubt.
+* An import never changes a stored result or argument hash. It resolves an in-doubt key, or replaces a recorded payment outcome,
+  only if that record came from an earlier import. So an import can be repeated, with the same export or a later one.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class ImportDecision(NamedTuple):
 def export_record(
     state: Moment, key: str, found: Closure | Hold | None, generation: int | None
 ) -> PortableRecord | None:
-    """Convert a key's result, doubt or running attempt to its export form, or return None if there is nothing to export."""
+    """Convert `found`, the record or running attempt of `key`, to its export form. Return None if there is nothing to export."""
     if isinstance(found, Hold):
         found = doubts.find_doubt_after_attempt(state, found, "expired", None)
     if found is None or found.by == "delay":

@@ -1,4 +1,4 @@
-"""The decision on an operator's `resolve`, which the lock table and the SQL store share. Each of them applies the decision."""
+"""Decides whether an operator's `resolve` request may reopen a key or mark it as done. Shared by the lock table and SQL stores."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from holdfast.table.outcomes import UNCLEAN, Previous
 
 
 class ResolveDecision(NamedTuple):
-    """The effect of a `resolve` on one key."""
+    """The changes that an operator's `resolve` request should make to one key."""
 
     target: Closure | Previous | None = None
     """The closure or ended hold that the operator resolves, or None if nothing changes."""
@@ -24,10 +24,10 @@ class ResolveDecision(NamedTuple):
 def decide_resolution(
     token: int, result: str | None, closure: Closure | None, last: Previous | None, *, is_held: bool
 ) -> ResolveDecision:
-    """Decide on a request to reopen the key of the hold `token`, or to mark that key as done if there is a `result`.
+    """Decide whether an operator may reopen the key that was locked with `token`, or mark the key as done with `result`.
 
-    `last` is the key's last ended hold. Without a closure, reopening needs an unresolved unclean end, whereas a result may be
-    given for any unfinished work.
+    `closure` is the key's done, in-doubt or delay record, and `last` describes the key's last lock. If `closure` is None, reopening
+    requires that the last lock ended uncleanly and is unresolved, whereas a result is accepted for any unfinished work.
     """
     if result is not None and closure and repeats_operator_result(closure, result, token):
         return ResolveDecision(is_repeat=True)

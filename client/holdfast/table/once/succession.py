@@ -1,4 +1,4 @@
-"""How a cluster learns that it has taken the place of another one, whose records it lacks.
+"""Detects that this cluster has replaced an earlier cluster, and therefore lacks the records of work that is already done.
 
     time 0  a worker opens a session, and is told the cluster's id
     time 1  all nodes lose their disks, and an empty cluster is founded at the same addresses
@@ -11,7 +11,7 @@ Invariants:
 * The session and the period begin in one operation, so the worker's first acquire already meets the period.
 * A client affects only keys that it may acquire, and could therefore block anyway, unless the periods exceed their limit.
 * Each predecessor counts once, so a late worker does not undo an operator's decision.
-* A restored cluster is there on purpose. It verifies, and refuses nothing.
+* A restore is deliberate, so a restored cluster starts a verification period but refuses no attempts.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ REFUSAL: Final = Refused(wire.Code.CLUSTER_REPLACED, wire.CLUSTER_REPLACED_DETAI
 
 
 def tell_cluster_id(state: State, session: str) -> str | None:
-    """Return the cluster id for a client to remember, or None while this cluster refuses attempts for having replaced another.
+    """Return the cluster id to send to a client, or None while `once` is blocked because this cluster replaced a lost cluster.
 
-    The first session gives the cluster its id. Session ids are random, except those of heartbeats, so the time is added.
+    The id is a hash of the first session's id. The hash includes the time, because heartbeat sessions have no random ids.
     """
     if state.cluster_id is None and state.level >= CLUSTER_ID_LEVEL:
         seed = f"{state.wall_ms} {state.last_token} {session}".encode(errors="replace")
@@ -48,13 +48,13 @@ def tell_cluster_id(state: State, session: str) -> str | None:
 
 
 def is_replacing_another(state: State) -> bool:
-    """Return whether the cluster refuses attempts on some keys, because a client has reported another cluster."""
+    """Return whether `once` is blocked on some keys, because a client has reported that this cluster replaced an earlier one."""
     periods, now_ms = state.periods.values(), state.cluster_time_ms
     return any(each.cause == "replaced" and each.deadline_ms > now_ms for each in periods)
 
 
 def compare_cluster_ids(state: State, operation: OpenSession) -> str | None:
-    """Start a verification period if a new session's client last used another cluster. Return the cluster id for that client."""
+    """Return the cluster id for a new session. If the client last used a different cluster, first flag possible record loss."""
     if isinstance(operation, ReopenSession):
         if operation.cluster_id == state.cluster_id:
             return state.cluster_id
@@ -73,7 +73,7 @@ def retire_cluster_id(state: State) -> None:
 
 
 def is_refusing_attempts(state: State, key: str) -> bool:
-    """Return whether attempts on `key` are refused because this cluster replaced another, and no operator has accepted that yet."""
+    """Return whether `once` is blocked on `key` until an operator accepts that this cluster has replaced an earlier cluster."""
     period = verification.find_period(state.periods, key, state.cluster_time_ms)
     return period is not None and period.cause == "replaced"
 

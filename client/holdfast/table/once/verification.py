@@ -1,9 +1,9 @@
 """Verification periods: the time after a possible loss of records, in which a key without a record may still have been paid.
 
-A period applies to the keys below its prefix, and the longest matching prefix decides. So an ended period that lies within a
-running one exempts its keys. The functions take the periods as an argument, so that the SQL stores can apply the same rules.
+A period covers the keys under its prefix, and the longest matching prefix wins. So an ended period for `a/b/` exempts those keys
+from a running period for `a/`. The functions take the periods as an argument, so that the SQL stores can call them too.
 
-Invariant: starting a period shortens none, and ending one lengthens none. So both can be repeated.
+Invariant: a start request never shortens a period, and an end request never lengthens one. So both are safe to repeat.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PERIODS_MAX: Final = 100
 
 
 def find_period(periods: Periods, key: str, now_ms: int) -> VerificationPeriod | None:
-    """Return the running verification period that covers a key or prefix, or None."""
+    """Return the period in `periods` with the longest prefix of `key`, or None if there is no match or that period has ended."""
     found = _find_enclosing(periods, key)
     return found if found is not None and found.deadline_ms > now_ms else None
 
@@ -40,9 +40,9 @@ def _find_enclosing(periods: Periods, key: str) -> VerificationPeriod | None:
 
 
 def set_first_stage(hold: Hold, periods: Periods, now_ms: int) -> None:
-    """Set whether a newly granted attempt starts as a lookup, which asks the provider about earlier work before any body runs.
+    """Set whether the new attempt `hold` must first ask the provider about earlier work (a lookup), before doing the work.
 
-    A lookup comes first if the request asks for one, sets `verify` in a verification period, or is a payment on a key in doubt.
+    A lookup is required if the request sets `lookup`, sets `verify` after possible record loss, or is an in-doubt payment.
     """
     attempt = hold.terms.attempt
     assert attempt is not None
@@ -75,7 +75,7 @@ def start_after_loss(
 
 
 def fill_gaps(periods: Periods, prefixes: tuple[str, ...], period: VerificationPeriod) -> Periods:
-    """Return `periods` with `period` started below `prefixes`, wherever none runs or only the one from the cluster's founding."""
+    """Return `periods` with `period` added under `prefixes`. Running periods are kept, except one started at cluster creation."""
     changed = dict(periods)
     for name in (*periods, *prefixes):
         running = find_period(periods, name, period.started_ms)
@@ -111,7 +111,7 @@ def apply_operator_request(
 def start_for_import(
     periods: Periods, prefix: str, operator: str, number: int, now_ms: int
 ) -> Periods:
-    """Return `periods` with verification started for an import. Each later batch extends the same period."""
+    """Return `periods` with a verification period for an import under `prefix`. Later batches of the import extend the period."""
     period = find_period(periods, prefix, now_ms)
     if period is None or period.cause != "import":
         period = VerificationPeriod(number, now_ms, now_ms, "import", None, operator)
@@ -130,7 +130,7 @@ def drop_needless_periods(periods: Periods, now_ms: int) -> Periods:
 
 
 def check_period_count(periods: Periods) -> Refused | None:
-    """Refuse a change that would give too many prefixes a period of their own."""
+    """Return a refusal if more than `PERIODS_MAX` key prefixes have a verification period, or None."""
     if len(periods) - ("" in periods) <= PERIODS_MAX:
         return None
     return limit_reached("verification_periods", PERIODS_MAX, "prefixes with a verification period")

@@ -51,7 +51,7 @@ IN_USE: Final = KeyFilter(lambda state: state.occupants, is_key_held_or_awaited)
 
 
 def closed_key_filter(by: ClosedBy | None) -> KeyFilter:
-    """Return the listing filter for keys closed `by` the given cause, or by any cause if None. `done` includes `declined`."""
+    """Return a filter for the keys in the state `by`; "done" includes declined keys. None matches every `ClosedBy` state."""
 
     def has(state: State, key: str) -> bool:
         closure = state.find_listed_closure(key)

@@ -1,7 +1,7 @@
-"""Handlers that change the lease or the holder of a hold with an implicit (single-hold) session.
+"""Handlers that change the lease or the holder of a lock whose session was created for that lock alone (an implicit session).
 
-The contract of `lock_rules.py` applies. Both operations name a token, so they affect only the hold that the caller has read. The
-Redis port uses them below format level 6.
+Each handler appends one outcome to `out`, and never raises. Both operations name a token, so they cannot affect a later holder of
+the key. The Redis port uses these operations below format level 6.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def replace_hold(state: State, origin: Origin, operation: ReplaceHold, out: Outc
 
 
 def _find_implicit_session_hold(state: State, session: str, token: int) -> Hold | Refused:
-    """Return the hold `token` if it is exclusive and belongs to the implicit session `session`, or else a refusal."""
+    """Return the exclusive lock with `token` if its session is `session` and exists for that lock alone, or else a refusal."""
     hold = state.holds.get(token)
     if hold is None or hold.session != session:
         ended_session, ended = state.history.endings.get(token, (None, None))

@@ -108,12 +108,12 @@ class RedisKeyspace:
 
 
 def get_value_bytes_max(level: int) -> int:
-    """Return the maximum size of a value at a format level."""
+    """Return the maximum size in bytes of a Redis value at log format level `level`."""
     return VALUE_BYTES_MAX if level >= LARGE_REDIS_VALUES_LEVEL else SMALL_VALUE_BYTES_MAX
 
 
 def is_unlock_latch(key: str) -> bool:
-    """Return whether a key, in any database, records one of Redisson's unlocks."""
+    """Return whether `key` is a marker that the Redisson client library writes when it releases a lock."""
     return strip_database_prefix(key).startswith(LATCH_PREFIX)
 
 

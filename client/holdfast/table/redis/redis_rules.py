@@ -1,7 +1,7 @@
 """Handlers for the operations of the Redis port: transactions, loaded scripts and the database mode.
 
-The contract of `lock_rules.py` applies. The table knows nothing of Redis commands or Lua: a node evaluates them and
-sends their effect.
+Each handler appends one outcome to `out`, and never raises. The lock table does not interpret Redis commands or Lua. A node
+evaluates them, and submits the resulting writes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Handlers for the operations of a lock holder: `checkpoint`, `complete`, and the marks of an attempt.
+"""Handlers that let a lock holder save a checkpoint, complete its work, or report the progress of a `once` attempt.
 
-The contract of `lock_rules.py` applies. All need an exclusive hold: one of several holders cannot declare the work done.
+A handler appends one outcome to `out`, and never raises. The lock must be exclusive: a shared holder cannot declare work done.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def _send_result_and_grant_waiters(
 
 
 def mark_attempt(state: State, origin: Origin, operation: MarkAttempt, out: OutcomeList) -> None:
-    """Record the progress of a running `once` attempt. A `lookup` mark that arrives after the `body` mark changes nothing."""
+    """Record the progress of a running `once` attempt. A late report cannot move the attempt back from `body` to `lookup`."""
     hold = _find_hold_owned_by_session(state, operation.session, operation.token)
     refusal = check_mark(operation) or (
         _refuse_ended_hold(state, operation) if hold is None else check_mark_fits(hold, operation)
@@ -102,7 +102,7 @@ def mark_attempt(state: State, origin: Origin, operation: MarkAttempt, out: Outc
 
 
 def check_mark_fits(hold: Hold, operation: MarkAttempt) -> Refused | None:
-    """Refuse a progress mark if the hold is no `once` attempt, or if the attempt's kind or stage does not allow that mark."""
+    """Return a refusal if `hold` is not a `once` attempt, or may not report the progress in `operation`. Otherwise None."""
     if hold.terms.attempt is None:
         return field_conflict_refusal(
             "token", "only an attempt can be marked, and this hold is none"

@@ -1,7 +1,7 @@
-"""Handlers for operator interventions: force-releasing a hold, and reopening a closed key or marking it as done.
+"""Handlers that let an operator force-release a lock, reopen a done, in-doubt or delayed key, or mark a key as done.
 
-The contract of `lock_rules.py` applies. The event log records the operator and the reason. Operations name the hold by its token
-(optional for a force-release), so that neither a retry nor an outdated request affects the next holder.
+Each handler appends one outcome to `out`, and never raises. The event log records the operator and the reason. Operations name the
+lock by its token (optional for a force-release), so that neither a retry nor an outdated request affects the next holder.
 """
 
 from __future__ import annotations
@@ -159,7 +159,7 @@ def resolve(state: State, origin: Origin, operation: Resolve, out: OutcomeList) 
 
 
 def record_reopening(state: State, doubt: Closure, owner: str | None) -> None:
-    """Record that a lookup has ended a doubt, as if its owner had resolved the key."""
+    """Record an in-doubt key as resolved by `owner`, after a provider lookup has shown that the work had no effect."""
     key = doubt.key
     state.history.resolve(key, doubt.token)
     keep_checkpoint_for_next_holder(state, key, evictable=doubt.ended == "released")
@@ -173,8 +173,8 @@ def resolve_done(
 ) -> Steps | None:
     """Mark a key as done with the result that an operator supplies, or correct the result of a key that is already done.
 
-    The done record gets a new token. Otherwise a second operator, who still sees the doubt, could reopen the finished work.
-    A payment stays open with the result as its note, so that its handler books it.
+    The done record gets a new token. Otherwise a second operator, who still sees the key as in doubt, could reopen finished work. A
+    payment's key instead stays pending with the result attached, until the payment handler has booked the result.
     """
     key, token, result = operation.key, operation.token, operation.result
     closure = state.find_closure(key)
@@ -240,7 +240,7 @@ def _append_resolved_event(
     before: str | None = None,
     after: str | None = None,
 ) -> None:
-    """Append a `resolved` event. Events get no new members, so `mode` has the results before and after, as a JSON array."""
+    """Append a `resolved` event. The event format is fixed, so the results `before` and `after` go into its `mode` field."""
     results = None
     if state.level >= DOUBT_DETAILS_LEVEL and (before, after) != (None, None):
         results = json.dumps([before, after], ensure_ascii=False)

@@ -48,7 +48,7 @@ def forbidden_prefix_refusal() -> Refused:
 
 
 def closed_key_refusal(view: ClosedView) -> Refused:
-    """Build the refusal for a closed key, with a different error code for delayed, in doubt, declined and done."""
+    """Build the refusal of an acquire on a delayed, in-doubt, declined or done key. Each state has its own error code."""
     ended = "failed" if view.ended == "released" else view.ended
     match view.by:
         case "delay":

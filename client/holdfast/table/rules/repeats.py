@@ -39,7 +39,7 @@ from holdfast.table.table import (
 
 
 def acquire_retry_fingerprint(operation: Acquire) -> Fingerprint:
-    """Return the fields of an acquire that must match in a retry, which excludes `wait_ms`, `settled` and kept arguments."""
+    """Return the fields that must be equal when an acquire is retried. `wait_ms`, `settled` and `once` arguments may differ."""
     terms = operation.terms
     if terms.attempt is not None:
         terms = without_kept_arguments(terms)

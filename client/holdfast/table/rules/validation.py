@@ -133,7 +133,7 @@ def check_checkpoint(operation: operations.Checkpoint) -> Refused | None:
 
 
 def check_mark(operation: operations.MarkAttempt) -> Refused | None:
-    """Return a refusal if the delay or the note of a mark is invalid, or None."""
+    """Return a refusal if the `check_after_ms` or `note` field of an attempt's progress report is invalid, or None."""
     if type(operation) is operations.MarkWithNote:
         if operation.mark != "pending":
             return bad_request("note", "a note requires mark=pending")
@@ -195,7 +195,7 @@ def check_import(operation: operations.ImportRecords) -> Refused | None:
 
 
 def check_portable_record(record: PortableRecord, prefix: str) -> Refused | None:
-    """Return a refusal if no store could have exported this record below `prefix`, or None."""
+    """Return a refusal if the imported `record` is malformed or its key does not start with `prefix`, or None."""
     if refusal := check_key(record.key) or _check_text(
         "digest", record.digest, wire.DIGEST_BYTES_MAX
     ):

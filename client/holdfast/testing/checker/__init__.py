@@ -1,5 +1,5 @@
-"""The implementation of `check_handler`. A story is one test scenario, and a move is one call, `settle` or `reconcile` in it.
+"""The implementation of `check_handler`. In this package a story is a fault scenario, and a move is one step of a scenario.
 
-`search.py` chooses the stories, `story.py` plays and judges one, `worker.py` runs the handler for one of its moves, `delivery.py`
-injects that move's fault, and `watching.py` notices the handler's calls of the user's fakes.
+`search.py` chooses the scenarios, and `story.py` runs and checks one scenario. `worker.py` runs the handler for one step,
+`delivery.py` injects that step's fault, and `watching.py` intercepts the handler's calls to the user's fakes.
 """

@@ -1,7 +1,7 @@
 """Interception of a handler's SQL statements, so that `check_handler` can fail each one and roll back uncommitted work.
 
-The methods of a driver in C, such as `sqlite3`, cannot be replaced. A profile function sees their calls, and its exception takes
-the place of the call. Django and SQLAlchemy then treat that error as one of the driver.
+The methods of a C driver such as `sqlite3` cannot be patched. Instead, a `sys.setprofile` hook sees each call, and raises an
+exception before the call runs. Django and SQLAlchemy treat that exception as a driver error.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ class Databases:
         self._has_direct_use = self._has_been_reset = False
 
     def watch_reset(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context that finds the connections of the user's `reset`. This is slow, so it repeats only if any exist."""
+        """Return a context that finds the connections used by the user's `reset`. After a run that finds none, it is a no-op."""
         is_needed, self._has_been_reset = self._has_direct_use or not self._has_been_reset, True
         return self.watch(lambda *_: None) if is_needed else contextlib.nullcontext()
 
     @contextlib.contextmanager
     def watch(self, before_statement: Callable[[str, type[Exception]], object]) -> Iterator[None]:
-        """Call `before_statement` with the method name and the driver's `OperationalError` for each statement, until it raises."""
+        """Call `before_statement(method name, driver's error class)` before each SQL statement, until the callback raises."""
 
         def profile(frame: FrameType, event: str, called: Any) -> None:
             code, caller = frame.f_code, None

@@ -1,7 +1,7 @@
-"""Fault injection into one run of a handler: the calls (points) that can fail, and the effect of the run's single fault.
+"""Injects one fault, either an exception or a simulated kill, into one run of the handler under test.
 
-A kill ends the worker's session first, as an expired lease does. It then unwinds the handler with a `BaseException`, so that its
-mutexes are freed and its transactions roll back. From then on, every watched call raises again instead of taking effect.
+A kill first ends the worker's session, as an expired lease does. It then unwinds the handler with a `BaseException`, which frees
+the handler's mutexes and rolls back its transactions. Every intercepted call after the kill raises instead of taking effect.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Killed(BaseException):
 
 
 class Point(NamedTuple):
-    """A place to inject a fault: one call of a fake, of a database, or of the handler's own body, lookup or `book`."""
+    """A call at which a fault can be injected: a call to a fake, to a database, or to one of the handler's own functions."""
 
     role: Role
     name: str
@@ -43,7 +43,7 @@ class Point(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """A fault to inject at a call: `error`, or a kill of the worker if that is None. A `late` request fails but arrives later."""
+    """A fault to inject at the call `point`: raise `error`, or kill the worker if `error` is None."""
 
     point: Point
     when: Literal["before", "after", "late"]
@@ -67,21 +67,21 @@ class Observer(Protocol):
     """The receiver of the events of one handler run. `Story` implements this protocol."""
 
     def note_fault(self, fault: Fault, request: Callable[[], Any] | None) -> None:
-        """Record that a fault happens now, in place of `request` or after it."""
+        """Record that `fault` is being injected, either instead of the intercepted call `request` or after that call."""
 
     def note_effects(self, point: Point | None, *, reads_books: bool) -> None:
-        """Record how the call at `point` has changed charges and bookings. With None, record the changes made between calls."""
+        """Record how the call at `point` changed charges and bookings. If `point` is None, record changes between calls."""
 
     def note_booking(self, outcome: object) -> None:
-        """Record that `book` begins."""
+        """Record that the handler's `book` callback is being called with `outcome`."""
 
     async def note_return(self, point: Point, result: object) -> None:
-        """Record that a function of the handler has returned."""
+        """Record that the handler's function at `point` has returned `result`."""
 
 
 @dataclass
 class Delivery:
-    """One call, `settle` or `reconcile` of the handler under test. It records the calls made, and injects `fault`."""
+    """One run of the handler under test, which records the calls that the handler makes and injects `fault`."""
 
     fault: Fault | None
     observer: Observer
@@ -97,7 +97,7 @@ class Delivery:
     """The calls of the provider that have followed the fault, such as retries."""
 
     async def run_callback(self, name: str, call: Callable[[], Awaitable[Any]]) -> Any:
-        """Run a function of the handler. After a kill, neither its result nor its exception counts."""
+        """Run the handler's function `name` through `call`. After a simulated kill, discard its result or exception."""
         point = self._enter("handler", name, None)
         self.callback = name
         try:
@@ -112,7 +112,7 @@ class Delivery:
         return result
 
     def make_call(self, role: Role, name: str, request: Callable[[], Any]) -> Any:
-        """Call a method of a fake, with fault injection before and after. An asynchronous call ends when its coroutine does."""
+        """Run `request`, a call to a fake, and inject any planned fault before the call starts or after it completes."""
         point, result = self._enter(role, name, request), None
         try:
             # The statements of other books may fail one by one, but a call of the ledger is atomic.
@@ -124,7 +124,7 @@ class Delivery:
         return self._await_call(point, result) if inspect.iscoroutine(result) else result
 
     def begin_statement(self, name: str, error_class: type[Exception]) -> None:
-        """Raise the fault that precedes a statement. The books are not read, because their connection is in use."""
+        """Raise any fault planned for this SQL statement. Do not read the bookings, as the database connection is busy."""
         # A dead worker still rolls back, and an asynchronous provider may have a database of its own.
         is_in_provider = self.open_calls and self.points[-1].role == "provider"
         if not (self.is_dead or is_in_provider):
@@ -132,7 +132,7 @@ class Delivery:
 
     @contextlib.contextmanager
     def unwatched(self) -> Iterator[None]:
-        """Turn off interception for a block, such as a fake's own code or a read of the books. The block must not suspend."""
+        """Turn off call interception and fault injection inside the `with` block. The block must not suspend."""
         with self._open_call(), use_profile(None):
             yield
 
@@ -170,14 +170,14 @@ class Delivery:
         return point
 
     def _leave(self, point: Point) -> None:
-        """Raise the fault that follows a call, in place of its result or its own error."""
+        """Record the effects of the finished call at `point`, and raise any fault that is planned after that call."""
         reads_books = point.role == "handler" or self._needs_books(point)
         with self.unwatched():
             self.observer.note_effects(point, reads_books=reads_books)
         self._inject(point, None, "after")
 
     def _needs_books(self, point: Point) -> bool:
-        """Return whether the books must be read around a call. Reading a database at every call would take most of the time."""
+        """Return whether to read the user's bookings around the call at `point`. Reading them at every call is too slow."""
         is_faulty = self.fault is not None and self.fault.point == point
         return is_faulty or (point.role == "provider" and point.inside != "find")
 
@@ -195,7 +195,7 @@ class Delivery:
 
 
 def _copy_error(error: Exception) -> Exception:
-    """Return an equal error without a traceback. `copy.copy` would call a constructor whose parameters are unknown."""
+    """Return a copy of `error` without its traceback. `copy.copy` could fail, because it calls the error's constructor."""
     twin = type(error).__new__(type(error))
     twin.args = error.args
     vars(twin).update(vars(error))

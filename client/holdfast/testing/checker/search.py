@@ -1,7 +1,7 @@
 """`check_handler`, and its search through fault scenarios (stories) for the shortest one that the handler fails.
 
-The first story has no fault, and shows the points of a call. Each fault at each point then gets a story. Many leave the same
-state, so only one for each state is continued in every way, and gets a second fault in what follows.
+The first scenario has no fault, and discovers the calls that the handler makes. Each possible fault at each call then gets a
+scenario. Many scenarios end in the same state, so only one per state is extended with further steps and a second fault.
 """
 
 from __future__ import annotations
@@ -64,20 +64,20 @@ def check_handler(
         call: Calls its argument as a delivery would call the handler. It runs for each delivery, so it may vary a message id.
         provider: The object or module through which the handler calls the fake; for an HTTP mock, the SDK's client. Its public
             methods are made to fail, and those of its attributes.
-        reset: Empties the fake, with its idempotency keys, and the books. It runs before each story.
+        reset: Empties the fake, with its idempotency keys, and the books. It runs before each fault scenario.
         charges: Returns one entry, such as the amount, for each payment whose money the fake has now. A payment that is declined,
             processing or reversed has none.
         bookings: Returns an equal entry for each payment that the books count as paid now.
         books: The object through which the handler books, such as a repository. Its methods are made to fail too, and its
             `rollback` is called after a kill. SQL statements fail even without it.
         later: What the fake does after some days: it decides or reverses a payment, or forgets its idempotency keys. Each function
-            of a list runs once in a story, in order, and only after the body has called the provider.
+            of a list runs once in a scenario, in order, and only after the body has called the provider.
         pays: False if no money ever moves, because the fake declines this call.
         errors: Further exceptions with which the provider reports an unknown outcome. `TimeoutError` and `ConnectionResetError`
             are always tried, and so are the classes in the provider's module or package that have such a name.
 
     Raises:
-        UnsafeHandler: A story breaks a rule. It is an `AssertionError` that lists the steps of the shortest one.
+        UnsafeHandler: A fault scenario breaks a safety rule. This `AssertionError` lists the steps of the shortest scenario.
         ValueError: The check would prove nothing: it sees no provider call, `reset` does not reset, or `pays` is wrong.
         TypeError: An argument is unusable.
     """
@@ -127,7 +127,7 @@ def _run_on_new_loop(work: Coroutine[Any, Any, Any]) -> Any:
 
 
 class _State(NamedTuple):
-    """A summary of the key, the provider and the books after a scenario's moves, by which equivalent scenarios are recognized."""
+    """The state of the key, the fake provider and the bookings after a scenario. Scenarios with equal states are equivalent."""
 
     key: str | None
     charge_count: int
@@ -213,7 +213,7 @@ class _Search:
         return state
 
     async def _play(self, moves: Sequence[Move]) -> _State | None:
-        """Run one scenario to its end. Return the state after `moves`, or None if the scenario has failed or cannot occur."""
+        """Run a scenario that starts with the steps `moves`. Return the state after them, or None if it fails or cannot occur."""
         story = Story(self._worker, self._shop)
         await story.begin()
         try:
@@ -278,7 +278,7 @@ class _Search:
                 yield from (Move(action, wait, loses_records=True) for wait in (SOON, DAYS))
 
     def _list_second_faults(self, move: Move, state: _State) -> Iterator[Fault]:
-        """Yield the faults to inject into a follow-up `move`, leaving out the cases that single-fault scenarios cover."""
+        """Yield the faults to try as a scenario's second fault, in the step `move`. Skip cases that one fault already covers."""
         is_retry = move == Move("call", SOON)
         is_advance = move == Move("settle", DAYS) and bool(self._shop.later)
         # For a payment, `reconcile` decides as a call does. Only that of `once` reopens a key.

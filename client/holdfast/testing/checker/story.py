@@ -1,4 +1,4 @@
-"""One scenario (story) of `check_handler`: actions (moves) on a fresh provider, books and cluster, each followed by checks."""
+"""Runs one fault scenario of `check_handler` from a clean state, and checks the safety rules after each step."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ _DECLINE_WORDS: Final = re.compile("declin|fail|refus|reject|denied|unpaid|false
 
 
 class UnsafeHandler(AssertionError):
-    """`check_handler` has found a story in which the handler fails. Correct the handler.
+    """`check_handler` has found a fault scenario in which the handler breaks a safety rule. Correct the handler.
 
     Attributes:
         problem: The rule that the handler has broken.
-        steps: The story, one sentence for each step.
+        steps: The scenario, one sentence for each step.
     """
 
     def __init__(self, problem: str, steps: Sequence[str]) -> None:
@@ -58,7 +58,7 @@ class UnsafeHandler(AssertionError):
 
 
 class ImpossibleStory(Exception):
-    """A killed handler has changed the books while it was unwound, which a dead process cannot do."""
+    """The scenario cannot occur in production, because the handler changed the bookings after its simulated kill."""
 
 
 class Move(NamedTuple):
@@ -90,7 +90,7 @@ class Shop:
     has_unwatched_lookup: bool = False
 
     def read(self, name: str) -> list[object]:
-        """Return the entries of `charges` or `bookings`."""
+        """Call the user's `charges` or `bookings` callback, as selected by `name`, and return the result as a list."""
         if not isinstance(entries := getattr(self, name)(), list | tuple):
             raise TypeError(
                 f"{name} returned {entries!r}; return a list with one entry, such as the amount, for each payment"
@@ -128,7 +128,7 @@ class Story:
         self.delivery: Delivery = Delivery(None, self)
 
     async def begin(self) -> None:
-        """Empty the cluster, the provider and the books."""
+        """Reset the simulated cluster, the fake provider and the user's bookings before the scenario starts."""
         self._worker.lose_records()
         self._worker.elapsed = 0.0
         await resolve(self._shop.reset())
@@ -189,7 +189,7 @@ class Story:
             self.fail("never finishes the payment, although nothing fails any more")
 
     def _is_settled(self) -> bool:
-        """Return whether the key is finished, and nothing is on its way that could change it."""
+        """Return whether the key is done or declined, with no delayed request, provider update or record loss outstanding."""
         is_unsure = self._has_news or self._is_lost or self.late_request is not None
         return self.key_state in ("done", "declined") and not is_unsure
 
@@ -238,7 +238,7 @@ class Story:
         return answer
 
     async def _end_run(self) -> None:
-        """Drop what the handler has not committed, as the end of its process would, and read the books."""
+        """Roll back the handler's open transactions, as a process exit would, and then read the user's bookings."""
         worker, shop, before = self._worker, self._shop, self.bookings
         if shop.is_deciding is None:
             shop.is_deciding = isinstance(self._error or self._answer, Pending | Processing)
@@ -264,14 +264,14 @@ class Story:
     # -- observations
 
     def note_fault(self, fault: Fault, request: Callable[[], Any] | None) -> None:
-        """Record that a fault happens now."""
+        """Add `fault` to the scenario's steps. If the fault delays `request`, save the request for later delivery."""
         self.steps.append(str(fault))
         self._booked_at_kill = self.bookings
         if fault.when == "late":
             self.late_request = request
 
     def note_effects(self, point: Point | None, *, reads_books: bool) -> None:
-        """Record how the call at `point` has changed charges and bookings. With None, record the changes made between calls."""
+        """Record how the call at `point` changed charges and bookings. If `point` is None, record changes between calls."""
         is_provider = point is not None and point.role == "provider"
         before = self.bookings
         if reads_books:
@@ -297,11 +297,11 @@ class Story:
             self._shop.has_watched_lookup |= point.inside == self._worker.lookup_name
 
     def note_booking(self, outcome: object) -> None:
-        """Record that `book` begins."""
+        """Record that the handler's `book` callback is being called with `outcome`."""
         self.steps.append(f"book gets {_describe(outcome)}.")
 
     async def note_return(self, point: Point, result: object) -> None:
-        """Record that a function of the handler has returned."""
+        """Record that the handler's function at `point` has returned `result`."""
         if point.name != BOOK:
             self._tell(f"{point} returns {_describe(result)}.")
         # The flow refuses such a decline only if it recognizes the error.

@@ -1,6 +1,6 @@
-"""Replaces the methods of a user's fake with ones that report each call, and finds the errors with which the fake can fail.
+"""Patches the methods of a user's fake provider to report each call, and finds the exceptions that the provider can raise.
 
-Methods are replaced in their classes, so a `reset` that makes new instances stays watched. Every change is undone by `patches`.
+Methods are patched on their classes, so instances that `reset` creates are covered too. Closing `patches` undoes every patch.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ def _is_foreign(kind: type) -> bool:
 
 
 def _belongs_to(value: object, owner: object) -> bool:
-    """Return whether an attribute is a part of its owner, rather than a handler or something that a module has imported."""
+    """Return whether the attribute `value` is part of `owner`. Imported names and `once` handlers are not."""
     if isinstance(value, ModuleType):
         return isinstance(owner, ModuleType) and value.__name__.startswith(f"{owner.__name__}.")
     if inspect.isroutine(value) or isinstance(value, type):
@@ -149,7 +149,7 @@ def _belongs_to(value: object, owner: object) -> bool:
 
 
 def find_errors(subjects: Iterable[object]) -> tuple[list[Exception], list[Exception]]:
-    """Return the errors for an unknown outcome, and those for a refused request, from the modules and packages of `subjects`."""
+    """Search the packages of `subjects` for exceptions. Return two lists: unknown-outcome errors and refused-request errors."""
     modules = [inspect.getmodule(it) or inspect.getmodule(type(it)) for it in subjects]
     modules += [sys.modules.get(_package_of(each)) for each in modules if each is not None]
     modules += [vars(each).get(it) for each in modules if each is not None for it in _HTTP_CLIENTS]

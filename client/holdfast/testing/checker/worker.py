@@ -1,6 +1,6 @@
 """Runs a user's handler on a simulated cluster, and reports the calls that it makes.
 
-Blocking and asynchronous handlers share this code. For a blocking one no `await` suspends, so it stays on the caller's thread.
+Blocking and async handlers share this code. With a blocking handler no `await` suspends, so all runs on the caller's thread.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def run_blocking(work: Any) -> Any:
 
 
 class _SuccessorCluster(Cluster):
-    """An empty cluster whose tokens exceed those of another, as after a restore, so that fenced books accept them."""
+    """An empty cluster whose fencing tokens continue above the tokens of `earlier`, so that a fenced database accepts them."""
 
     def __init__(self, earlier: _SuccessorCluster | None = None) -> None:
         super().__init__()
@@ -72,7 +72,7 @@ class _SuccessorCluster(Cluster):
 
 
 class Worker:
-    """Runs the handler under test. Until `patches` closes, its calls are intercepted and its client uses a simulated cluster."""
+    """Runs the handler under test on a simulated cluster, and intercepts the handler's calls until `patches` is closed."""
 
     def __init__(self, handler: Any, call: Callable[[Any], object], patches: ExitStack) -> None:
         self._handler, self._call = handler, call
@@ -112,7 +112,7 @@ class Worker:
         )
 
     def _patch_time(self, patches: ExitStack) -> None:
-        """Patch `time.time` to show the handler the simulated time, and patch the sleeps to skip its pauses before a retry."""
+        """Patch `time.time` to return the simulated time, and patch the sleep functions to skip the handler's retry delays."""
         read_time, sleep, sleep_async = time.time, time.sleep, asyncio.sleep  # noqa: TID251 - the user's clock
 
         def shorten(seconds: float) -> float:
@@ -131,7 +131,7 @@ class Worker:
             patches.enter_context(mock.patch(name, staticmethod(value)))
 
     async def end_transactions(self, *, commits: bool) -> None:
-        """Commit or roll back what the user's code has left open."""
+        """Commit or roll back the database transactions that the user's code has left open."""
         for each in self.databases.end_transactions(commits=commits):
             await resolve(each)
 
@@ -150,7 +150,7 @@ class Worker:
             self.cluster.advance_sync(seconds)
 
     async def use_client(self, work: Callable[[Any], Any]) -> Any:
-        """Run `work` with a new client. The handler's own client shares its state, in case the handler takes further locks."""
+        """Call `work` with a new simulated client. Redirect the handler's own client too, in case the handler takes locks."""
         client: Any = self.cluster.connect() if self.is_async else self.cluster.connect_sync()
         self._own_client.__dict__ = vars(client)
         try:
@@ -161,7 +161,7 @@ class Worker:
     # -- the handler
 
     def build_arguments(self) -> Arguments:
-        """Capture the arguments that the user's `call` passes to the handler. No client may be open."""
+        """Return the arguments that the user's `call` function passes to the handler. Close any simulated client first."""
         calls: list[Arguments] = []
         remedy = "write call=lambda handler: handler(order)"
         try:
@@ -179,12 +179,12 @@ class Worker:
         return calls[0]
 
     def find_key(self, arguments: Arguments) -> str:
-        """Return the key of a call."""
+        """Return the lock key that the handler uses when it is called with `arguments`."""
         bound = self.function.bind_arguments((*self._leading, *arguments[0]), arguments[1])
         return next(iter(self.function.templates.render_keys(bound)))
 
     async def act(self, client: Any, action: Action, arguments: Arguments) -> object:
-        """Run an action, and end the transaction of the handler's SQLAlchemy session as its caller would."""
+        """Call, settle or reconcile the handler, as `action` says. Then end any transaction of its SQLAlchemy session."""
         function, (args, kwargs) = self.function, arguments
         session = function.transaction.find_session(
             function.bind_arguments((*self._leading, *args), kwargs)
@@ -244,7 +244,7 @@ class Worker:
     async def _run_callback(
         self, name: str, outcome: object, call: Callable[[], Awaitable[Any]]
     ) -> Any:
-        """Run the body, the lookup or `book` with fault injection. The key's record changes only between or after these calls."""
+        """Run the handler's function `name` (its body, provider lookup or `book` callback) with fault injection."""
         delivery, grant = self.delivery, running_grant.get(None)
         if delivery is None or grant is None:
             raise Killed

@@ -158,7 +158,7 @@ def verify(file: Path, as_json: bool) -> None:
 
 @contextlib.contextmanager
 def _unwind_on_termination() -> Iterator[None]:
-    """Let SIGTERM and SIGHUP end the block with an exception, which removes temporary files and stops the command of --pipe."""
+    """Turn SIGTERM and SIGHUP into an exception, so that cleanup code removes temporary files and stops the `--pipe` command."""
     is_main = threading.current_thread() is threading.main_thread()
     with contextlib.ExitStack() as handlers:
         for each in (signal.SIGTERM, signal.SIGHUP):
@@ -204,7 +204,7 @@ def _keep_unless_superseded(file: Path, found: dict[str, Any]) -> None:
 def _back_up_into_folder(
     endpoints: str, path: Path, keep: int, pipe: str | None
 ) -> tuple[Path, dict[str, Any]]:
-    """Add a backup to a folder, deliver it, and only then remove older ones. Return its path and summary."""
+    """Save a backup in the folder `path`, send it to any `pipe` command, then prune old backups. Return its path and summary."""
     with lock_backup_folder(path) as folder:
         source = folder.incoming
         source.unlink(missing_ok=True)
@@ -255,7 +255,7 @@ def _back_up_directory(
 
 @contextlib.contextmanager
 def _stage_backup(file: Path) -> Iterator[tuple[IO[bytes], Path]]:
-    """Yield a temporary file and its path, in which the block writes and verifies a backup. On success it is saved as `file`."""
+    """Yield an open temporary file and its path. If the `with` block succeeds, save the temporary file as `file`."""
     try:
         with streams.stage_output(file) as staged:
             yield staged
@@ -287,7 +287,7 @@ async def _confirm_backup(endpoints: str) -> None:
 
 
 async def _download_backup(endpoints: str, out: IO[bytes], staged: Path) -> dict[str, Any]:
-    """Write the first node's backup that passes verification to `out` and return its summary, or print the error and exit."""
+    """Download a backup to `out`, trying each node until a backup verifies. Return its summary, or print the error and exit."""
     with exit_on_import_or_config_error():
         from holdfast_coordinator.offline import backups
 

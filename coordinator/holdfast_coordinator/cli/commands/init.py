@@ -1,4 +1,4 @@
-"""The `holdfast init` command, which writes everything that a secured cluster needs."""
+"""The `holdfast init` command, which generates the configuration, certificates and credentials of a secured cluster."""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ class _ProposedChange(msgspec.Struct, frozen=True):
 
 
 class _Preview(msgspec.Struct, frozen=True):
-    """The fields of `LimitPreviewView` that the command reads. Unlike that type, it allows a newer node's fields in `request`."""
+    """The part of a `LimitPreviewView` response that this command reads. Unknown fields from newer nodes are accepted."""
 
     cluster: str
     changes: list[LimitChangeView]

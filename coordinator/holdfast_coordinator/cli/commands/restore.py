@@ -165,7 +165,7 @@ def restore(
 
 @contextmanager
 def open_backup(file: Path | None) -> Iterator[Path | None]:
-    """Yield `file`, or a temporary copy if it is a stream. Errors name `file` in both cases."""
+    """Yield the path `file`, or the path of a temporary copy if `file` is a stream. Error messages always show `file`."""
     from holdfast_coordinator.offline.backups import BackupError
 
     with nullcontext() if file is None else streams.spool_input(file) as content:

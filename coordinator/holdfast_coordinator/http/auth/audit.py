@@ -33,7 +33,7 @@ _log = structlog.get_logger("holdfast.audit")
 
 @dataclass(slots=True)
 class _Series:
-    """Repeats of a logged call that will share one audit line. `subject` has their common fields, and `line` has their totals."""
+    """A group of repeated calls that is logged as one audit line. `subject` has the common fields, and `line` has the totals."""
 
     subject: dict[str, Any]
     timer: asyncio.TimerHandle

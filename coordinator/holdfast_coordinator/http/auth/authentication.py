@@ -40,7 +40,7 @@ _STREAM_CALL: Final = "GET /v1/stream"
 
 
 class _NamedKeys(msgspec.Struct, frozen=True):
-    """The fields in which a request to any route can name lock keys."""
+    """The request fields that can contain lock keys or a key prefix, on any route."""
 
     key: str | None = None
     keys: list[str] | None = None
@@ -102,7 +102,7 @@ def create_auth_middleware(
 async def _authorize_route(
     identity: Identity, call: str, request: web.Request, read_body: BodyReader
 ) -> None:
-    """Raise a 403 `Problem` unless `identity` may use the route at all. The request is read only to name its key in that error."""
+    """Raise a 403 `Problem` if `identity` may not use the route `call`. The body is read only to quote its key in the error."""
     try:
         rights.authorize(identity, call)
     except Problem:
@@ -120,7 +120,7 @@ async def _authorize_route(
 
 
 async def _read_named_keys(request: web.Request, read_body: BodyReader) -> _NamedKeys:
-    """Return the lock keys that a request names. A malformed request names no keys, so that its caller still gets the 403."""
+    """Return the lock keys in `request`. Return no keys for a malformed request, so that a parse error does not hide a 403."""
     if request.method != hdrs.METH_POST:
         return _NamedKeys(request.query.get("key"), prefix=request.query.get("prefix"))
     try:

@@ -7,7 +7,7 @@ as `POST /v1/locks/acquire`, so that HTTP requests and stream entries share the 
 Call `authorize` once before reading the body, and again with the requested keys before acting. Restrict listings and
 event streams to `select_readable_keys`.
 
-A refusal names only the identity, the right and what the request itself has named.
+A 403 error reveals only the identity, the missing right, and keys that the request itself contained.
 """
 
 from __future__ import annotations
@@ -150,8 +150,7 @@ ROUTE_ACCESS_RULES: Final[dict[str, AccessRule]] = {
 def authorize(identity: Identity, call: str, keys: Iterable[str] | None = None) -> None:
     """Check that `identity` may use a route on all of `keys`.
 
-    With `keys` None, as before the body is read, the right on any key suffices. For a prefix, use
-    `select_readable_keys`.
+    If `keys` is None, as before the body is read, having the right on any key suffices. For a prefix, use `select_readable_keys`.
 
     Raises:
         Problem: The identity lacks a required right (403).
@@ -172,7 +171,7 @@ def authorize(identity: Identity, call: str, keys: Iterable[str] | None = None) 
 
 
 def require_rights_on_all_keys(identity: Identity, rights: Iterable[Right], action: str) -> None:
-    """Raise a 403 `Problem` that names each of `rights` which `identity` does not have on all keys."""
+    """Raise a 403 `Problem` unless `identity` has all of `rights` on every key. The error lists the missing rights."""
     missing = [
         f"the right '{right}'" + ("" if right is Right.ADMIN else " for all keys")
         for right in rights
@@ -200,15 +199,15 @@ def is_authorized_for_all_keys(identity: Identity, call: str) -> bool:
 class ReadableKeys(NamedTuple):
     """The keys that a listing or an event stream may show: those under `prefixes` that pass `permits`.
 
-    The prefixes are sorted and do not overlap. `permits` is needed because a right on a name applies in every Redis database, which
-    prefixes cannot express.
+    The prefixes are sorted and do not overlap. `permits` is needed because a right on `a/` also covers `redis-db/N/a/` for every
+    Redis database N, which a list of prefixes cannot express.
     """
 
     identity: Identity
     prefixes: tuple[str, ...]
 
     def permits(self, key: str) -> bool:
-        """Return whether a key under `prefixes` may be shown."""
+        """Return whether the client may see `key`, which the caller has already matched against `prefixes`."""
         return not key.startswith(DATABASE_PREFIX) or self.identity.can_access(Right.READ, key)
 
     def includes(self, key: str) -> bool:
@@ -229,7 +228,7 @@ def select_readable_keys(identity: Identity, prefix: str) -> ReadableKeys:
 
 
 def find_readable_prefixes(identity: Identity, prefix: str) -> tuple[str, ...]:
-    """Return sorted, disjoint prefixes within `prefix` that cover every key which `identity` may read, and perhaps others."""
+    """Return the sorted, disjoint prefixes to scan for the readable keys under `prefix`. They may cover unreadable keys too."""
     found = list(identity.permitted_prefixes(Right.READ, prefix))
     if has_database_prefix(prefix):
         if identity.can_access(Right.READ, prefix):
@@ -251,10 +250,10 @@ def find_readable_prefixes(identity: Identity, prefix: str) -> tuple[str, ...]:
 
 
 def list_force_prefixes(identity: Identity, keys: Iterable[str]) -> tuple[str, ...]:
-    """Return the prefixes on which `identity` has the right `force`, plus their equivalents in the Redis databases of `keys`.
+    """Return the key prefixes that `identity` may force-release, adding the `redis-db/N/` forms that `keys` need.
 
-    The lock table compares a hold's keys with the prefixes as plain text. Their number is bounded, because they go into the Raft
-    log.
+    The added forms are needed because the lock table matches prefixes as plain text. The number of prefixes is bounded, because
+    they go into the Raft log.
     """
     granted = identity.rights[Right.FORCE]
     in_databases = {
@@ -274,12 +273,12 @@ def quote_key(key: str) -> str:
 
 
 def describe_prefix(prefix: str) -> str:
-    """Describe the keys under a requested prefix for a message."""
+    """Return a phrase for an error message, such as "the keys under 'a/'", or "any key" if `prefix` is empty."""
     return f"the keys under {quote_key(prefix)}" if prefix else "any key"
 
 
 def build_forbidden_error(identity: Identity, right: Right, keys: str) -> Problem:
-    """Build the 403 error for a missing right. `keys` describes what was requested, and must not depend on the lock table."""
+    """Build the 403 error for a missing `right`. `keys` describes the requested keys, and must reveal no stored data."""
     return _build_denial(identity, f"the right '{right}' for {keys}")
 
 

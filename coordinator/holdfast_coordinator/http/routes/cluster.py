@@ -102,7 +102,7 @@ class ClusterHandlers:
         return build_response(request, views.NodeReplaced(body.node))
 
     async def reload_peer_addresses(self, request: web.Request) -> web.Response:
-        """Reload cluster.yml on this node and respond with the epoch of its addresses and with what is not in force."""
+        """Reload cluster.yml on this node. Respond with the address list's version and the settings that were not applied."""
         parse_query(request, queries.NO_PARAMETERS)
         with translate_admin_refusal():
             result = await self._context.reload_config()

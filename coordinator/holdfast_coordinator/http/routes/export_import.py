@@ -1,4 +1,4 @@
-"""Endpoints for records that may be missing: verification periods, and the export and import of records."""
+"""Endpoints that export and import `once` records, and manage the verification periods that follow possible record loss."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class RecordHandlers:
         ]
 
     async def list_periods(self, request: web.Request) -> web.Response:
-        """Return the verification periods that apply to a key that the client may read."""
+        """List the verification periods (times of possible record loss) that cover any key which the client may read."""
         consistency = parse_consistency(request)
         identity = get_identity(request)
 
@@ -74,7 +74,7 @@ class RecordHandlers:
         return await self._context.respond_with_table_read(request, consistency, read_table)
 
     async def set_verification(self, request: web.Request) -> web.Response:
-        """Start or end a verification period on behalf of an operator."""
+        """Start or end a verification period, in which missing `once` records are not trusted, at an operator's request."""
         identity = get_identity(request)
         body = await read_body_rejecting_query(request, _decode_verification)
         operation = record_calls.parse_verification_request(body)
@@ -91,7 +91,7 @@ class RecordHandlers:
         return build_response(request, VerificationChangedView(changed=True))
 
     async def read_records(self, request: web.Request) -> web.Response:
-        """Return a page of an export."""
+        """Respond with one page of `once` records, for export to another store."""
         body = await read_body_rejecting_query(request, _decode_read)
         read = record_calls.parse_records_request(body)
         get_audit_fields(request).update(prefix=read.prefix)
@@ -112,7 +112,7 @@ class RecordHandlers:
         return build_response(request, view)
 
     async def import_records(self, request: web.Request) -> web.Response:
-        """Import one batch of records."""
+        """Import one batch of `once` records that were exported from another store."""
         identity = get_identity(request)
         body = await read_body_rejecting_query(request, _decode_import)
         operation = record_calls.parse_import_request(body)
@@ -135,7 +135,7 @@ _DATABASE: Final = re.compile(rf"{DATABASE_PREFIX}[1-9][0-9]*")
 
 
 def _select_periods(periods: Periods, identity: Identity) -> Periods:
-    """Return the periods that apply to readable keys: every period below a readable prefix, and the nearest period above it."""
+    """Return the entries of `periods` that cover keys which `identity` may read."""
     databases = {found[0] for each in periods if (found := _DATABASE.match(each))}
     if any(each and DATABASE_PREFIX.startswith(each) for each in periods):
         databases.add(f"{DATABASE_PREFIX}1")  # it stands for all databases

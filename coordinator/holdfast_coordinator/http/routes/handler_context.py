@@ -104,7 +104,7 @@ class HandlerContext:
         self.reconcilers = ReconcilerMonitor(self.node, self.time_slices, self.metrics.now)
 
     def follow_limits(self) -> None:
-        """Copy the limits from the lock table. Call this method after each applied entry."""
+        """Refresh this context's copy of the lock table's limits. Call this method after each applied log entry."""
         state = self.node.machine.state
         self._can_limits_change = state.level >= STORED_RECORDS_LEVEL
         if state.limits is not self.machine_limits:
@@ -132,10 +132,10 @@ class HandlerContext:
             return self.build_possible_retry(partial(parse, body, self.new_session), problem)
 
     def build_possible_retry(self, build: Callable[[Limits], T], problem: Problem) -> T:
-        """Return the operation of a possible retry that only the current limits reject. For any other request, raise `problem`.
+        """Call `build` with relaxed limits, in case the request is a retry from before a limit changed. Else raise `problem`.
 
-        Time 0: an acquire is granted, and its response is lost. Time 1: `ttl_ms_max` is lowered. Time 2: the retry must get
-        the grant. Only the lock table can tell, so it decides; it refuses a first attempt with the same code and field.
+        For example, an acquire is granted, its response is lost, and then `ttl_ms_max` is lowered. The retry must still get the
+        grant. Only the lock table can recognize a retry. It refuses a new request with the same code and field as `problem`.
         """
         if self._can_limits_change:
             with contextlib.suppress(Problem):  # `problem` names the range in force
@@ -258,7 +258,7 @@ def build_response(request: web.BaseRequest, body: Any, status: int = 200) -> we
 
 
 def fit_page(items: Iterable[S]) -> list[S]:
-    """Return the first items, up to the one that fills `PAGE_BYTES_MAX`. JSON makes control characters six times as long."""
+    """Return the leading `items`, stopping once their size reaches `PAGE_BYTES_MAX`. Size is measured after JSON escaping."""
     page, size = [], 0
     for item in items:
         page.append(item)

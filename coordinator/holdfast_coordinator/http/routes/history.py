@@ -119,8 +119,8 @@ class HistoryHandlers:
     async def export_event_log(self, request: web.Request) -> web.StreamResponse:
         """Stream a consistent copy of the event log as JSON Lines.
 
-        Each block gets its own time slice, because a fast reader causes no pauses. If pruning overtakes a slow reader, or a
-        block is damaged, the response breaks off without its end line.
+        The handler yields to the event loop after each block, because writes to a fast reader never pause. If a block is damaged,
+        or is pruned before a slow reader gets it, the response breaks off without its end line.
         """
         after = queries.parse_after_revision(parse_query(request, queries.EXPORT_PARAMETERS)) or 0
         node = self._context.node
@@ -148,7 +148,7 @@ class HistoryHandlers:
 
 
 async def run_history_search(context: HandlerContext, search: IncrementalSearch) -> EventLog:
-    """Finish a search in time slices, and return the event log of the last step. Read that log before the next `await`."""
+    """Run `search` to its end in short steps, and return the event log. The log is valid only until the next `await`."""
 
     def step(machine: Machine) -> EventLog | None:
         return machine.event_log if search.scan_blocks(machine.event_log) else None
@@ -161,7 +161,7 @@ async def run_history_search(context: HandlerContext, search: IncrementalSearch)
 
 @contextmanager
 def _refusing_on_damage() -> Iterator[None]:
-    """Turn damage into the refusal on which every client tries another node. The details, with paths, are in the log."""
+    """Convert `ArchiveDamaged` to a `NO_LEADER` error, which makes clients try another node. The error omits file paths."""
     try:
         yield
     except ArchiveDamaged as damage:

@@ -1,4 +1,4 @@
-"""Validation of a request to change replicated limits, by the rules of cluster.yml."""
+"""Validates a request to change the cluster's limits at run time, with the same checks as for limits in cluster.yml."""
 
 from __future__ import annotations
 

@@ -138,7 +138,7 @@ class LockHandlers:
     async def _force_release_within_rights(
         self, identity: Identity, operation: ForceRelease
     ) -> ForceReleased:
-        """Force-release a key whose holds may cover other keys too. The lock table atomically checks the rights to all the keys."""
+        """Force-release a key. The lock table atomically checks that `identity` may force every key of the affected locks."""
         state = (await self._context.node.readable_table()).state
         held = (key for hold in visible_holds_on(state, operation.key) for key in hold.keys)
         prefixes = list_force_prefixes(identity, (operation.key, *held))

@@ -1,4 +1,4 @@
-"""Endpoints that found a cluster, add nodes to it and remove them.
+"""Endpoints that create a new cluster, add nodes and remove nodes.
 
 Only the syntax of names and addresses is checked here. The leader decides whether a change is safe (`raft.membership`),
 and the response gives its reason for a refusal.
@@ -47,7 +47,7 @@ class MembershipHandlers:
         ]
 
     async def serve_founding(self, request: web.Request) -> web.Response:
-        """Respond with whether this node can found a cluster; a POST first makes the node a founder."""
+        """Report whether this node can take part in creating a new cluster. A POST first tells the node to begin doing so."""
         parse_query(request, queries.NO_PARAMETERS)
         if self._founder is None:
             raise Problem(Code.CONFLICT, "cannot found a cluster: this node has no data directory")

@@ -1,4 +1,4 @@
-"""Construction of the responses with a node's diagnostic report and with the cluster status."""
+"""Builds two HTTP responses: a node's diagnostic report, and the cluster status."""
 
 from __future__ import annotations
 

@@ -125,8 +125,8 @@ def create_app(
 ) -> web.Application:
     """Create the aiohttp application that serves the HTTP API for `node`.
 
-    `console` enables the web console, `reloader` serves the reload route, and `founder` the founding routes. Run the
-    application with `handler_cancellation=True`, as `start_http` does, or the node will not notice when a waiting
+    `console` enables the web console. `reloader` reloads cluster.yml on request, and `founder` handles requests to create a
+    cluster. Run the application with `handler_cancellation=True`, as `start_http` does, or the node will not notice when a waiting
     client disconnects.
     """
     limits = http_limits or HttpLimits()

@@ -1,8 +1,8 @@
-"""The heartbeat that shows when `holdfast backup` last confirmed a backup.
+"""Records when `holdfast backup` last confirmed a backup, in a session without locks (the heartbeat session).
 
-Like a reconciler's heartbeat, it is a session without locks, so it is replicated at every format level. The session id holds the
-cluster time of the backup, and names the incarnation, so that a restored cluster begins without a backup. Under access control, no
-client can choose such an id. The leader renews the newest heartbeat, so the age of the backup can exceed the longest lease.
+A session is used because every format level replicates sessions. The session id contains the time of the backup. The id also
+contains the fencing token epoch, so a restored cluster ignores earlier backups. Under access control, no client can choose such an
+id. The leader keeps renewing the newest heartbeat session, so the record outlasts the maximum lease.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ RENEWAL_SECONDS_MAX: Final = 30.0
 
 
 class _Heartbeats(msgspec.Struct, frozen=True):
-    """The cluster times of the backups that have a heartbeat session, newest first."""
+    """The times of the confirmed backups that are still recorded in the lock table, newest first."""
 
     times_ms: list[int]
 
@@ -51,7 +51,7 @@ class _HeartbeatScan:
 
 
 class BackupMonitor(SummaryMonitor[_Heartbeats]):
-    """The reader and writer of the heartbeat session that records the time of the last confirmed backup."""
+    """Records the time of the last confirmed backup in a special session, and reports the age of that backup."""
 
     def _count_records(self, state: State) -> int:
         return len(state.sessions)
@@ -64,13 +64,13 @@ class BackupMonitor(SummaryMonitor[_Heartbeats]):
         return f"backup-{hashlib.sha256(self._node.status().cluster.encode()).hexdigest()[:16]}-"
 
     async def read_age(self) -> BackupSummary:
-        """Return the age of the last backup, as far as this node has applied the log."""
+        """Return the age of the last confirmed backup, according to this node's possibly stale copy of the lock table."""
         times_ms = (await self.read_summary()).times_ms
         now_ms = (await self._node.table_for_diagnostics()).cluster_time_ms
         return BackupSummary(max(0, now_ms - times_ms[0]) if times_ms else None)
 
     async def write_heartbeat(self) -> Outcome | Unknown:
-        """Record a backup at the current time by replacing the heartbeat session, and return the outcome of opening the new one."""
+        """Record a backup by opening a session whose id contains the current time. Return the outcome of `OpenSession`."""
         earlier = (await self.read_summary()).times_ms
         machine = await self._node.table_for_diagnostics()
         now_ms = machine.cluster_time_ms
@@ -82,7 +82,7 @@ class BackupMonitor(SummaryMonitor[_Heartbeats]):
         return outcome
 
     async def keep_heartbeat(self, app: object) -> AsyncIterator[None]:
-        """Renew the newest backup heartbeat whenever this node is the leader. This generator is an aiohttp cleanup context."""
+        """Keep renewing the session that records the last backup, while this node leads. Use as an aiohttp cleanup context."""
         task = asyncio.create_task(self._renew_while_leading(), name="renew the backup heartbeat")
         yield
         task.cancel()

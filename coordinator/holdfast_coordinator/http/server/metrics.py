@@ -402,7 +402,7 @@ def _build_verification_metric(machine: Machine) -> Metric:
 
 
 def _collect_closed_key_metrics(delayed: int, done: int, doubts: DoubtSummary) -> Iterator[Metric]:
-    """Yield the numbers of closed keys and, if the format level records it, the age of the oldest doubt."""
+    """Yield gauges for the numbers of delayed, in-doubt, pending and done keys, and the oldest in-doubt key's age if known."""
     by = {"delay": delayed, "in_doubt": doubts.in_doubt, "pending": doubts.pending, "done": done}
     text = "Closed keys, by reason. A pending key is in doubt once it is overdue."
     yield _build_labelled(GaugeMetricFamily, "closed_keys", text, "by", by.items())

@@ -1,4 +1,4 @@
-"""The cached summary of the reconcilers' heartbeats, which metrics, node reports and health checks share."""
+"""Tracks the heartbeats of reconcilers (workers that resolve in-doubt keys) for metrics, node reports and health checks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class ReconcilerScan:
-    """An incremental scan of a lock table for reconcilers' heartbeats, and then for `once` keys that no reconciler covers."""
+    """An incremental scan that finds the reconcilers (workers that resolve in-doubt keys), and the keys that none handles."""
 
     def __init__(self, state: State) -> None:
         self._sessions = list(state.sessions.values())
