@@ -184,7 +184,7 @@ def settings_of(
 def _read_environment(
     token: str | None, tls: ssl.SSLContext | None
 ) -> tuple[str, str | None, ssl.SSLContext | None]:
-    """Return the endpoints that the environment names, and its credentials where the caller gave none."""
+    """Return the endpoints, token and TLS context from environment variables. A given `token` or `tls` takes precedence."""
     endpoints = read_env_variable(os.environ, ENV_ENDPOINTS)
     if endpoints is None:
         raise TypeError(

@@ -1,4 +1,4 @@
-"""The result of one pass of `reconcile`."""
+"""Result types of `reconcile`, which asks the provider about in-doubt and pending keys and stores their outcomes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FINISHED_OUTCOMES: Final = frozenset({"settled", "declined", "reopened", "change
 
 @dataclass(frozen=True, slots=True)
 class ReconciledKey:
-    """The outcome of one key in one pass of `reconcile`.
+    """What one run of `reconcile` did with one in-doubt or pending key.
 
     Attributes:
         key: The key that was in doubt or pending.
@@ -40,22 +40,22 @@ class ReconciledKey:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Reconciliation:
-    """The result of one pass of `reconcile`.
+    """The result of one run of `reconcile`, with an outcome for each in-doubt or pending key.
 
     Attributes:
-        keys: Every key of the functions that was in doubt or pending when the pass began, sorted.
+        keys: The outcome of every key that was in doubt or pending when the run began, sorted by key.
     """
 
     keys: tuple[ReconciledKey, ...]
 
     @property
     def settled(self) -> list[str]:
-        """The keys for which this pass has stored a result or a final error."""
+        """The keys for which this run of `reconcile` stored a result or a final error."""
         return [each.key for each in self.keys if each.outcome in ("settled", "declined")]
 
     @property
     def reopened(self) -> list[str]:
-        """The keys that this pass has reopened, because their work did not happen."""
+        """The keys that this run of `reconcile` made available for a new attempt, because their work never took effect."""
         return [each.key for each in self.keys if each.outcome == "reopened"]
 
     @property

@@ -30,8 +30,8 @@ class Record:
         held: Seconds that the hold lasted.
         ended: How the hold ended: `released`, `completed`, `expired` or `forced`.
         operator: The operator who forced or resolved the hold.
-        reason: The reason that the operator gave. For a hold that its holder ended, `failed`; for an attempt of `once` also
-            `pending`, `lookup`, `no_effect` or `declined`, the last two with a colon and the error's class.
+        reason: The reason that the operator gave. The holder itself may report `failed`. A `once` attempt may also report
+            `pending`, `lookup`, `no_effect` or `declined`; the last two are followed by a colon and the error's class.
         raw: The decoded event.
         result_before: The result that an operator has replaced or deleted.
         result_after: The result that an operator has stored.
@@ -134,7 +134,7 @@ class HistoryPage(AlwaysTrue):
         raw: The decoded response body.
         late_writes: Recently reported writes with a stale fencing token.
         horizon: The time of `first_revision`, at which the history begins. None without events, or from an older node.
-        gaps: The lost events within the requested range, which may have included some of this key.
+        gaps: The ranges of requested events that the node has lost. They may have included events of this key.
     """
 
     _truth_remedy = "test its `records`"
@@ -168,5 +168,5 @@ def to_unix_ms(moment: datetime | float | None) -> int | None:
 
 
 def ms_to_seconds(milliseconds: int | None) -> float | None:
-    """Convert an optional duration of a response to seconds."""
+    """Convert `milliseconds` to seconds. None stays None."""
     return None if milliseconds is None else milliseconds / MS_PER_SECOND

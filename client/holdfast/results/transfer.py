@@ -1,4 +1,4 @@
-"""The results of the calls for verification periods, exports and imports."""
+"""Result types for exporting and importing `once` records, and for the verification periods that follow possible record loss."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from holdfast.wire import VerificationCause
 
 @dataclass(frozen=True, slots=True)
 class VerificationPeriod:
-    """A period in which a store may lack records, so a `once` function with `verify=True` runs `recover` before a first attempt.
+    """A period after possible record loss, in which `once` functions with `verify=True` call `recover` before doing new work.
 
     Attributes:
-        prefix: The prefix of the keys. For a key below several, the longest decides.
+        prefix: The key prefix that the period covers. If several prefixes match a key, the longest one applies.
         age: Seconds since the period began.
-        remaining: Seconds until it ends. With 0, the keys are exempt from the period of a shorter prefix.
-        cause: `restore`, `failover`, `missing_tables`, `import`, `operator`, or `replaced`, during which `once` is refused.
+        remaining: Seconds until the period ends. 0 exempts these keys, even if a shorter prefix has a running period.
+        cause: `restore`, `failover`, `missing_tables`, `import`, `operator`, or `replaced`. With `replaced`, `once` is refused.
         reason: The operator's reason, or what the store has noticed.
         operator: Who started the period or the import.
     """
@@ -32,12 +32,12 @@ class VerificationPeriod:
 
 @dataclass(frozen=True, slots=True)
 class RecordPage(AlwaysTrue):
-    """One page of the records of a store.
+    """One page of the `once` records exported from a store.
 
     Attributes:
-        records: The records, sorted by key. There may be none although a page follows.
+        records: The records, sorted by key. The list may be empty even if another page follows.
         next: The `after` value for the next page, or None at the end.
-        floor: A number that no fencing token issued so far exceeds.
+        floor: An upper bound on the fencing tokens that the store has issued so far.
     """
 
     _truth_remedy = "test its `records`"
@@ -52,7 +52,7 @@ class ImportResult:
     """What an import did with one batch of records.
 
     Attributes:
-        outcomes: For each record: `added`, `updated` (an earlier import had brought its doubt), `unchanged`, `already_done` (the
+        outcomes: For each record: `added`, `updated` (it was imported as in doubt before), `unchanged`, `already_done` (the
             key has a result, and the record has none), or one of `holdfast.portable.IMPORT_CONFLICTS`.
         floor: A number below all future fencing tokens of the store.
     """

@@ -47,5 +47,5 @@ class BootClock:
             await asyncio.sleep(min(left, SLEEP_SLICE_SECONDS))
 
     def timeout(self, seconds: float) -> AbstractAsyncContextManager[object]:
-        """Return an asyncio timeout. It bounds only one try of a request, so the event loop's clock is sufficient."""
+        """Return an asyncio timeout of `seconds`. It limits a request, not a lease, so it need not count system suspend."""
         return asyncio.timeout(None if math.isinf(seconds) else max(seconds, 0.0))

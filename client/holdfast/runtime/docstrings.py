@@ -1,6 +1,6 @@
 """Shared docstrings: the blocking API takes its documentation from the asynchronous one.
 
-A twin keeps its own first line, which editors read from the source. `tools/pages/manual_docstrings.py` adds the rest to the manual.
+A blocking function keeps its own first line, for editors to show. `tools/pages/manual_docstrings.py` adds the rest to the manual.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _SECTION_TITLES: Final = ("Attributes:", "Args:", "Returns:", "Yields:", "Raises
 def share_docstring(original: object) -> Callable[[T], T]:
     """Return a decorator that completes the docstring of a blocking function or class from its asynchronous `original`.
 
-    The twin's own paragraphs follow those of the original, and the entries of its own sections follow the original's.
+    The decorated object keeps its first line. Its other paragraphs and section entries are placed after the text of `original`.
     """
 
     def decorate(twin: T) -> T:
@@ -42,7 +42,7 @@ def split_paragraphs(docstring: str) -> list[str]:
 
 
 def join_paragraphs(paragraphs: list[str]) -> str:
-    """Build a docstring with the prose first and then the sections, merging those of one title and dropping repeats."""
+    """Join `paragraphs` into a docstring: prose first, then sections such as `Args:`, merged by title. Duplicates are dropped."""
     prose: list[str] = []
     sections: dict[str, list[str]] = {title: [] for title in _SECTION_TITLES}
     for paragraph in dict.fromkeys(paragraphs):

@@ -39,7 +39,7 @@ def confirm_seconds(name: str, duration: Duration) -> float: ...
 @overload
 def confirm_seconds(name: str, duration: Duration | None) -> float | None: ...
 def confirm_seconds(name: str, duration: Duration | None) -> float | None:
-    """Return an argument in seconds, and warn if it is a number that looks like milliseconds. Check its range first."""
+    """Convert `duration` to seconds, and warn if the user probably meant milliseconds. The caller must validate its range first."""
     seconds = to_seconds(duration)
     if seconds is None or not looks_like_milliseconds(seconds):
         return seconds
@@ -50,7 +50,7 @@ def confirm_seconds(name: str, duration: Duration | None) -> float | None:
 
 
 def describe_milliseconds(number: float) -> str:
-    """Return the warning for a number that looks like milliseconds, to follow the name of its option."""
+    """Return the text of the warning that `number` was probably meant as milliseconds. The caller prepends the option's name."""
     return (
         f"{number:.0f} is in seconds, which is {number / _HOUR:,.1f} hours; "
         f"if you mean milliseconds, write {number / MS_PER_SECOND:g}"
@@ -70,6 +70,6 @@ def looks_like_milliseconds(number: float) -> bool:
 
 
 def format_duration(seconds: float) -> str:
-    """Format a duration in the largest unit of which it has at least two, rounded down."""
+    """Format `seconds` as a whole number of the largest time unit that fits at least twice, rounding down."""
     size, unit = next((each for each in _UNITS if seconds >= 2 * each[0]), (1, "s"))
     return f"{int(seconds // size)} {unit}"

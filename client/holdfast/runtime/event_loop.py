@@ -6,10 +6,10 @@ renewals of the client end too. On the next loop the client continues with new c
 Invariants:
 * One loop at a time. Using a client on a second loop while the first one is open raises `RuntimeError`.
 * Between two loops no lock is renewed. When a loop ends, the log names the locks that are still held.
-* Connections are closed on the loop that opened them. asyncio closes asynchronous generators when a loop ends, so a generator that
-  does nothing else reports the end.
-* A binding belongs to one process. A forked child neither closes nor collects its loop, sessions and connections.
-It has no reference to the client, so that an unused client can be collected.
+* Connections are closed on the loop that opened them. asyncio closes asynchronous generators when a loop ends, so an idle generator
+  is used to detect the end of the loop.
+* A binding belongs to one process. A forked child neither closes nor garbage-collects the parent's loop, sessions and connections.
+The binding has no reference to the client, so that an unused client can be garbage-collected.
 """
 
 from __future__ import annotations

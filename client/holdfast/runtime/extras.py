@@ -21,13 +21,13 @@ def install_command(extras: str) -> str:
 
 
 def advise_default_driver(database: str, address: str) -> str:
-    """Return the advice to write `address`, which names no driver, and to install Holdfast's driver if it is missing."""
+    """Return advice for an error message: use `address`, which selects the default SQL driver, and install psycopg if needed."""
     is_missing = database == "postgresql" and importlib.util.find_spec("psycopg") is None
     return f"write {address}" + (f" and run {install_command('postgres')}" if is_missing else "")
 
 
 def missing_driver_error(database: str, driver: str) -> ModuleNotFoundError:
-    """Return the error for a SQL address whose driver is not installed. Only psycopg comes with an extra."""
+    """Return the error for a SQL address whose `driver` is not installed. The message says how to install or replace the driver."""
     if driver == "psycopg":
         remedy = install_command("postgres")
     else:

@@ -46,7 +46,7 @@ _kept.append((lambda: None).__code__.replace(co_consts=(None, _kept)))
 
 
 class _Process:
-    """The current process, the number of forks that led to it, and the resets that it has yet to run."""
+    """The fork state of one process: its pid, how many forks led to it, and the inherited objects that still need a reset."""
 
     def __init__(self, forks: int) -> None:
         self.pid = os.getpid()
@@ -58,7 +58,7 @@ class _Process:
 
 
 def _map_fork_marker() -> mmap.mmap | None:
-    """Return memory that the kernel clears in every forked child, or None if it cannot."""
+    """Map a memory page that the kernel zeroes in every forked child. Return None if the system does not support such pages."""
     if sys.platform != "linux" or not hasattr(mmap, "MAP_PRIVATE"):
         return None
     marker = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE)
@@ -85,7 +85,7 @@ _process = _Process(0)
 
 
 def count_forks() -> int:
-    """Return the number of forks since this module was imported, after resetting the registered objects if there is a new one."""
+    """Return how many forks led to this process since import. The first call in a forked child resets the registered objects."""
     if _marker is not None and _marker[0]:
         return _process.forks
     process = _process
@@ -93,7 +93,10 @@ def count_forks() -> int:
 
 
 def _reset_child(parent: _Process) -> int:
-    """Run the pending resets. Other threads wait, and a signal handler on this thread completes them itself."""
+    """Reset the registered objects after a fork, and return the new fork count.
+
+    Other threads wait for the resets. A signal handler that interrupts this thread finishes the resets itself.
+    """
     global _process  # noqa: PLW0603 - one assignment publishes the finished reset
     child = parent.children.setdefault(os.getpid(), _Process(parent.forks + 1))
     with child.resetting:
@@ -119,7 +122,7 @@ def prevent_garbage_collection(*inherited: object) -> None:
 
 
 class ProcessLocal(Generic[T]):
-    """A value, such as a mutex, of which each process creates its own. Inherited values are never garbage-collected."""
+    """A per-process value, such as a mutex. A forked child creates a new value, and never garbage-collects the parent's value."""
 
     def __init__(self, create: Callable[[], T]) -> None:
         self._create = create

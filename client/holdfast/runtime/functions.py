@@ -41,7 +41,7 @@ def _inspect_leniently(read: Callable[..., T], subject: object, format_option: s
 
 
 def innermost_function(function: Any) -> Any:
-    """Return the function whose source has the annotations of a decorated function, a partial or a callable object."""
+    """Unwrap decorators, partials and callable objects, and return the underlying function that carries the type annotations."""
     function = inspect.unwrap(function)
     if isinstance(function, functools.partial):
         return innermost_function(function.func)
@@ -70,7 +70,7 @@ def package_of(frame: FrameType) -> str:
 
 
 class FunctionProxy:
-    """The base of a method's wrapper that `inspect` and `unittest.mock` take for the function itself."""
+    """A base class for method wrappers. `inspect` and `unittest.mock` treat an instance as if it were the wrapped function."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self.__wrapped__: Callable[..., Any] = function
@@ -84,5 +84,5 @@ class FunctionProxy:
         return getattr(object.__getattribute__(self, "__wrapped__"), name)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Call the function."""
+        """Call the wrapped function."""
         return self.__wrapped__(*args, **kwargs)

@@ -1,4 +1,4 @@
-"""Recognition of secrets: values that print a mask instead of their content. No library of such values is imported."""
+"""Detection of secret values that print as a mask, such as pydantic's `SecretStr`, without importing their libraries."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def is_secret_class(kind: type) -> bool:
 
 
 def is_secret(value: object) -> bool:
-    """Return whether `value` is of a secret class, or is a string that prints a mask which it does not contain."""
+    """Return whether `value` hides its content when printed, like pydantic's `SecretStr` or a `str` subclass that prints a mask."""
     kind = type(value)
     if is_secret_class(kind):
         return True

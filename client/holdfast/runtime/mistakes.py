@@ -1,4 +1,4 @@
-"""Guards for objects that act only when they are awaited or entered, and that Python would otherwise take as true.
+"""Guards against a forgotten `await` or `with`, which leaves a truthy object although no lock was acquired.
 
     if hf.acquire_lock(key):    # without `await`: a coroutine, which is true although nothing was requested
     if hf.lock(key):            # a lock that was never entered, which is true as well
@@ -30,7 +30,7 @@ _OWN_PACKAGES: Final = ("holdfast", "holdfast_ledger")
 
 
 def warn_at_caller(message: str) -> None:
-    """Issue a `RuntimeWarning` for the line of the program that has called Holdfast."""
+    """Issue a `RuntimeWarning` that points at the line of application code that called Holdfast."""
     frame, level = inspect.currentframe(), 1
     while frame and package_of(frame) in _OWN_PACKAGES:
         frame, level = frame.f_back, level + 1
@@ -75,7 +75,7 @@ class ActsWhenUsed(AlwaysTrue):
 
 
 class LockDecorator(ActsWhenUsed):
-    """The result of `locked` or `once`, which decorates a function."""
+    """The decorator that `locked` and `once` return. It warns if it is tested as a condition or never applied to a function."""
 
     _truth_remedy = (
         "`locked` and `once` act only as decorators of a function; to acquire a lock call acquire_lock(key), "

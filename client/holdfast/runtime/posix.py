@@ -1,6 +1,6 @@
 """Detection of the POSIX calls that Windows lacks, and the refusal of the features that need them.
 
-The calls are detected, not the name of the system, so that tests can remove them on Linux.
+The check looks for the calls themselves instead of the platform's name, so that tests can simulate Windows on Linux.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Writes a file that appears only when it is whole, and that only its owner can read."""
+"""Atomic file creation: the file appears only once it is completely written, and only its owner can read it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PRIVATE_MODE: Final = 0o600
 def create_whole_file(
     file: Path, *, may_replace: bool, notify: Callable[[str], None]
 ) -> Iterator[IO[bytes]]:
-    """Yield `FILE.partial`, which is synced and renamed after the block, or removed if the block fails.
+    """Write `file` atomically: yield a stream to `FILE.partial`, then sync and rename that file, or delete it if the block fails.
 
     `notify` receives a message if the partial file of an interrupted command had to be removed first.
 
@@ -49,7 +49,7 @@ def create_whole_file(
 
 
 def name_partial_file(file: Path) -> Path:
-    """Return the path under which `create_whole_file` writes `file`, so that a block can check what it has written."""
+    """Return the temporary path that `create_whole_file` writes to before it renames the result to `file`."""
     return Path(f"{os.path.realpath(file)}.partial")
 
 
@@ -59,7 +59,7 @@ def _check_replacement(file: Path, may_replace: bool) -> None:
 
 
 def _remove_abandoned(partial: Path, notify: Callable[[str], None]) -> None:
-    """Remove the partial file of a killed process. A process that is still writing holds a lock on that file."""
+    """Delete the temporary file `partial` if a killed process left it behind. Raise `FileExistsError` if its writer still runs."""
     if not partial.exists():
         return
     with partial.open("rb") as stream:

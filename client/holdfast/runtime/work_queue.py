@@ -7,7 +7,7 @@ Python's fork hooks clear that table:
     time 1  the process forks in C, as uWSGI does; the child's new threads reuse that thread's stack
     time 2  a lock is released in the child, the interpreter follows the overwritten record, and the child crashes
 
-So idle threads wait on a pipe there. Windows has no forks, and its pipes are too small for a full queue.
+So on those versions, idle threads wait on a pipe. Windows is exempt: it has no forks, and its pipes are too small for a full queue.
 """
 
 from __future__ import annotations

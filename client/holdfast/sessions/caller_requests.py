@@ -1,16 +1,16 @@
 """Per-caller records of `acquire_lock` calls, which let `release_lock(key)` pick the right hold.
 
 Programs acquire a lock in one thread and release it in another: a web framework runs both halves of a dependency on a pool, and
-each line of a prompt is a task of its own. So `release_lock(key)` releases the client's hold, whichever thread or task acquired
+an asyncio REPL runs each line as a task. So `release_lock(key)` releases the client's hold, whichever thread or task acquired
 it. One exception keeps two workers apart:
 
     time 0  caller A acquires k
     time 1  caller B requests k and is refused, because A holds it
-    time 2  B runs its `finally: release_lock(k)`; A must not lose its lock by that
+    time 2  B runs its `finally: release_lock(k)`; that call must not release A's lock
 
 A caller that has requested a key itself releases only the result of its own request. A caller is a task, or else a thread. Its
 records are in its context (`contextvars`), because a child task inherits that, and the threads of a pool work for one caller
-after the other. The keys of requests that a context cannot keep are remembered by caller.
+after the other. When a context cannot keep a record, the requested keys are stored under the caller's identity instead.
 """
 
 from __future__ import annotations
@@ -90,14 +90,14 @@ _requested: Final[weakref.WeakKeyDictionary[object, OrderedDict[tuple[int, str],
 
 
 def record_acquire(client: int, keys: tuple[str, ...], caller: object) -> AcquireRecord:
-    """Record in the current context that `caller` requests `keys`."""
+    """Record in the current `contextvars` context that the task or thread `caller` is acquiring `keys`, and return the record."""
     record = AcquireRecord(client, keys, caller, _latest.get())
     _latest.set(record)
     return record
 
 
 def record_release(granted: AcquireRecord, caller: object) -> None:
-    """Record that `caller` releases its own lock, so that its later child tasks may release other holds of the key."""
+    """Record that `caller` released the lock it acquired. Tasks that it starts later may then release a newer lock on that key."""
     if granted.caller() is caller:
         record = record_acquire(granted.client, granted.keys, caller)
         record.token, record.is_hidden_from_tasks = granted.token, True
@@ -113,7 +113,7 @@ def find_acquire_record(client: int, key: str, caller: object) -> AcquireRecord 
 
 
 def is_ended_by_close(key: object) -> bool:
-    """Return whether the latest `acquire_lock` hold on `key` in the current context ended because its client was closed."""
+    """Return whether closing the client ended the lock on `key` that this `contextvars` context last took with `acquire_lock`."""
     each = _latest.get()
     while each is not None and key not in each.keys:
         each = each.previous

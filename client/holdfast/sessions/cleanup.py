@@ -1,7 +1,7 @@
-"""The release and cancel requests that remove a locally ended hold from the cluster, and their background retries.
+"""The release and cancel requests that tell the cluster that the client has given up a lock, and their background retries.
 
-The state of a hold decides its request. A session keeps the hold until that request is acknowledged, so neither a cancelled
-caller nor the end of the session can skip it.
+The state of a `ClientHold` determines the request. The session tracks the hold until the acknowledgement, so neither a cancelled
+caller nor the end of the session can cause the request to be skipped.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ HOLD_ENDED_CODES: Final = SESSION_GONE_CODES | {wire.Code.NOT_HELD}
 
 
 def build_cleanup_request(hold: ClientHold) -> Request | None:
-    """Return the release or cancel request for an ended hold, or None. A lost hold under which work ran is left to expire."""
+    """Return the request that releases or cancels `hold`, or None. A lock that was lost after its work began is left to expire."""
     state, session = hold.state, hold.session.id
     if state == "withdrawn" and hold.request_id:
         return bodies.CancelBody(session, hold.request_id)
@@ -43,7 +43,7 @@ def build_cleanup_request(hold: ClientHold) -> Request | None:
 
 
 def build_release(hold: ClientHold) -> bodies.ReleaseBody | bodies.CompleteBody:
-    """Build the request that ends a hold: a completion if its transaction committed a result, or else a release with any error."""
+    """Build the request that releases `hold`. If the application's transaction committed a result, the request also stores it."""
     if hold.kept is not None and hold.kept.completion is not None:
         return bodies.CompleteBody(hold.session.id, hold.token, *hold.kept.completion, None)
     error = None
@@ -57,7 +57,7 @@ def build_release(hold: ClientHold) -> bodies.ReleaseBody | bodies.CompleteBody:
 
 
 def is_clean_release(request: Request) -> bool:
-    """Return whether closing the session has the same effect as the request."""
+    """Return whether `request` is a release that reports no outcome. Closing the session makes such a release unnecessary."""
     return isinstance(request, bodies.ReleaseBody) and request.outcome is None
 
 
@@ -70,7 +70,7 @@ async def send_with_fallback(
 ) -> Response:
     """Send a request. If an older cluster rejects the `error` or `outcome` field of a release, resend without that field.
 
-    A hold whose result is refused is released as failed, and the refusal is returned.
+    If the cluster refuses a request to store a result, release the lock with the outcome `failed` and return the refusal.
     """
     response = (
         await requester.send_and_retry(request, give_up_at=give_up_at, ended=ended, first=first)
@@ -110,7 +110,7 @@ async def send_best_effort(
 ) -> bool:
     """Send the last requests of a session, and return whether all succeeded. After a failure, the locks expire with the session.
 
-    The first one is sent alone, so that an unreachable cluster is tried and reported once.
+    The first request is sent before the rest, so that an unreachable cluster causes only one failure and one warning.
     """
 
     async def send(request: Request) -> bool:

@@ -31,7 +31,7 @@ _holds: Final[contextvars.ContextVar[_HoldList]] = contextvars.ContextVar(
 
 
 def add_to_context(hold: ClientHold) -> None:
-    """Tie a thread's hold to the current context, and to the tasks that are started from it."""
+    """Record a held lock in the current `contextvars` context, so that only this context and its child tasks can re-enter it."""
     earlier = _holds.get()
     room = ACQUIRES_BETWEEN_SWEEPS_MIN if earlier is None else earlier[2] - 1
     if not room:
@@ -44,7 +44,7 @@ def add_to_context(hold: ClientHold) -> None:
 
 
 def is_in_context(hold: ClientHold) -> bool:
-    """Return whether a hold was acquired in the current `contextvars` context or an ancestor, or is tied to no context."""
+    """Return whether `hold` was acquired in this `contextvars` context or an ancestor. True also if its context is not tracked."""
     return not hold.is_tied_to_context or hold in _list_context_holds()
 
 

@@ -1,4 +1,4 @@
-"""The state machine that decides who owns a grant: the session or the caller.
+"""The state machine that decides who may release a granted lock: the client's session or the application code (the caller).
 
     requested ----> granted ----> delivered ----> released
       |   |            |              |
@@ -29,7 +29,7 @@ RESPONSE, DELIVERY, END = 2, 3, 4
 
 
 class Handover:
-    """The ownership state machine of one acquire, from its request to the end of its hold. Every method is thread-safe."""
+    """A thread-safe state machine for one acquire. It tracks whether the client's session or the application owns the lock."""
 
     __slots__ = ("_path",)
 
@@ -43,7 +43,7 @@ class Handover:
         return path[len(path)]
 
     def refuse(self) -> bool:
-        """Record that the request certainly had no effect. Return False if it was withdrawn first."""
+        """Record that the acquire was refused or certainly had no effect. Return False if the acquire was withdrawn first."""
         return self._path.setdefault(RESPONSE, "refused") == "refused"
 
     def accept(self) -> bool:
@@ -51,7 +51,7 @@ class Handover:
         return self._path.setdefault(RESPONSE, "granted") == "granted"
 
     def deliver(self) -> bool:
-        """Transfer a grant from the session to the caller. Return False if there is no grant, or the hold has already ended."""
+        """Hand a granted lock over to the application. Return False if the lock was never granted, or is no longer held."""
         path = self._path
         return (
             path.get(RESPONSE) == "granted"
@@ -60,16 +60,16 @@ class Handover:
         )
 
     def release(self) -> bool:
-        """End the caller's hold. Return False if it was lost first."""
+        """Record that the application has released the lock. Return False if the application never got the lock, or lost it."""
         path = self._path
         return path.get(DELIVERY) == "delivered" and path.setdefault(END, "released") == "released"
 
     def abandon(self) -> None:
-        """Give up the acquire on behalf of the caller: withdraw the request, give back the grant, or release the hold."""
+        """Record that the application no longer wants the lock, whether the lock is still requested, just granted or in use."""
         self._end("released")
 
     def revoke(self) -> bool:
-        """End the acquire on behalf of the session, in any state. Return True if a caller owned the lock and has now lost it."""
+        """Record that the session has ended this acquire. Return True if the application held the lock and has now lost it."""
         return self._end("lost")
 
     def _end(self, if_delivered: State) -> bool:

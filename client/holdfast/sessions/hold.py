@@ -1,7 +1,7 @@
-"""The client's record of one acquire and of the hold that may follow. `Grant` wraps it.
+"""`ClientHold`, the client's record of one acquire and of the resulting lock. Applications see it through `Grant`.
 
-It does no I/O and is safe from any thread. `handover.py` has its states. Every change can be repeated, because an interrupted
-caller cannot know how far it has come.
+The record does no I/O and is thread-safe. `handover.py` defines its states. Every change is idempotent, because an interrupted
+caller cannot know which of its changes took effect.
 """
 
 from __future__ import annotations
@@ -57,14 +57,13 @@ NO_HOOKS: Final = Hooks()
 
 @dataclass(eq=False, slots=True)
 class TransactionUse:
-    """The claim of an open application transaction on the hold of a `once` attempt, which delays the release of that hold.
+    """An open database transaction of the application, which keeps the locks of a `once` call held until the transaction ends.
 
-    The transaction keeps the hold after the call has ended, so the driver of the call leaves without a release. The caller may ask
-    for one of the further keys again, and would wait for itself:
+    A later call in the same transaction may need one of these locks. It borrows that lock, because waiting would deadlock:
 
-        time 0  a view collects payment 1, with the customer's key as a further key, which its transaction now keeps
+        time 0  a web request collects payment 1 and also locks the customer's key; its transaction keeps both locks
         time 1  it collects payment 2 of that customer: only the payment's key is acquired, and the customer's is borrowed
-        time 2  that body commits: the first hold must last, and ends when the borrower does
+        time 2  the second call commits the transaction; the first call's locks stay held until the second call's lock ends
     """
 
     has_ended: Callable[[], bool]
@@ -79,7 +78,7 @@ class TransactionUse:
 
 
 class HoldSession(Protocol):
-    """The part of `Session` that the users of a hold call. The first seven members are safe from any thread."""
+    """The interface of `Session` for code that works with a held lock. The first seven members are thread-safe."""
 
     is_open: bool
 
@@ -88,37 +87,37 @@ class HoldSession(Protocol):
         """The session's id at the cluster."""
 
     def is_healthy(self) -> bool:
-        """Return whether the session is open, certainly alive and not at risk."""
+        """Return whether the session is open, and its lease has neither expired nor come close to expiring."""
 
     def begin_release(self, hold: ClientHold) -> bool:
         """Mark a hold as released locally. Return False if the hold had already ended."""
 
     def keep(self, hold: ClientHold, use: TransactionUse) -> None:
-        """Keep the hold of a finished `once` call until the application's transaction ends."""
+        """Keep the lock of a finished `once` call held until the application's database transaction `use` ends."""
 
     def leave_in_background(self, hold: ClientHold, user: object) -> None:
-        """End a use of a hold without waiting, and release the hold after its last user."""
+        """Record that `user`, such as a transaction, no longer needs the lock. If no user is left, release it in the background."""
 
     def forget(self, hold: ClientHold) -> None:
-        """Drop a hold whose release the cluster has acknowledged."""
+        """Stop tracking `hold`, after the cluster has acknowledged the release of its lock."""
 
     def mark_ended(self, hold: ClientHold) -> None:
-        """End and drop a hold whose release or completion the cluster has acknowledged."""
+        """Mark `hold` as released and stop tracking it, after the cluster has acknowledged the release or stored the result."""
 
     def clean_up(self, hold: ClientHold) -> None:
-        """End a hold unless it is still in use, and send its release or cancel in the background. This is safe to repeat."""
+        """Release the lock of `hold`, or cancel its acquire, in the background. Do nothing if the lock is in use. Idempotent."""
 
     async def release(self, hold: ClientHold) -> bool:
         """Release a hold that is no longer in use, and return whether the cluster acknowledged the release."""
 
     def prepare_release(self, hold: ClientHold) -> bool:
-        """Locally end a hold that is no longer in use, and return whether the caller must then call `send_release`."""
+        """Mark a lock that is no longer in use as released in the client. Return whether `send_release` must be called next."""
 
     async def send_release(self, hold: ClientHold, first: FirstTry | None = None) -> bool:
-        """Send the release of a hold that has ended locally."""
+        """Send the release request that follows `prepare_release`, and return whether the cluster acknowledged it."""
 
     async def checkpoint(self, hold: ClientHold, value: str) -> None:
-        """Store a checkpoint."""
+        """Store `value` as a progress checkpoint, which the next holder of the lock can read."""
 
     async def mark(
         self,
@@ -128,7 +127,7 @@ class HoldSession(Protocol):
         note: str | None,
         first: FirstTry | None = None,
     ) -> None:
-        """Record a mark at the store, which says how far the running `once` attempt has come."""
+        """Tell the store which stage (`mark`) the running `once` attempt has reached."""
 
     async def complete(
         self,
@@ -138,14 +137,14 @@ class HoldSession(Protocol):
         keys: list[str] | None = None,
         first: FirstTry | None = None,
     ) -> None:
-        """Store a result and end the hold."""
+        """Store `result` for `retain_ms` milliseconds as the result of the work, and release the lock."""
 
 
 class ClientHold(Handover):
-    """The client-side state of one acquire by a task or thread (the `holder`), and of the resulting hold.
+    """The client-side state of one acquire by a task or thread (the `holder`), and of the resulting held lock.
 
-    A user of the hold is a block that has entered it, `MANUAL`, a `TransactionUse`, or a hold that has borrowed one of its keys.
-    The hold ends with its last user.
+    The lock is released when the last of its `users` leaves. A user is a `with` block, an `acquire_lock` call (`MANUAL`), an open
+    database transaction (`TransactionUse`), or another `ClientHold` that relies on one of the locked keys.
     """
 
     __slots__ = (
@@ -185,7 +184,7 @@ class ClientHold(Handover):
     _loss: Loss
 
     def __init__(self, session: HoldSession, lease: Lease, clock: Clock, holder: object) -> None:
-        """Create the record of an acquire, without any effect yet."""
+        """Create the record of an acquire by the task or thread `holder`. This sends no request."""
         self._path = {1: "requested"}  # as in the base class, without the cost of a call
         self.session: HoldSession = session
         self.lease: Final = lease
@@ -227,17 +226,17 @@ class ClientHold(Handover):
 
     @property
     def is_manual(self) -> bool:
-        """Whether `acquire_lock` holds the lock, so that it can be released by key."""
+        """Whether the lock was taken with `acquire_lock`, so that `release_lock(key)` can release it."""
         return MANUAL in self.users
 
     @property
     def is_active(self) -> bool:
-        """Whether the lock is granted, and the hold has not ended."""
+        """Whether the lock has been granted, and has not been released or lost since."""
         return self.state in ("granted", "delivered")
 
     @property
     def is_only_kept(self) -> bool:
-        """Whether only open transactions keep the hold alive, so that no block or function is running under the lock."""
+        """Whether the lock is still held only for an open database transaction, with no block or function running under it."""
         users = list(self.users)
         return bool(users) and all(
             each is self.kept or (isinstance(each, ClientHold) and each.is_only_kept)
@@ -247,14 +246,14 @@ class ClientHold(Handover):
     # -- the caller's side
 
     def enter(self, user: object, stop_body: Callable[[], object] | None = None) -> bool:
-        """Add a user, such as a `with` block, to a granted hold. False means that the hold is invalid; then call `give_back`."""
+        """Add `user`, such as a `with` block, to the lock's users. Return False if the lock has ended; then call `give_back`."""
         self.users[user] = stop_body
         return self._clock.now() < self.lease.deadline and self.deliver()
 
     def leave(self, user: object, error: BaseException | None = None) -> bool:
-        """Remove a user, such as a `with` block, from the hold, and return whether the hold must now be released.
+        """Record that `user`, such as a `with` block, has finished with the lock. Return whether the lock must now be released.
 
-        Only the error of the outermost block counts, since an outer block may handle that of an inner one.
+        `error` marks the work as failed only in the outermost block, because an outer block may catch an inner block's error.
         """
         users = self.users
         if error is not None and user in users and len(users) == 1:
@@ -265,17 +264,17 @@ class ClientHold(Handover):
         return not users and count_forks() == self._forks
 
     def innermost_user(self) -> object:
-        """Return the user that an explicit release removes: the `acquire_lock` call if any, or else the innermost block."""
+        """Return which use of a re-entered lock an explicit release ends: `acquire_lock` if it was used, or the innermost block."""
         return MANUAL if self.is_manual else next(reversed(list(self.users)), None)
 
     async def release_innermost(self) -> bool:
-        """End the innermost use of the hold. Return True if an outer block still holds the lock, or the release is acknowledged."""
+        """Release one level of a re-entrant lock. Return True if an outer block still holds it, or the release is acknowledged."""
         if self.leave(self.innermost_user()):
             return await self.session.release(self)
         return self.remaining() > 0.0
 
     def give_back(self, user: object = None) -> None:
-        """Remove a `user` that did no work, and abandon the hold if no user is left. Then call `Session.clean_up`."""
+        """Undo `enter` for a `user` that ran no code, and give the lock up if no user is left. Call `Session.clean_up` next."""
         self._mark_unused(user)
         self.users.pop(user, None)
         if not self.users:
@@ -290,18 +289,18 @@ class ClientHold(Handover):
             raise self.build_loss_error(loss)
 
     def _mark_unused(self, user: object) -> None:
-        """Mark the hold as unused, unless it was re-entered. The keys of an unused hold are released even after a loss."""
+        """Record that `user` ran no code under the lock, so the lock is safe to release even if lost. Skip a re-entered lock."""
         if user in self.users and not self.is_reentered:
             self.outcome = "unused"
 
     def mark_failed(self) -> None:
-        """Record that the work has failed."""
+        """Record that the work under the lock has failed, so that the release reports the failure."""
         self.outcome = "unclean" if self.is_unclean_on_error else "failed"
 
     # -- validity
 
     def lose(self, code: LossCode, reason: str) -> bool:
-        """Revoke the hold, on the event loop. Return True if a caller owned the lock until now."""
+        """Mark the lock as lost for `reason`, and return True if the application held it until now. Call this on the event loop."""
         if self.state == "lost":
             return False
         self._loss = code, reason
@@ -320,12 +319,12 @@ class ClientHold(Handover):
         return self._clock.now() - self.response.sent_at
 
     def record_progress(self) -> None:
-        """Restart the `progress_within` timer of a valid hold."""
+        """Restart the timer that gives the lock up after `progress_within` seconds without progress, if the lock is still held."""
         if self.time_limit is not None and self.remaining() > 0.0:
             self.time_limit.record_progress(self._clock.now())
 
     def find_loss(self) -> Loss | None:
-        """Return why the hold has ended, or may have ended, without a release. The event loop may not have noticed yet."""
+        """Return why the lock is or may be lost, or None. This checks the deadlines directly, because the event loop may lag."""
         loss: Loss | None = None
         if count_forks() != self._forks:
             loss = LossCode.FORKED, "this process was forked from the one that holds the lock"
@@ -340,7 +339,7 @@ class ClientHold(Handover):
         return self._loss if self.state == "lost" else None
 
     def find_exceeded_limit(self, now: float) -> Loss | None:
-        """Return the loss code and message if the hold has exceeded `max_hold` or `progress_within` at `now`, or else None."""
+        """Return an error code and message if the lock's `max_hold` or `progress_within` limit has passed at `now`, or None."""
         limit = self.time_limit
         if limit is None or now < limit.ends_at():
             return None
@@ -349,7 +348,7 @@ class ClientHold(Handover):
         return LossCode.NO_PROGRESS, f"no progress was reported for {limit.progress_within:g} s"
 
     def build_loss_error(self, loss: Loss) -> LockLost:
-        """Return the error that reports a loss to the caller."""
+        """Build the `LockLost` exception from `loss`, which has the code and the reason for losing the lock."""
         keys, (code, reason) = self.response.keys, loss
         when = "before its body began" if self.outcome == "unused" else "while its body ran"
         message = f"{describe_keys(keys)} was lost {when}: {reason}"
@@ -361,13 +360,13 @@ class ClientHold(Handover):
             raise self.build_loss_error(loss)
 
     def require_held(self) -> None:
-        """Raise `LockLost` or `RuntimeError` if the hold has ended."""
+        """Raise `LockLost` if the lock was lost, or `RuntimeError` if it was already released."""
         self.raise_if_lost()
         if self.state == "released":
             raise RuntimeError("cannot use this grant: its lock was already released or completed")
 
     def report_loss_at_exit(self, loss: Loss, error: BaseException | None) -> None:
-        """Raise `LockLost` at the end of a block, or log the loss if the block already ends with `error`."""
+        """Report a lost lock when its `with` block exits: raise `LockLost`, or only log if the block is already raising `error`."""
         lost = self.build_loss_error(loss)
         if error is None:
             raise lost

@@ -84,8 +84,8 @@ _finished_holders: Final[
 class HoldRegistry:
     """The locks that one client holds.
 
-    Most holders have one block at a time. That hold is found through its holder alone, which saves a tenth of a lock cycle's
-    CPU time. Manual holds and further blocks are indexed by key and by holder.
+    Most tasks and threads are in one `with` block at a time, so that block's lock is indexed only by its task or thread. This saves
+    a tenth of a lock cycle's CPU time. Locks of nested blocks and of `acquire_lock` calls are also indexed by key.
     """
 
     def __init__(self) -> None:
@@ -107,11 +107,11 @@ class HoldRegistry:
         return len({key for hold in list(self._holds) for key in hold.response.keys})
 
     def is_holding(self, holder: object) -> bool:
-        """Return whether a task or thread has any hold."""
+        """Return whether the task or thread `holder` holds any lock."""
         return holder in self._first_blocks or holder in self._by_holder
 
     def add(self, hold: ClientHold, user: object) -> None:
-        """Register a newly granted hold for its first user. This is safe to repeat."""
+        """Register a newly granted lock. `user` is the block that acquired it, or `MANUAL` for `acquire_lock`. Idempotent."""
         if hold in self._holds:
             return
         self._holds[hold] = True
@@ -124,7 +124,7 @@ class HoldRegistry:
             _add_to_index(self._by_key, key, hold)
 
     def index_by_key(self, hold: ClientHold) -> None:
-        """Make a hold that outlives its block findable by its keys."""
+        """Add `hold` to the index by key, so that a lock that stays held after its block exits can still be found."""
         self._add_to_indexes(hold)
         if self._first_blocks.get(hold.holder) is hold:
             self._first_blocks.pop(hold.holder, None)
@@ -134,7 +134,7 @@ class HoldRegistry:
     def finish_manual_acquire(
         self, hold: ClientHold, record: AcquireRecord, client: object
     ) -> None:
-        """Link a new `acquire_lock` hold to its record and its client, and arrange a warning if the task ends without a release."""
+        """Link a lock from `acquire_lock` to `record` and `client`, and arrange a warning if its task ends without releasing it."""
         hold.record, record.token, hold.client = record, hold.token, client
         if self._lost:
             self._lost.pop(hold.response.keys[0], None)
@@ -167,7 +167,7 @@ class HoldRegistry:
             log.warning("%s. This is logged once", message % (key,))
 
     def manual_grants(self) -> list[ClientHold]:
-        """Return the valid holds that were acquired by `acquire_lock`."""
+        """Return the locks that were taken with `acquire_lock` and are still held."""
         return [each for each in list(self._holds) if each.is_manual and each.remaining() > 0.0]
 
     def warn_if_still_holding(self, holder: object) -> None:
@@ -183,7 +183,7 @@ class HoldRegistry:
         ended.setdefault(self, set()).add(holder)
 
     def find_manual_hold(self, key: str, caller: object) -> ClientHold | None:
-        """Return the `acquire_lock` hold of `caller` or of the current context for a key, or None.
+        """Return the lock on `key` that `caller`, or the current `contextvars` context, took with `acquire_lock`, or None.
 
         Safe from any thread, because it reads an atomic copy of the key's holds.
         """
@@ -227,10 +227,10 @@ class HoldRegistry:
         return REFUSED_CALLER_MESSAGE if is_refused and reason == NOT_HELD_MESSAGE else reason
 
     def _may_take_over(self, key: str, hold: ClientHold) -> bool:
-        """Return whether a caller with no recorded `acquire_lock` call may release a hold. Log a warning if the case is ambiguous.
+        """Return whether `release_lock(key)` may release `hold` for a caller that has no recorded `acquire_lock` call.
 
-        It was either handed the release, or was refused in a context that is gone, as in `to_thread(lambda: ...)`. The only
-        trace of such a request is the very string that it has passed as the key.
+        The caller may be releasing on behalf of the holder, which is allowed. Or its own acquire was refused and the record is
+        gone, as after `to_thread(lambda: ...)`. The identity of the `key` string tells the two apart; if not, a warning is logged.
         """
         refused = [each for each in self._refused_keys.copy() if each == key]
         is_refused_string = any(each is key for each in refused)
@@ -253,7 +253,7 @@ class HoldRegistry:
         return NOT_HELD_MESSAGE if lost is None else f"it was lost: {lost}"
 
     def manual_holds_on(self, key: str) -> list[ClientHold]:
-        """Return the holds of a key that were acquired by `acquire_lock`."""
+        """Return the locks on `key` that were taken with `acquire_lock`."""
         found = self._by_key.get(key)
         if found is None:
             return []
@@ -289,7 +289,7 @@ class HoldRegistry:
     def find_reenterable(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
     ) -> ClientHold | None:
-        """Return the holder's valid hold that covers these keys in the same mode, or None."""
+        """Return a lock that `holder` already holds on all of `keys` in the mode that `options` requests, or None."""
         for hold in self._valid_holds_of_holder(keys[0], holder):
             granted = hold.response
             is_same_mode = (granted.mode, granted.limit) == (options.mode, options.limit)
@@ -305,9 +305,9 @@ class HoldRegistry:
     def find_lenders(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
     ) -> dict[str, ClientHold]:
-        """Map each of `keys` that the caller's open transaction already holds as an extra lock to the hold that can lend the key.
+        """Return, by key, the locks among `keys` that the caller's open database transaction holds and that a new call may reuse.
 
-        An attempt borrows its own key only with `enters_kept_hold`.
+        The first key of a `once` call, which stores its result, is reused only if `options.enters_kept_hold` is set.
         """
         if not self._by_key:
             return {}

@@ -1,6 +1,6 @@
 """Detection of a replaced cluster by the cluster id that a client sends with each new session. See `table/once/succession.py`.
 
-Every acquire needs a session, and a new cluster has none of the old one's. So no other request needs a check.
+Every acquire needs a session, and a new cluster knows none of the old sessions. So checking the id when a session opens is enough.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ _LOCAL_PLAINTEXT: Final = re.compile(r"http://(localhost|127[.\d]+|\[::1\])([:/]
 
 @dataclass(eq=False, slots=True)
 class KnownCluster:
-    """The id of the cluster that has the records of a client's earlier work. A forked or spawned child gets a copy."""
+    """The id of the cluster that a client has used so far, kept to detect a replaced cluster. A child process gets a copy."""
 
     id: str | None = None
     _reported_id: str | None = None
 
     def learn(self, named: str | None, told: str | None) -> None:
-        """Adopt the id that the cluster reported (`told`), provided that the session was opened with the known id (`named`)."""
+        """Remember the cluster id from a response (`told`), if the id sent in the request (`named`) is still the remembered one."""
         if told is not None and told != named == self.id:
             self.id = told
             if named is not None:
@@ -37,7 +37,7 @@ class KnownCluster:
                 )
 
     def report_replacement(self, endpoint: str) -> None:
-        """Log, once, that another cluster responds in place of the known one."""
+        """Log an error, once, saying that `endpoint` now belongs to a different cluster than the one this process used before."""
         if self._reported_id != self.id:
             self._reported_id = self.id
             log.error(
@@ -48,9 +48,9 @@ class KnownCluster:
 
 
 def recall_cluster(endpoints: tuple[str, ...], token: str | None) -> KnownCluster:
-    """Return the `KnownCluster` for a new client. Clients of a process share it, as a program may create a client per message.
+    """Return the remembered cluster id for `endpoints`. It is kept per process, as a program may create a client per message.
 
-    An unprotected cluster on this machine is the exception: test suites start one after another on the same ports.
+    For a local cluster without TLS or `token` the id is kept per client, because test suites start new clusters on the same ports.
     """
     if token is None and all(map(_LOCAL_PLAINTEXT.match, endpoints)):
         return KnownCluster()

@@ -53,7 +53,7 @@ class SessionProtocol(Protocol):
         """Return the holds that are granted and have not ended."""
 
     def end(self, reason: str, *, code: LossCode = ...) -> None:
-        """End the session, losing all its holds."""
+        """End the session, and mark all its locks as lost for `reason`."""
 
     def expire_locally(self) -> None:
         """End the session because its lease has expired on the client's clock."""
@@ -68,7 +68,7 @@ class SessionProtocol(Protocol):
 class LeaseKeeper:
     """Renews one session's lease and warns its holders before an expiry.
 
-    `on_renewed` gets the seconds that remained at each renewal.
+    `on_renewed` is called at each renewal with the seconds that were left of the lease.
     """
 
     def __init__(
@@ -106,12 +106,12 @@ class LeaseKeeper:
             self._renewer = self._background.spawn(self._run_renewal_loop(is_due=True), "renew")
 
     def monitor_time_limit(self, hold: ClientHold) -> None:
-        """Start a task that ends the session when the hold exceeds its time limit, if it has one."""
+        """If `hold` has a time limit, such as `max_hold`, start a task that ends the session when the limit is exceeded."""
         if hold.time_limit is not None:
             self._background.spawn(self._enforce_time_limit(hold, hold.time_limit), "bound")
 
     def notify_at_risk(self, hold: ClientHold) -> None:
-        """Call the hold's `on_at_risk` callbacks."""
+        """Call the `on_at_risk` callbacks of `hold`, to warn the application that the lock may soon be lost."""
         if (grant := hold.grant) is not None:  # otherwise its thread has just released it
             self._callbacks.spawn_callbacks(hold.hooks.on_at_risk, grant, hold.remaining())
 
@@ -211,9 +211,9 @@ async def fail_over_and_back_off(requester: Requester, response: Response, ttl: 
 
 
 def _check_kept_holds(holds: list[ClientHold], now: float) -> None:
-    """Release the holds of ended transactions, and warn of transactions that stay open for long.
+    """Release locks that were held for a database transaction that has now ended, and warn of long-running transactions.
 
-    A framework has until the next renewal to report the end of a transaction itself.
+    The release is delayed by one lease renewal, to let the application's framework report the commit or rollback first.
     """
     for hold in holds:
         if (use := hold.kept) is not None:

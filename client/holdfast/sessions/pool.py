@@ -1,9 +1,9 @@
-"""The sessions of one client: one shared session, and a dedicated one for each lock that needs it.
+"""The sessions of one client: one shared session, and a dedicated one for each lock that needs its own lease.
 
 * The first acquire opens the shared session. Concurrent acquires await the same opening, even if the first is cancelled.
 * When an event loop ends, the sessions and their open requests resume on the next one.
 * Sessions do not keep their client alive. A garbage-collected client closes them; otherwise its locks would be renewed for
-  ever. A lock of `acquire_lock` keeps its client, because its caller has no other object to keep.
+  ever. A lock taken with `acquire_lock` does keep its client alive, because that call returns no lock object to hold on to.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class SessionPool:
             self._opening = None
 
     async def _open_session(self, ttl: float) -> Session:
-        """Open a session that names the known cluster id, so that a replaced cluster is detected."""
+        """Open a session. The request includes the id of the cluster used so far, so that a replaced cluster is detected."""
         if (known := self._settings.known_cluster) is None:
             return (await self._request_session(ttl, None))[0]
         named = known.id
@@ -136,7 +136,7 @@ class SessionPool:
         return session
 
     async def _open_at_older_cluster(self, ttl: float, known: KnownCluster) -> Session:
-        """Open a session at a cluster too old to check cluster ids. Trust the cluster if a verification period covers all keys."""
+        """Open a session at a cluster too old to check cluster ids, and decide locally whether it is the `known` cluster."""
         listing = (await self._send(ListPeriodsBody())).response
         periods = [] if listing.code else decode_response(listing.body, PeriodsView).periods
         session, final = await self._request_session(ttl, None)
@@ -205,9 +205,9 @@ class SessionPool:
         self._background.spawn(work, name)
 
     async def release_kept_hold(self, hold: ClientHold) -> bool:
-        """End a transaction's use of a hold. Return True if the store acknowledged the end, or another call still uses the hold.
+        """Release a lock held for a database transaction. Return True if the store confirmed, or another call uses the lock.
 
-        A hold that was lost, or whose client has closed, may still exist at the store. No code runs under it, so it is ended too.
+        A lock that was lost, or whose client has closed, may still exist at the store. It is released too, as no code uses it.
         """
         requester = self._requester
         requester.bind_loop()
@@ -250,7 +250,7 @@ class SessionPool:
         await session.close(CLOSE_SECONDS, self._select_holds_to_keep)
 
     def _select_holds_to_keep(self, lost: list[ClientHold]) -> list[ClientHold]:
-        """Return the holds that a closing client must leave to expire, and mark the unfinished work of the other holds as failed.
+        """Return the locks in `lost` that a closing client must leave to expire. Mark unfinished work under the rest as failed.
 
         Releasing the lock of a thread that still runs would be unsafe:
 
@@ -258,8 +258,8 @@ class SessionPool:
         time 1  if the lock were released now, another worker would capture it too
         time 2  the thread finishes its capture
 
-        The closing thread gives up its own locks, except in the body of a `once` function, to which a signal handler returns.
-        A hold that a transaction keeps is ended by that transaction, through a new client.
+        The closing thread releases its own locks, except inside a `once` function, which may resume after a signal handler.
+        A lock held for an open database transaction is released through a new client when that transaction ends.
         """
         # Not `is_alive`: after Ctrl-C in `thread.join()` it is False in Python 3.11, although the thread runs.
         running = set(threading.enumerate())
@@ -289,7 +289,7 @@ class SessionPool:
         return kept + in_transactions
 
     def _is_at_work(self, hold: ClientHold, running: set[threading.Thread]) -> bool:
-        """Return whether a task or thread may still be working under a hold after its blocking client has closed."""
+        """Return whether a task or thread may still be running code under the lock `hold` after the blocking client has closed."""
         if self.closing_thread is None:
             return False
         task = hold.caller

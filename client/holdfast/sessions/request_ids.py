@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 
 class NumberedRequest(Protocol):
-    """A request that gets an id."""
+    """Any request with a `request_id` attribute, which `RequestIdAllocator` fills in."""
 
     request_id: int
 
@@ -31,7 +31,7 @@ class RequestIdAllocator:
         self._settled_up_to = 0
 
     def allocate_for(self, request: NumberedRequest) -> None:
-        """Store a new id in `request`, and record it as unsettled."""
+        """Assign a new id to `request`, and record the id as unsettled, which means that the request may still be retried."""
         # CPython runs signal handlers after calls, but not inside an unpacking: the id cannot get lost to a `KeyboardInterrupt`.
         (request.request_id,) = islice(self._new_ids, 1)
 
@@ -40,7 +40,7 @@ class RequestIdAllocator:
         self.unsettled.pop(request_id, None)
 
     def settled_before(self, request_id: int) -> int:
-        """Return the highest id up to which all request ids are settled. `request_id` is any id that is still unsettled."""
+        """Return the highest id up to which no request will be retried. `request_id` is the id of any unfinished request."""
         settled, unsettled = self._settled_up_to, self.unsettled
         while settled + 1 < request_id and settled + 1 not in unsettled:
             settled += 1

@@ -1,11 +1,11 @@
-"""One client session: its acquires, its holds and its end, which ends all its holds.
+"""A client session: one lease, and the acquires and held locks (holds) that depend on it. Ending the session ends them all.
 
 * The session keeps each hold from its request until nothing is left of it at the cluster. Whatever ends a hold goes through
   its state machine (`handover.py`), and its state decides what is sent (`cleanup.py`).
-* An ended session is never reused. If a caller lost a lock with it, it is left to expire: a close would free the key under
+* An ended session is never reused. If the application still held a lock, the session is left to expire: a close would free it under
   running work, and tell the next holder that the work was finished.
 * A hold with a time limit has a dedicated session. At the limit renewals stop, and the cluster expires it within one TTL.
-* Acquire, release and complete first try the fast path (`Requester.send_on_fast_path`). `test_fast_path.py` holds it equal to the
+* Acquire, release and complete first try the fast path (`Requester.send_on_fast_path`). `test_fast_path.py` compares it with the
   general path.
 * The steps marked as safe from any thread do no I/O. The blocking driver calls them too.
 """
@@ -158,9 +158,9 @@ class Session:
     # -- acquiring
 
     def begin_request(self, hold: ClientHold) -> bool:
-        """Register a new hold and allocate its request id; return whether the acquire may be sent. Safe from any thread.
+        """Register `hold` and allocate its request id. Return False if the session accepts no more acquires. Thread-safe.
 
-        `end` closes the session and then lists its holds. This does the reverse, so at least one of the two sees the other.
+        `is_open` is read after registering. `end` clears `is_open` before listing the holds, so a race cannot miss a hold.
         """
         self._holds[hold] = None
         self.ids.allocate_for(hold)
@@ -174,7 +174,7 @@ class Session:
         context: str | None,
         options: LockOptions,
     ) -> Entry | None:
-        """Build the stream entry for the first try of an acquire, or return None if it needs the general path.
+        """Build the WebSocket message that sends an acquire on the fast path, or return None if the fast path cannot be used.
 
         Safe from any thread.
         """
@@ -196,7 +196,7 @@ class Session:
     ) -> GrantResponse | Response | None:
         """Send the acquire request of a hold, and return the grant or the refusal, or None if the session ended first.
 
-        `first` is a try that the blocking driver made. May raise `Unreachable` or `UnknownOutcome`.
+        `first` is set if a blocking client has already tried the request once. May raise `Unreachable` or `UnknownOutcome`.
         """
         if first is None:
             wait = 0.0 if options is DEFAULTS else wait_until - self._now()
@@ -302,7 +302,7 @@ class Session:
             raise UnknownOutcome(f"the grant cannot be read: {error!r}") from error
 
     def accept_grant(self, hold: ClientHold, user: object) -> bool:
-        """Record the grant of a hold, and return False if its request was withdrawn first. Safe from any thread."""
+        """Record that the cluster granted the lock of `hold`. Return False if the acquire was withdrawn first. Thread-safe."""
         if not hold.accept():
             return False
         self.ids.mark_settled(hold.request_id)
@@ -310,7 +310,7 @@ class Session:
         return True
 
     def start_monitoring(self, hold: ClientHold) -> None:
-        """Watch the time limit of a granted hold, and warn its holder if the lease is already at risk."""
+        """Start enforcing the time limit of a newly granted lock, and warn its holder if the lease is already close to expiring."""
         keeper = self._keeper
         if hold.time_limit is not None:
             keeper.monitor_time_limit(hold)
@@ -324,7 +324,7 @@ class Session:
         return hold.release() and self._registry.unregister(hold)
 
     def keep(self, hold: ClientHold, use: TransactionUse) -> None:
-        """Keep the hold of a finished `once` call until the application's transaction ends. Safe from any thread."""
+        """Keep the lock of a finished `once` call held until the application's database transaction `use` ends. Thread-safe."""
         hold.kept = use
         hold.users[use] = None
         self._registry.index_by_key(hold)
@@ -334,7 +334,7 @@ class Session:
                 lender.session.leave_in_background(lender, hold)
 
     def leave_in_background(self, hold: ClientHold, user: object) -> None:
-        """End a use of a hold, and release the hold after its last user. It never waits, so a finalizer may call it."""
+        """Remove `user` from the lock's users, and release the lock if none is left. Never blocks, so it is safe in a finalizer."""
         if user in hold.users and hold.leave(user):
             hold.abandon()
             try:
@@ -343,13 +343,13 @@ class Session:
                 log.debug("a hold is left to expire: the client's event loop has closed")
 
     def forget(self, hold: ClientHold) -> None:
-        """Drop a released hold after the acknowledgement. Safe from any thread; a retired session then needs `mark_ended`."""
+        """Stop tracking `hold` after its release is acknowledged. Thread-safe. If `is_open` is false, call `mark_ended` next."""
         self._holds.pop(hold, None)
         # No callback follows, and a reference cycle would wait for the garbage collector.
         hold.grant = None
 
     def clean_up(self, hold: ClientHold) -> None:
-        """End a hold unless it is still in use, and send its release or cancel in the background. This is safe to repeat."""
+        """Release the lock of `hold`, or cancel its acquire, in the background. Do nothing if the lock is in use. Idempotent."""
         if hold.users:
             return
         hold.abandon()
@@ -388,7 +388,7 @@ class Session:
         return self.prepare_release(hold) and await self.send_release(hold)
 
     def prepare_release(self, hold: ClientHold) -> bool:
-        """Locally end a hold that is no longer in use, and return whether the caller must then call `send_release`."""
+        """Mark a lock that is no longer in use as released in the client. Return whether `send_release` must be called next."""
         if hold.time_limit is not None or self._now() >= self.lease.deadline:
             self._end_if_overdue(hold)
         if self.begin_release(hold):
@@ -398,14 +398,14 @@ class Session:
         return False
 
     def _end_if_overdue(self, hold: ClientHold) -> None:
-        """End the session if the process has stalled past a deadline of the hold, and its monitor has not run yet."""
+        """End the session if the lease or the time limit of `hold` has run out unnoticed, as happens when the process stalls."""
         if hold.is_active:
             self.end_if_expired()
             if (loss := hold.find_exceeded_limit(self._now())) is not None:
                 self.end(loss[1], code=loss[0])
 
     async def send_release(self, hold: ClientHold, first: FirstTry | None = None) -> bool:
-        """Send the release of a hold that has ended locally. `first` is a try that the blocking driver made."""
+        """Send a release, and return whether it was acknowledged. `first` is set if a blocking client already tried it once."""
         try:
             if first is None and hold.outcome is None:
                 entry = release_entry(self.id, hold.token)
@@ -451,7 +451,7 @@ class Session:
     # -- checkpoints, marks and results
 
     async def checkpoint(self, hold: ClientHold, value: str) -> None:
-        """Store a checkpoint. It is safe to repeat after `UnknownOutcome`."""
+        """Store `value` as a progress checkpoint for the lock's next holder. The call is safe to repeat after `UnknownOutcome`."""
         hold.checkpoint_number += 1
         hold.require_held()
         self._requester.bind_loop()
@@ -466,7 +466,7 @@ class Session:
         note: str | None,
         first: FirstTry | None = None,
     ) -> None:
-        """Record how far a `once` attempt has come. This is safe to repeat. `first` is a try that the blocking driver made."""
+        """Store the stage (`mark`) that a `once` attempt has reached. Idempotent. `first` is an earlier try of this request."""
         hold.require_held()
         self._requester.bind_loop()
         request = bodies.MarkBody(self.id, hold.token, mark, check_after_ms, note)
@@ -480,7 +480,7 @@ class Session:
         keys: list[str] | None = None,
         first: FirstTry | None = None,
     ) -> None:
-        """Store a result, and end the hold after the acknowledgement. `first` is a try that the blocking driver already made."""
+        """Store the `result` of the work and release the lock. `first` is set if a blocking client already tried this request."""
         hold.require_held()
         self._requester.bind_loop()
         is_stored = False
@@ -500,7 +500,7 @@ class Session:
         self.mark_ended(hold)
 
     def mark_ended(self, hold: ClientHold) -> None:
-        """End and drop a hold whose release or completion the cluster has acknowledged."""
+        """Mark `hold` as released and stop tracking it, after the cluster has acknowledged the release or stored the result."""
         if self.begin_release(hold):
             self.forget(hold)
         self._finish(hold)
@@ -531,7 +531,7 @@ class Session:
     # -- losses
 
     def handle_forced_releases(self, tokens: Iterable[int], *, is_pushed: bool = False) -> None:
-        """Revoke force-released holds, and acknowledge them so that renewals stop reporting them.
+        """Mark locks that an operator has force-released as lost, and acknowledge their `tokens` so renewals stop listing them.
 
         An unknown token may belong to a grant that has not arrived yet:
 
@@ -558,12 +558,12 @@ class Session:
         self.end_if_cluster_ended_it(final.response)
 
     def _lose(self, hold: ClientHold, code: LossCode, reason: str) -> None:
-        """Revoke one hold that has ended at the cluster."""
+        """Mark a lock as lost, notify its holder and stop tracking it, after the cluster has reported that the lock ended."""
         self._revoke(hold, code, reason)
         self._finish(hold)
 
     def _revoke(self, hold: ClientHold, code: LossCode, reason: str) -> bool:
-        """Revoke a hold. If a caller owned the lock, stop the caller's block, run the `on_lost` callbacks and return True.
+        """Mark a lock as lost. If the application held it, stop the `with` block, run the `on_lost` callbacks and return True.
 
         The hold is unregistered at once, because its holder may reacquire the key and then release the new hold by key.
         """
@@ -579,7 +579,7 @@ class Session:
     # -- ending
 
     def end(self, reason: str, *, code: LossCode = LossCode.SESSION_ENDED) -> None:
-        """End the session, losing all its holds, and clean up at the cluster in the background."""
+        """End the session and mark all its locks as lost. Send any remaining release and cancel requests in the background."""
         if not self.ended.done():
             lost, requests = self._end_locally(reason, code)
             work = self._clean_up_at_cluster(requests, self.lease.ttl, may_close=not lost)
@@ -590,7 +590,7 @@ class Session:
     ) -> None:
         """End the session within `seconds`, because its client closes.
 
-        `select_kept` gets the holds that callers lose by this, and returns those to leave to expire. The others are released.
+        `select_kept` is called with the locks that are still held, and returns the locks to leave to expire. The rest are released.
         """
         if self.ended.done():
             return
@@ -602,7 +602,7 @@ class Session:
         await self._clean_up_at_cluster(requests, seconds, may_close=not kept)
 
     def _end_locally(self, reason: str, code: LossCode) -> tuple[list[ClientHold], list[Request]]:
-        """End the session locally. Return the holds that callers have lost, and the cleanup requests for the other holds."""
+        """End the session in the client only. Return the locks that were in use, and the release and cancel requests to send."""
         self.is_open = False
         self.ended.set_result(reason)
         for sent in self._waits:
@@ -620,7 +620,7 @@ class Session:
     async def _clean_up_at_cluster(
         self, requests: list[Request], seconds: float, *, may_close: bool
     ) -> None:
-        """Send the cleanup requests, then close the session if `may_close`. Closing first would record the holds as finished."""
+        """Send `requests`, then close the session if `may_close`. Closing first would record failed work as cleanly released."""
         give_up_at = self._now() + seconds
         if may_close:
             requests = [each for each in requests if not cleanup.is_clean_release(each)]
@@ -638,7 +638,7 @@ class Session:
             self.end("the session was replaced")
 
     def end_if_expired(self) -> None:
-        """End the session if its lease has expired, which the monitor may not have noticed yet."""
+        """End the session if its lease has expired, without waiting for the background task that watches the lease."""
         if self._now() >= self.lease.deadline:
             self.expire_locally()
 

@@ -140,7 +140,7 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
 
 
 def _refuse_redis_topologies(url: str) -> None:
-    """Refuse the addresses of Sentinel and Redis Cluster, and other spellings that the Redis driver does not know."""
+    """Raise `ValueError` if `url` names Redis Sentinel, Redis Cluster or another Redis scheme that the driver does not support."""
     scheme = _scheme(url)
     kind, *variants = re.split(r"[+-]", scheme)
     if kind not in ("redis", "rediss", "unix", "sentinel", "sentinels", "rediscluster"):
@@ -163,10 +163,10 @@ def _refuse_redis_topologies(url: str) -> None:
 
 
 def unpack_sqlalchemy_object(given: SqlUrl | SqlEngine) -> tuple[str, Any]:
-    """Return the address of a SQLAlchemy URL or engine, with its password and a blocking driver, and the `Engine` or None.
+    """Return the URL text of `given`, and its `Engine` if it is one. The URL includes the password and names a blocking driver.
 
     Raises:
-        ValueError: Holdfast cannot open connections of its own as the engine does.
+        ValueError: Holdfast cannot open its own connections with the engine's settings.
     """
     engine: Any = None if isinstance(given, SqlUrl) else getattr(given, "sync_engine", given)
     url = (given if isinstance(given, SqlUrl) else given.url).render_as_string(hide_password=False)
@@ -196,7 +196,7 @@ def unpack_sqlalchemy_object(given: SqlUrl | SqlEngine) -> tuple[str, Any]:
 
 
 def split_postgres_url(url: str) -> tuple[str, str | None]:
-    """Return a normalized PostgreSQL address as SQLAlchemy reads it, without Holdfast's options, and the schema that it names.
+    """Split a PostgreSQL address into a URL for SQLAlchemy, without Holdfast's options, and the value of `?schema=`, if any.
 
     Raises:
         ValueError: The schema or the list of hosts is invalid.
@@ -208,7 +208,7 @@ def split_postgres_url(url: str) -> tuple[str, str | None]:
 
 
 def check_schema_name(name: str) -> str:
-    """Return `name` if a PostgreSQL schema of that name can hold tables, or raise `ValueError`."""
+    """Return `name` if it is a valid PostgreSQL schema name that is not reserved, or raise `ValueError`."""
     is_reserved = name.startswith("pg_") or "\0" in name or "$holdfast$" in name
     if is_reserved or not 1 <= len(name.encode()) <= SCHEMA_BYTES_MAX:
         raise ValueError(
@@ -218,7 +218,7 @@ def check_schema_name(name: str) -> str:
 
 
 def _move_hosts_to_query(url: str) -> str:
-    """Rewrite libpq's `host1:5432,host2:5433`, or its escaped socket folder, as `?host=...&port=...`."""
+    """Move a host list (`host1:5432,host2:5433`) or a percent-encoded socket directory in `url` to `?host=...&port=...`."""
     found = _HOSTS.fullmatch(url)
     if found is None or not re.search("[,%]", found["hosts"]):
         return url
@@ -269,7 +269,7 @@ def normalize_sql_url(url: str) -> str:
 
 
 def _advise_plain_address(url: str) -> str:
-    """Return the advice to write a SQL address without its driver, and with libpq's name for asyncpg's TLS option."""
+    """Return advice for an error message: write `url` without its driver name, and with `sslmode=` instead of asyncpg's `ssl=`."""
     kind = _scheme(url).partition("+")[0]
     rest = _ASYNCPG_SSL.sub("sslmode=", _strip_scheme(mask_passwords(url)))
     return advise_default_driver(kind, f"{kind}://{rest}")

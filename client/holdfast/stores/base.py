@@ -64,7 +64,7 @@ class Refusal(Exception):
 
 
 def convert_table_refusal(refused: Refused, **extra: Any) -> Refusal:
-    """Convert a refusal by a rule of the lock table to the exception that a store raises, adding the response fields `extra`."""
+    """Convert the lock state machine's `Refused` outcome to the `Refusal` exception of a store. `extra` adds response fields."""
     if refused.field is not None:
         extra["field"] = refused.field
     if refused.ended is not None:
@@ -140,7 +140,7 @@ class Work(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DoneResult:
-    """The result of finished work, with its retention time. `work` is set if the client knows the hold to be a `once` attempt."""
+    """A result to store for finished work, and how long to keep it. `work` is set if the lock is known to be for a `once` call."""
 
     result: str
     retain_ms: int
@@ -149,7 +149,7 @@ class DoneResult:
 
 @dataclass(frozen=True, slots=True)
 class Resolution:
-    """The outcome of a `resolve` that succeeded: the result that the key had before, if any."""
+    """The outcome of an operator's successful `resolve` call. `result_before` is the key's previously stored result, if any."""
 
     result_before: str | None
 
@@ -169,7 +169,7 @@ class StoreAcquireRequest:
 
     @property
     def fingerprint(self) -> str:
-        """A hash of the fields that must match in a retry, which excludes `wait_ms`, `settled` and kept arguments."""
+        """A hash that verifies that a retried acquire matches the original. It omits fields that may differ, such as `wait_ms`."""
         fields: list[object] = [self.keys, self.owner, self.context]
         if (attempt := self.attempt) is not None:
             fields += [attempt.digest, attempt.recover, attempt.lookup, attempt.any_digest]
@@ -185,19 +185,19 @@ def build_grant(
     previous: tuple[Previous | None, ...],
     horizon: int,
 ) -> Granted:
-    """Build the outcome of a granted request. A store's locks are exclusive, so the token is the fence."""
+    """Build the `Granted` outcome for `request`. SQL and Redis locks are always exclusive, so `token` is also the fencing token."""
     lock = request.keys, "exclusive", request.session
     return Granted(token, token, *lock, remaining_ms, previous, horizon)
 
 
 def build_holder_view(token: int, session: str, owner: str | None, left_ms: int) -> HolderView:
-    """Build the response view of a lock holder. SQL and Redis stores keep neither the holder's context nor the grant time."""
+    """Describe a lock's holder for a response. SQL and Redis stores do not record the task name or the time of the grant."""
     reference, left_ms = session_ref(session), max(0, int(left_ms))
     return HolderView(int(token), reference, owner, None, "exclusive", None, UNSET, left_ms)
 
 
 def build_queued_view(session: str, owner: str | None, keys: list[str], left_ms: int) -> QueuedView:
-    """Build the response view of a queued acquire. SQL and Redis stores keep neither the waiter's context nor its arrival time."""
+    """Describe a waiting acquire for a response. SQL and Redis stores do not record the task name or the time of arrival."""
     reference, left_ms = session_ref(session), max(0, int(left_ms))
     return QueuedView(reference, owner, None, keys, "exclusive", None, UNSET, left_ms)
 
@@ -262,7 +262,7 @@ class Store(Protocol):
 
 @runtime_checkable
 class OnceResultStore(Protocol):
-    """The additional operations of a store that supports `once`: attempts, results, verification periods and transfers."""
+    """The additional operations of a store that supports `once`, such as storing results and exporting or importing records."""
 
     async def mark_attempt(self, operation: MarkAttempt) -> None:
         """Record the progress of a running `once` attempt: `lookup`, `body`, `pending` or `not_done`. Idempotent."""
@@ -277,7 +277,7 @@ class OnceResultStore(Protocol):
     async def resolve_closed_key(
         self, key: str, token: int, done: DoneResult | None, new_idempotency_key: bool = False
     ) -> Resolution | None:
-        """Reopen a key, under a new idempotency key if asked, or mark it done. Return None if `token` left nothing to resolve."""
+        """Reopen an in-doubt or done key, or store `done` as its result. Return None if `token` matches nothing to resolve."""
         ...
 
     async def list_closed_keys(
@@ -287,15 +287,15 @@ class OnceResultStore(Protocol):
         ...
 
     async def read_session_ages(self, owner_prefix: str) -> dict[str, int]:
-        """Return the milliseconds since the last renewal of a live session, for each owner that starts with a prefix."""
+        """Map each owner name that starts with `owner_prefix` to the milliseconds since that owner last renewed a live session."""
         ...
 
     async def list_periods(self) -> PeriodsView:
-        """Return the verification periods."""
+        """Return the verification periods, which mark the key prefixes whose `once` records may have been lost."""
         ...
 
     async def set_verification(self, operation: SetVerification) -> None:
-        """Start or shorten a verification period. Idempotent."""
+        """Start or shorten a verification period, which marks a key prefix whose `once` records may have been lost. Idempotent."""
         ...
 
     async def read_records(self, query: RecordsQuery) -> RecordPageView:

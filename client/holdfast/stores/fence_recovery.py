@@ -6,10 +6,10 @@ does harm:
     time 0  a worker holds a lock with fence 41, and the store loses its data
     time 1  the next worker gets the same lock with fence 1: the resource refuses it, and still accepts the writes of the first one
 
-After such a loss the store has nothing else that has certainly risen, and it ends leases by this clock anyway (`clock=wall` in
+After such a loss, only the clock has certainly increased. The store already relies on it to expire leases (`clock=wall` in
 `capabilities.py`). Fences can fall only if data was lost AND the clock was set back; `fence_floor` in the address is for that
 case. A counter of an earlier version, which began at 1, continues by one until a floor raises it, because columns with such
-fences may be small. A PostgreSQL sequence cannot follow the clock at each grant, so it is moved there when its server restarts or
+fences may be small. A PostgreSQL sequence cannot follow the clock at each grant, so it catches up when its server restarts or
 may have lost data (`sql/losses/detection.py`).
 """
 

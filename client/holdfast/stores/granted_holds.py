@@ -7,8 +7,8 @@
 Invariants:
 * A hold is removed from this list when its release is SENT, so that a renewal that overtakes the release reports no loss.
 * If a renewal finds holds missing, it asks `filter_unreleased_tokens` once more before it treats them as lost.
-* The list is limited. A hold that drops out of it is not compared.
-* It has no mutex, because calling threads and their signal handlers use it. Each access to a dict is one atomic call.
+* The list has a maximum size. The loss of a hold that was evicted from the list is not detected.
+* The list has no mutex, because calling threads and their signal handlers use it. Each access to a dict is one atomic call.
 """
 
 from __future__ import annotations
@@ -70,14 +70,14 @@ class GrantedHolds:
 class RunningAttempts:
     """The key and argument digest of each running `once` attempt of a client, by token.
 
-    If a store loses an attempt's record but keeps the hold, this copy prevents the hold's other keys from being marked as done.
+    An attempt may lock several keys, but only one gets the result. This copy names that key even if the store loses its record.
     """
 
     def __init__(self) -> None:
         self._work: dict[int, Work] = {}
 
     def add(self, token: int, attempt: Attempt | None) -> None:
-        """Remember a granted hold, if it is an attempt."""
+        """Remember the key and argument digest of a granted `once` attempt under `token`. Do nothing if `attempt` is None."""
         if attempt is not None:
             self._work[token] = Work(attempt.key, None if attempt.any_digest else attempt.digest)
             if len(self._work) > ATTEMPTS_MAX:
@@ -88,5 +88,5 @@ class RunningAttempts:
         return self._work.get(token)
 
     def forget(self, token: int) -> None:
-        """Forget a hold that has ended."""
+        """Forget the `once` attempt with this `token`, because its lock has ended."""
         self._work.pop(token, None)

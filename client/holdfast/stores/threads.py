@@ -67,14 +67,14 @@ class StoreThreadPool:
 
     @property
     def is_ready(self) -> bool:
-        """Whether `run_blocking` may be called: all threads have started and are real ones, and the pool is open and has room."""
+        """Whether `run_blocking` may be called: the pool is open, its queue has room, and all its workers run as OS threads."""
         is_running = self._started == self._count and not self._is_closed
         return is_running and not self._has_greenlets and self._queue.qsize() < QUEUED_CALLS_MAX
 
     def run_blocking(self, work: Callable[[], T], seconds: float) -> T | BaseException:
-        """Run `work` for a thread without an event loop, and return its result or its error. Safe in a signal handler.
+        """Run `work` on a pool thread, wait for it, and return its result or its exception. Safe in a signal handler.
 
-        After `seconds`, the error is a `TimeoutError`, and the work may still run.
+        If `seconds` pass first, return a `TimeoutError`. In that case `work` may still run.
         """
         reply: queue.SimpleQueue[T | BaseException] = queue.SimpleQueue()
         self._queue.put((work, reply))

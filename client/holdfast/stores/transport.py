@@ -238,7 +238,7 @@ class StoreTransport:
 
 
 def convert_acquire(operation: Acquire) -> StoreAcquireRequest | None:
-    """Convert an acquire to the request of a store, or return None if it has an option that no store supports."""
+    """Convert `operation` to an acquire request for a SQL or Redis store, or return None if it uses an unsupported option."""
     terms = operation.terms
     if terms is not DEFAULT_TERMS and terms != Terms(attempt=terms.attempt):
         return None
@@ -259,7 +259,7 @@ def convert_acquire(operation: Acquire) -> StoreAcquireRequest | None:
 def build_outcome_body(
     call: WriteCallDefinition, outcome: outcomes.Outcome, *, is_attempt: bool = False
 ) -> ResponseBody:
-    """Build the response body for a successful outcome. A grant reaches the session without conversion."""
+    """Build the response body for the successful `outcome` of `call`. A grant is only wrapped, to avoid serializing it."""
     if type(outcome) is outcomes.Granted:
         return GrantBody(
             outcome, outcome.keys, outcome.mode, outcome.limit, outcome.session, is_attempt
@@ -268,7 +268,7 @@ def build_outcome_body(
 
 
 def success_response(body: ResponseBody, sent_at: float, endpoint: str) -> Response:
-    """Convert a response body to the response that a transport returns."""
+    """Wrap the `body` of a successful store call in a `Response`, the type that the client also gets from a cluster."""
     return Response(
         body if type(body) is GrantBody else msgspec.to_builtins(body), sent_at, endpoint
     )
@@ -280,7 +280,7 @@ def problem_response(problem: Problem, sent_at: float, endpoint: str) -> Respons
 
 
 def raise_session_required() -> NoReturn:
-    """Refuse to create a session id, because a store has no implicit sessions."""
+    """Reject an acquire that names no session. Unlike a cluster, SQL and Redis stores do not create a session automatically."""
     raise bad_request("session", "is required")
 
 

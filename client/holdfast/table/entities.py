@@ -35,10 +35,10 @@ RequestId = int | str
 class Hold(Struct, eq=False, gc=False):
     """A granted lock on one or more keys.
 
-    `ended` is None while the hold is active; afterwards only its stored request refers to it. `doubt` is the in-doubt closure
-    that a recovering attempt has taken over. `stage`, `check_at_ms` and `note` follow the marks of an attempt; without a stage, the
-    body may have begun. `error` is set only while the hold ends. `verification` is as in a grant. Only the attempt of a payment
-    has `granted_wall_ms`, and `reopened`: the done record that it has turned into its `doubt`.
+    `ended` is None while the lock is held, and `error` is set only during its release. For a `once` attempt, `doubt` is the
+    in-doubt state that an earlier attempt left. `stage`, `check_at_ms` and `note` are the progress that the attempt has reported;
+    without a stage, the work may have begun. `verification` is the id of the `VerificationPeriod` that covered the grant. Only a
+    payment has `granted_wall_ms` and `reopened`, a stored result that the attempt has put back in doubt.
     """
 
     token: int
@@ -72,11 +72,11 @@ class SharedHoldGroup(Struct, eq=False):
 
 
 class DoubtDetails(ImmutableRecord, frozen=True, gc=False):
-    """The stored details of a delayed or in-doubt key: its holder, times and error. `ended_wall_ms` needs format level 8.
+    """The last holder, times and error of a delayed or in-doubt key. `ended_wall_ms` is stored from log format level 8 on.
 
-    `is_imported`: the doubt came from another store, and in this one no body has run for its key and no note was left.
-    `began_ms`: the grant of the payment's attempt that began the doubt, moved back by any outage during that attempt.
-    `held_ms`: the time from then to `ended_wall_ms`.
+    `is_imported` is true if the key was imported from another store, and no attempt has run its work or left a note since.
+    `began_ms` is the start of the payment attempt that put the key in doubt, moved earlier by any outage during that attempt.
+    `held_ms` is the time from the start of that attempt to `ended_wall_ms`.
     """
 
     body_ended_ms: int
@@ -97,7 +97,7 @@ class DoubtDetails(ImmutableRecord, frozen=True, gc=False):
 
 
 class VerificationPeriod(ImmutableRecord, frozen=True, gc=False):
-    """A period after a possible loss of `once` records. Its id `number` is the token that was next when the period began."""
+    """A period after a possible loss of `once` records. `number` is its id, taken from the fencing token counter at its start."""
 
     number: int
     started_ms: int
@@ -111,8 +111,8 @@ class VerificationPeriod(ImmutableRecord, frozen=True, gc=False):
 class Closure(Struct, eq=False, gc=False):
     """The record of a key that is not held but cannot be granted, because it is delayed, in doubt or done.
 
-    `deadline_ms` is None if the key stays closed until resolved. `digest` is set if an attempt closed it. From format
-    level 8 on, a key that is not done has `details`.
+    `deadline_ms` is None if the key stays blocked until it is resolved. `digest` is the hash of the arguments, if a `once` attempt
+    left the record. From log format level 8 on, a key that is not done has `details`.
     """
 
     key: str
@@ -127,17 +127,17 @@ class Closure(Struct, eq=False, gc=False):
 
     @property
     def is_pending(self) -> bool:
-        """Whether the provider has accepted the work, so that the body must not run again."""
+        """Whether the provider has accepted the request and will decide later, so the `once` function must not run again."""
         return self.details is not None and self.details.check_at_ms is not None
 
     @property
     def note(self) -> str | None:
-        """The outcome that a payment recorded in this unfinished key, or "" if only payments ran on it and recorded none."""
+        """The provider outcome that a payment saved on this unfinished key, or "" if only payments used the key and saved none."""
         return None if self.details is None else self.details.note
 
     @property
     def kept_bytes(self) -> int:
-        """The size of the kept arguments and the note."""
+        """The number of bytes that this record uses for the stored call arguments and the payment's `note`."""
         if (details := self.details) is None:
             return 0
         return len((details.arguments or "").encode()) + len((details.note or "").encode())

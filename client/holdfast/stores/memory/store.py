@@ -75,10 +75,10 @@ def _wall_ms() -> int:
 
 
 class _ForkReset:
-    """The reset of this module's tables in a forked child."""
+    """A fork hook that discards the in-memory lock tables that a child process has inherited."""
 
     def _reset_after_fork(self) -> None:
-        """Drop the parent's tables. Closing the child's descriptors keeps the parent's file locks."""
+        """Discard the inherited lock tables and close their files. This does not release the parent's file locks."""
         for name in list(_tables):
             table = _tables.pop(name, None)
             if table is not None and table.file is not None:

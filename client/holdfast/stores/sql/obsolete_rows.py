@@ -3,7 +3,7 @@
 Invariants:
 * A search only reads, and follows an index that every release has created, over a bounded number of rows.
 * A removal gets the keys that a search has found, and checks again whatever may have changed since.
-* Conditions on other tables are scalar subqueries, which run row by row. For EXISTS, PostgreSQL may read a whole table.
+* Conditions on other tables are scalar subqueries, which run row by row. With EXISTS instead, PostgreSQL may read a whole table.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Batch(NamedTuple):
 
     Attributes:
         now_ms: The database's time. It is a parameter because PostgreSQL uses no index for a comparison with its running clock.
-        evicted_token: The highest token whose ended holds may be forgotten.
+        evicted_token: The rows of ended locks may be deleted up to this fencing token.
         rows: The most rows to remove with one statement.
     """
 
@@ -53,14 +53,14 @@ class Batch(NamedTuple):
 
 
 class Found(NamedTuple):
-    """The keys that a search has found, and the key after which it continues, or None if it has reached the end."""
+    """One batch of keys of obsolete rows. `after` is the cursor for the next search, or None at the end of the table."""
 
     keys: list[str]
     after: str | None
 
 
 class RowKind(NamedTuple):
-    """The search for one kind of obsolete rows, and their removal, which returns True if it must be repeated."""
+    """The functions that find and remove one kind of obsolete row. `remove` returns True if it must be called again."""
 
     find: Callable[[Connection, Batch, str], Found]
     remove: Callable[[Connection, Batch, list[str]], bool | None]
@@ -73,7 +73,7 @@ def _has_row(query: Select[Any]) -> ColumnElement[bool]:
 def _read_window(
     connection: Connection, key: Column[str], ordered: Select[Any], after: str, count: int
 ) -> tuple[Select[Any], str | None]:
-    """Restrict a query to its `count` rows after a key. Also return the last of their keys, or None if there are fewer."""
+    """Limit the query `ordered` to `count` rows after the key `after`. Return it and its last key (None if fewer rows remain)."""
     rest = ordered.where(key > after)
     last = connection.execute(rest.offset(count - 1).limit(1)).scalar()
     return (rest if last is None else rest.where(key <= last)), last
@@ -82,7 +82,7 @@ def _read_window(
 def _search(
     connection: Connection, key: Column[str], condition: ColumnElement[bool], after: str, count: int
 ) -> Found:
-    """Find up to `count` keys that meet a condition in the next rows of a table. In `holdfast_records`, skip the results."""
+    """Find up to `count` keys that meet `condition`, in a bounded scan after the key `after`. Stored `once` results are skipped."""
     ordered = select(key).order_by(key)
     if key is records.c.key:
         ordered = select(key).where(_IS_UNSETTLED).order_by(records.c.expires_ms, key)
@@ -94,7 +94,7 @@ def _search(
 def _select_unlocked(
     key: Column[str], keys: list[str], condition: ColumnElement[bool]
 ) -> ColumnElement[bool]:
-    """Return the condition for those keys that still meet `condition`, skipping rows that another transaction has locked."""
+    """Build a SQL filter for the rows of `keys` that still meet `condition`, skipping rows that another transaction has locked."""
     return key.in_(select(key).where(key.in_(keys), condition).with_for_update(skip_locked=True))
 
 
@@ -102,7 +102,7 @@ def _select_unlocked(
 
 
 def sample_tokens(connection: Connection, after: str, step: int) -> tuple[list[int], str | None]:
-    """Return every `step`-th highest token of the next rows of `holdfast_locks`, and the key after which to continue."""
+    """Sort one page of `holdfast_locks` by descending token. Return every `step`-th token, and the cursor for the next page."""
     ordered = select(locks.c.key).order_by(locks.c.key)
     window, last = _read_window(connection, locks.c.key, ordered, after, SURVEYED_ROWS)
     rank = func.row_number().over(order_by=locks.c.token.desc()).label("rank")
@@ -162,7 +162,7 @@ def _delete_requests(connection: Connection, batch: Batch, ids: list[str]) -> bo
 
 
 def _find_old_sessions(connection: Connection, batch: Batch, after: str) -> Found:
-    """Find old sessions without requests. One that expired with a hold stays, because its deadline dates the hold's end."""
+    """Find long-ended sessions to delete. Skip those with stored requests, or whose deadline still shows when a lock expired."""
     holds = select(1).where(locks.c.session == sessions.c.id).order_by(locks.c.token)
     is_needed = case(
         (sessions.c.ended == "released", False),
@@ -213,7 +213,7 @@ def _find_abandoned_attempts(connection: Connection, _batch: Batch, after: str) 
 
 
 def _end_abandoned_attempts(connection: Connection, _batch: Batch, keys: list[str]) -> None:
-    """Record the end of attempts whose lease ran out, which deletes abandoned lookups."""
+    """Record the end of the `once` attempts on `keys` whose lease expired. This deletes the rows of abandoned provider lookups."""
     attempts.read_locked_keys(connection, key_rows.create_and_lock_rows(connection, keys))
 
 
@@ -228,14 +228,14 @@ def _date_found_doubts(connection: Connection, _batch: Batch, keys: list[str]) -
 
 
 def date_first_doubts(connection: Connection) -> None:
-    """Give a start time to one batch of the in-doubt keys that earlier releases left without one, ahead of the regular sweep."""
+    """Timestamp the first batch of in-doubt keys that older versions stored without a time, so their age starts counting."""
     batch = Batch(read_clock_ms(connection), 0, ROWS_PER_BATCH[connection.dialect.name])
     if keys := _find_undated_doubts(connection, batch, "").keys:
         date_doubts(connection, keys)
 
 
 def date_doubts(connection: Connection, keys: list[str]) -> None:
-    """Set the start time to now for each of `keys` that an earlier release left in doubt without a timestamp."""
+    """Record the current time as the start of the in-doubt state, for any of `keys` that an older version stored without a time."""
     undated = _select_unlocked(records.c.key, keys, _IS_UNDATED)
     details = once_codec.encode_age(read_clock_ms(connection))
     connection.execute(update(records).where(undated).values(result=details))
@@ -249,7 +249,7 @@ def _find_expired_generations(connection: Connection, batch: Batch, _after: str)
 
 
 def _delete_expired_generations(connection: Connection, batch: Batch, keys: list[str]) -> None:
-    """Delete the generations of free keys, and extend the others."""
+    """Delete the expired idempotency key versions of `keys`. If a key is held or has a `once` record, postpone the expiry."""
     rows = key_rows.create_and_lock_rows(connection, keys)
     _, free, found = attempts.read_locked_keys(connection, rows)
     in_use = [key for key in keys if key in found or key not in free]

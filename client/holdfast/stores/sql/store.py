@@ -4,7 +4,7 @@ Invariants:
 * Every call is one short transaction on a thread of a small pool. A waiter has neither a connection nor a transaction.
 * If a hold is missing while its session lives, the next renewal ends the session (`granted_holds.py`).
 * No session-level advisory locks: a pooler in front of the database would give them to other clients.
-* Renewals have a thread of their own, so that acquires never delay them. So has the sweep (`sweeping.py`).
+* Renewals have a thread of their own, so that acquires never delay them. The row cleanup (`sweeping.py`) has its own too.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class SqlStore:
         self._listener = self._database.create_listener(self._wakes, clock)
 
     async def open_session(self, session: str, ttl_ms: int, owner: str | None) -> int:
-        """Open a session, start the sweep if it is due, and return the milliseconds left of the lease."""
+        """Open a session and return the milliseconds left of its lease. Also start the cleanup of obsolete rows, if it is due."""
         work = partial(self._transact, session_calls.open_session, session, ttl_ms, owner)
         left_ms = await self._renewals.run(work)
         await self._work.run(self._sweeper.read_schedule)
@@ -176,7 +176,7 @@ class SqlStore:
     async def resolve_closed_key(
         self, key: str, token: int, done: DoneResult | None, new_idempotency_key: bool = False
     ) -> Resolution | None:
-        """Reopen a closed key or mark it as done, or return None if there is nothing to resolve."""
+        """Reopen an in-doubt or done key, or store `done` as its result. Return None if `token` matches nothing to resolve."""
         return await self._write_txn(
             endings.resolve_closed_key, key, token, done, new_idempotency_key
         )
@@ -184,7 +184,7 @@ class SqlStore:
     async def list_closed_keys(
         self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
     ) -> list[ClosedView]:
-        """Return up to `limit` closed keys, sorted by key. Listed doubts that an earlier release left undated get a start time."""
+        """List up to `limit` done, in-doubt or pending keys in order. Also timestamp any listed in-doubt key that lacks a time."""
         page = await self._read_txn(once_rows.list_closed_keys, prefix, by, after, limit)
         ageless = [each for each in page if each.doubt and not each.doubt.age_ms]
         if undated := [each.key for each in ageless if not each.ended_wall_ms]:
@@ -195,15 +195,15 @@ class SqlStore:
         return page
 
     async def read_session_ages(self, owner_prefix: str) -> dict[str, int]:
-        """Return the milliseconds since the last renewal of a live session, for each owner that starts with a prefix."""
+        """Map each owner name that starts with `owner_prefix` to the milliseconds since that owner last renewed a live session."""
         return await self._read_txn(reads.read_session_ages, owner_prefix)
 
     async def list_periods(self) -> PeriodsView:
-        """Return the verification periods."""
+        """Return the verification periods, which mark the key prefixes whose `once` records may have been lost."""
         return await self._read_txn(periods.list_periods)
 
     async def set_verification(self, operation: SetVerification) -> None:
-        """Start or shorten a verification period."""
+        """Start or shorten a verification period, which marks a key prefix whose `once` records may have been lost."""
         await self._write_txn(periods.set_verification, operation)
 
     async def read_records(self, query: RecordsQuery) -> RecordPageView:

@@ -1,4 +1,4 @@
-"""The sweep that keeps the SQL tables bounded: its schedule, and the progress that all clients of a database share.
+"""The sweep, a background job that deletes obsolete SQL rows. All clients of a database share its schedule and progress.
 
 Every minute a round starts, which passes over each kind of obsolete rows (`obsolete_rows.py`) in batches with pauses between them.
 
@@ -6,8 +6,8 @@ Invariants:
 * One client at a time runs a batch, on a thread of its own. It claims the batch in `holdfast_store.swept_ms` and saves its progress
   in a reserved row of `holdfast_requests`, so clients that live for a single lock continue each other's work.
 * Searches run in read-only transactions. A write transaction handles a bounded list of keys.
-* An ended hold is evicted only if `PREVIOUS_HOLDS_RETAINED` rows have higher tokens and its own is at or below the
-  `previous_horizon` of every later grant. Tokens can jump and have no index, so each round surveys them to find that limit.
+* The row of an ended lock is deleted only if `PREVIOUS_HOLDS_RETAINED` rows have higher tokens and its token is at or below the
+  `previous_horizon` of every later grant. Tokens can jump and have no index, so each round samples them to find that limit.
 """
 
 from __future__ import annotations
@@ -80,13 +80,13 @@ class Transact(Protocol):
 
 
 class Progress(msgspec.Struct):
-    """The shared state of the sweep.
+    """The progress of the background deletion of obsolete rows. It is stored in the database, so any client can continue the work.
 
     Attributes:
         started_ms: When the last round started.
-        cursors: For each unfinished pass, the key after which it continues.
-        samples: The highest tokens that the running survey has sampled, in descending order.
-        evicted_token: The highest token whose ended holds may be forgotten.
+        cursors: For each unfinished table scan, the key after which the scan continues.
+        samples: The highest fencing tokens sampled so far, in descending order. They determine the next `evicted_token`.
+        evicted_token: The rows of ended locks may be deleted up to this fencing token.
     """
 
     started_ms: int = 0
@@ -95,7 +95,7 @@ class Progress(msgspec.Struct):
     evicted_token: int = 0
 
     def move_cursor(self, name: str, after: str | None) -> None:
-        """Record the key after which the sweep pass `name` continues, or mark the pass as finished if `after` is None."""
+        """Save `after` as the cursor of the table scan `name`, or mark the scan as finished if `after` is None."""
         if after is None:
             del self.cursors[name]
         else:
@@ -119,7 +119,7 @@ class Sweeper:
         self._is_closed = False
 
     def start_if_due(self) -> None:
-        """Start running batches in the background, if one may be due."""
+        """Start deleting obsolete rows in the background, if the next batch is due and this client is not already deleting."""
         if self._clock.now() < self._due_at or self._is_closed:
             return
         if self._task is None or self._task.done():
@@ -127,7 +127,7 @@ class Sweeper:
             self._task = asyncio.create_task(self._continue_round(first), name="holdfast: sweep")
 
     def close(self) -> None:
-        """Start no more batches. One that has been started still runs, so that a short-lived client does its share."""
+        """Stop deleting obsolete rows. A batch that has started still finishes, so that short-lived clients help to clean up."""
         self._is_closed = True
         if self._task is not None:
             self._task.cancel()
@@ -141,7 +141,7 @@ class Sweeper:
     # -- on a thread
 
     def read_schedule(self) -> None:
-        """Learn when the next batch is due, so that most short-lived clients need no thread or connection for the sweep."""
+        """Read from the database when the next cleanup batch is due, so that no cleanup thread is started before then."""
         try:
             swept_ms, wait_ms = self._transact(_read_schedule, read_only=True)
             if swept_ms == 0 and not self._transact(_has_lock_rows, read_only=True):
@@ -153,7 +153,7 @@ class Sweeper:
         self._due_at = self._clock.now() + wait_ms / MS_PER_SECOND
 
     def run_batch(self) -> int:
-        """Run one batch, unless none is due or another client has it. Return the milliseconds until the next try."""
+        """Delete one batch of obsolete rows, if it is due and no other client has claimed it. Return the milliseconds to wait."""
         wait_ms = SWEEP_EVERY_MS
         try:
             wait_ms = self._claim_and_run_batch()
@@ -177,7 +177,7 @@ class Sweeper:
         return wait_ms
 
     def _advance_passes(self, progress: Progress, batch: Batch) -> None:
-        """Take one step in each unfinished pass. One that fails starts over in the next round, and does not stop the others."""
+        """Advance each unfinished scan for obsolete rows by one batch. A failed scan restarts next round; other scans continue."""
         # A pass through a backlog outlasts its round, and must not hold up the next pass over the other tables.
         if not progress.cursors or abs(batch.now_ms - progress.started_ms) >= SWEEP_EVERY_MS:
             progress.cursors = dict.fromkeys(_PASSES, "") | progress.cursors
@@ -195,7 +195,7 @@ class Sweeper:
                 progress.move_cursor(name, None)
 
     def _survey_tokens(self, progress: Progress) -> None:
-        """Sample the tokens of the next rows of `holdfast_locks`, to find the token up to which ended holds may be deleted."""
+        """Sample the fencing tokens in the next page of `holdfast_locks`, to find the cut-off for deleting rows of ended locks."""
         step = max(1, PREVIOUS_HOLDS_RETAINED // SAMPLES_RETAINED)
         needed = max(1, math.ceil(PREVIOUS_HOLDS_RETAINED / step))
         windows_max = PREVIOUS_HOLDS_RETAINED // obsolete_rows.SURVEYED_ROWS + 1
@@ -242,7 +242,7 @@ class Sweeper:
 
 
 def _read_schedule(connection: Connection) -> tuple[int, int]:
-    """Return `swept_ms`, and the milliseconds until the next batch is due."""
+    """Return the stored cleanup timestamp `swept_ms`, and the milliseconds until the next cleanup batch is due."""
     swept_ms, now = connection.execute(select(store.c.swept_ms, now_ms())).one()
     wait_ms = swept_ms - HOLD_OFF_MS - now
     is_clock_set_back = wait_ms > max(SWEEP_EVERY_MS, CLAIM_MS)
@@ -254,14 +254,14 @@ def _has_lock_rows(connection: Connection) -> bool:
 
 
 def _reschedule(connection: Connection, swept_ms: int, wait_ms: int) -> int | None:
-    """Make the next batch due after `wait_ms`. Return the new `swept_ms`, or None if another client has changed the given one."""
+    """Schedule the next cleanup batch in `wait_ms`, by compare-and-swap on `swept_ms`. Return the new value (None on conflict)."""
     statement = update(store).where(store.c.swept_ms == swept_ms)
     statement = statement.values(swept_ms=now_ms() + (HOLD_OFF_MS + wait_ms))
     return connection.execute(statement.returning(store.c.swept_ms)).scalar()
 
 
 def _claim_batch(connection: Connection, swept_ms: int) -> tuple[int, Progress, Batch] | None:
-    """Claim the batch that is due, and return the new `swept_ms` with the work, or None if another client was first."""
+    """Claim the next cleanup batch. Return the new `swept_ms`, the saved progress and the batch, or None if another client won."""
     claimed_ms = _reschedule(connection, swept_ms, CLAIM_MS)
     if claimed_ms is None:
         return None
@@ -278,7 +278,7 @@ def _claim_batch(connection: Connection, swept_ms: int) -> tuple[int, Progress, 
 def _save_progress(
     connection: Connection, claimed_ms: int, progress: Progress, wait_ms: int
 ) -> None:
-    """Save the progress and schedule the next batch, unless another client has taken over the claim."""
+    """Save the cleanup's `progress` and schedule the next batch in `wait_ms`, unless another client has taken over the cleanup."""
     if _reschedule(connection, claimed_ms, wait_ms) is None:
         return
     saved = {"outcome": msgspec.json.encode(progress).decode()}

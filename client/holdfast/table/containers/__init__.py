@@ -1,1 +1,1 @@
-"""Generic building blocks of the lock table, which know nothing about locks and keep every single update short."""
+"""General-purpose data structures for the lock state machine, designed so that no single update causes a long pause."""

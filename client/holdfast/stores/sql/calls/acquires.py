@@ -64,9 +64,9 @@ _DRAW_IF_UNUSED: Final = DRAW_TOKEN_IF_UNUSED.add_columns(STORED_PERIODS)
 
 
 class _KeyReads:
-    """The first queries of an acquire, which lock its key rows and read the `once` records, waiters and generation of its keys.
+    """The first queries of an acquire. They lock the keys' rows, and read `once` records, waiters and the idempotency key version.
 
-    On PostgreSQL one query first asks whether there is anything to read, which for most keys there is not.
+    On PostgreSQL a single query first checks whether any such data exists, because most keys have none.
     """
 
     def __init__(self, connection: Connection, request: StoreAcquireRequest) -> None:
@@ -174,7 +174,7 @@ def queue_state_if_still_blocked(
 def _count_waiters_ahead(
     connection: Connection, keys: Sequence[str], number: int
 ) -> list[Row[Any]]:
-    """Return, per key, the count of live waiters ahead of `number` and the time until the first expires."""
+    """Return, per key, how many live waiters are ahead of queue position `number`, and the time until the first of them expires."""
     return list(send(connection, COUNT_WAITERS_AHEAD, {"some_keys": keys, "a_number": number}))
 
 

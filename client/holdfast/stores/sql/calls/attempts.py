@@ -1,6 +1,6 @@
 """The SQL writes for a `once` attempt: when it is granted, when it reports progress, and when it ends without a result.
 
-The lock table's rules decide (`table/once/doubts.py`). The caller has locked the key's row in `holdfast_locks`.
+The state transitions are defined in `table/once/doubts.py`. The caller must have locked the key's row in `holdfast_locks`.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ class HeldAttempt(NamedTuple):
 def read_locked_keys(
     connection: Connection, rows: dict[str, Row[Any]], record_rows: Rows | None = None
 ) -> tuple[list[HolderView], dict[str, Previous | None], dict[str, KeyRecord]]:
-    """Return the holders of locked key rows, the last hold of each free key, and the records.
+    """Return the current holders of the keys in `rows`, the previous holder of each free key, and the keys' `once` records.
 
-    An attempt whose lease has run out gets its end recorded first. `record_rows` were read after the keys were locked.
+    Attempts with an expired lease are first recorded as ended. `rows` must have been locked before `record_rows` was read.
     """
     holders, free = key_rows.read_holds_and_expire_sessions(connection, rows)
     if record_rows is None or not all(each.ended for each in rows.values()):
@@ -82,7 +82,7 @@ def begin_attempt(
     generation: int | None,
     periods: Periods,
 ) -> Granted:
-    """Write a granted attempt over the key's record, and return the grant with the inherited doubt and `generation`."""
+    """Store a new `once` attempt. Return `granted` plus the key's earlier in-doubt state and its idempotency key version."""
     record = record or KeyRecord(attempt.key, now_ms)
     terms, now_ms = Terms(attempt=attempt), record.now_ms
     hold = Hold(granted.token, request.session, request.keys, owner, terms, request.context, now_ms)
@@ -95,7 +95,7 @@ def begin_attempt(
 
 
 def describe_repeated_grant(connection: Connection, granted: Granted) -> Granted:
-    """Complete the grant for a retried `once` acquire with the doubt that the attempt took over and the key's generation."""
+    """Rebuild the response to a retried `once` acquire: add the key's in-doubt state and idempotency key version to `granted`."""
     key = granted.keys[0]
     attempt = find_attempt(once_rows.send_attempt_query(connection, granted.token), [key])
     if attempt is None:
@@ -119,7 +119,7 @@ def _decode_held_attempts(rows: Rows, tokens: Collection[int]) -> list[HeldAttem
 
 
 def write_mark(connection: Connection, attempt: HeldAttempt, operation: MarkAttempt) -> None:
-    """Store a progress mark in the row of a running attempt. The caller has validated the mark with `check_mark_fits`."""
+    """Store the stage that a running `once` attempt has reported. The caller has validated `operation` with `check_mark_fits`."""
     key, hold, found, moment, completed_by = attempt
     if (doubt := doubts.apply_mark(moment, hold, operation)) is not None:
         if found and found.token == doubt.token and key_rows.has_failed_or_expired(found):
@@ -131,7 +131,7 @@ def write_mark(connection: Connection, attempt: HeldAttempt, operation: MarkAtte
 def end_attempt(
     connection: Connection, attempt: HeldAttempt, outcome: ReleaseOutcome | None, error: str | None
 ) -> None:
-    """Update the record of a key whose attempt was released without a result: the key is now in doubt, done as before, or free."""
+    """Record that a `once` attempt ended without a result. Its key becomes in doubt or free, or gets its earlier result back."""
     key, hold, found, moment, completed_by = attempt
     hold.error = error
     closure = doubts.find_doubt_after_attempt(moment, hold, "released", outcome)
@@ -143,7 +143,7 @@ def end_attempt(
 
 
 def end_attempts_without_outcome(connection: Connection, freed: Sequence[Row[Any]]) -> None:
-    """Record the end of the `once` attempts among the `holdfast_locks` rows that a plain release or a session close has freed."""
+    """Record the end of any `once` attempts on the `freed` lock rows, after a session close or a release without an outcome."""
     failed = {each.key: each.token for each in freed if each.session == FAILED_FLAG}
     if failed:
         rows = once_rows.send_records_query(connection, list(failed))

@@ -1,4 +1,4 @@
-"""The SQL transactions for release, mark, complete and resolve.
+"""The SQL transactions that release a lock, record a `once` attempt's progress, store a result, or resolve an in-doubt key.
 
 Invariant: before a holder changes a record, it locks its keys and then checks its session in a new statement. Otherwise, on
 PostgreSQL:
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 
 class _LockedHold(NamedTuple):
-    """A hold's keys, session row and `once` attempt, read after locking the key rows. `keys` is empty if the hold has ended."""
+    """The keys, session row and `once` attempt of a held lock, read under row locks. `keys` is empty if the lock has ended."""
 
     keys: list[str]
     session: Row[Any] | None
@@ -161,9 +161,9 @@ def resolve_closed_key(
     done: DoneResult | None,
     new_idempotency_key: bool = False,
 ) -> Resolution | None:
-    """Reopen a key, under a new idempotency key if asked, or mark it done. Return None if `token` left nothing to resolve.
+    """Reopen an in-doubt or done key, or store `done` as its result. Return None if `token` matches nothing to resolve.
 
-    The done record gets a new token, so that a second operator who still sees the doubt cannot reopen finished work.
+    A stored result gets a new token, so that a second operator who still has the old token cannot reopen finished work.
     """
     require_records_table(connection)
     rows = key_rows.create_and_lock_rows(connection, [key])
@@ -213,7 +213,7 @@ def _lock_hold(connection: Connection, session: str, token: int) -> _LockedHold:
 
 
 def _read_time_of_live_hold(holder: Row[Any] | None) -> int:
-    """Return the database's time, or raise `Refusal` if the lease of a hold's session has run out."""
+    """Return the database time from the session row `holder`. Raise `Refusal` if that session is missing, ended or expired."""
     if holder is None or holder.ended is not None or holder.deadline_ms <= holder.now:
         raise not_held_refusal("expired")
     return int(holder.now)
@@ -234,7 +234,7 @@ def _replay_completion(connection: Connection, session: str, token: int, done: D
 
 
 def _build_ended_hold_refusal(connection: Connection, session: str, ended: Ended | None) -> Refusal:
-    """Build the `not_held` refusal for an ended hold. A hold that looks released is reported as expired if its session expired."""
+    """Build the `not_held` refusal for a lock that has ended. If its session expired, report `expired` instead of `released`."""
     holder = read_session(connection, session)
     if ended == "released" and holder is not None:
         ended = holder.ended or ended

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 
 def _build_listed_keys(dialect: str) -> sa.TableValuedAlias:
-    """Build the table of the keys in the JSON array `some_keys`. Unlike a list after IN, it is not rendered for each call."""
+    """Build a SQL table expression from the JSON array parameter `some_keys`. Unlike an IN list, its SQL text never changes."""
     listed = sa.bindparam("some_keys", type_=sa.Text)
     return (
         sa.func.json_each(listed)
@@ -49,7 +49,7 @@ def _build_listed_keys(dialect: str) -> sa.TableValuedAlias:
 
 
 def _is_listed(dialect: str, key: sa.ColumnElement[str]) -> sa.ColumnElement[bool]:
-    """Build the condition that a key is in `some_keys`. With an array, PostgreSQL looks each one up in the index."""
+    """Build the SQL condition that column `key` is in the parameter `some_keys`. PostgreSQL gets ANY(array), to use the index."""
     listed = sa.select(_build_listed_keys(dialect).c.value)
     if dialect == "sqlite":
         return key.in_(listed)
@@ -57,7 +57,7 @@ def _is_listed(dialect: str, key: sa.ColumnElement[str]) -> sa.ColumnElement[boo
 
 
 def _build_key_locking(dialect: str) -> sa.Executable:
-    """Build the upsert that locks the rows of the keys in `some_keys`, in that order."""
+    """Build the upsert that creates or locks a `holdfast_locks` row for each key in the parameter `some_keys`, in list order."""
     each = _build_listed_keys(dialect)
     # Without WHERE, SQLite takes ON CONFLICT for the condition of a join.
     rows = sa.select(each.c.value, sa.literal(0), sa.literal(NEVER_HELD)).where(sa.true())
@@ -108,7 +108,7 @@ def _begin_transfer(connection: Connection) -> None:
 
 
 def export_records(connection: Connection, query: RecordsQuery) -> RecordPageView:
-    """Return one page of `once` records for export. Rows with nothing to export count towards the limit, which bounds the work."""
+    """Return one page of `once` records for export. `query.limit` bounds the keys examined, so a page may have fewer records."""
     _begin_transfer(connection)
     renewed = []
     if has_generations_table(connection):
@@ -137,7 +137,7 @@ def _list_keys(connection: Connection, table: Table, query: RecordsQuery) -> lis
 
 
 def import_records(connection: Connection, operation: ImportRecords) -> Imported:
-    """Import the records of another store, raise the token counter above that store's tokens, and start a verification period."""
+    """Import `once` records from another store, raise the token counter above that store's, and start a verification period."""
     _begin_transfer(connection)
     floor = max([operation.floor, *[each.generation or 0 for each in operation.records]])
     if not token_counter.raise_token_floor(connection, floor):

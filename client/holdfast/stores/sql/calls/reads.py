@@ -109,7 +109,7 @@ def keys_in_use(connection: Connection, prefix: str, after: str | None, limit: i
 
 
 def read_session_ages(connection: Connection, owner_prefix: str) -> dict[str, int]:
-    """Return the milliseconds since the last renewal of a live session, for each owner that starts with a prefix."""
+    """Map each owner name that starts with `owner_prefix` to the milliseconds since that owner last renewed a live session."""
     rows = connection.execute(
         select(sessions.c.owner, func.min(now_ms() - sessions.c.deadline_ms + sessions.c.ttl_ms))
         .where(func.substr(sessions.c.owner, 1, len(owner_prefix)) == owner_prefix)

@@ -113,7 +113,7 @@ def read_session(connection: Connection, session: str) -> Row[Any] | None:
 
 
 def send_session_query(connection: Connection, session: str) -> Rows:
-    """Send the query for a session's row and the database's time. On a pipeline, the query runs when its rows are read."""
+    """Query the row of `session` and the database's time. In pipeline mode, the query may be deferred until its result is read."""
     return send(connection, SELECT_SESSIONS, {"some_sessions": [session]})
 
 

@@ -33,7 +33,7 @@ _SESSION_SETTINGS: Final = (
 
 
 def connect_like(engine: Engine, given: Engine) -> None:
-    """Make `engine` open its connections as `given` does. On SQLite, only check that both open the same file."""
+    """Make `engine` connect with the settings of the application's engine `given`. On SQLite, only check that the files match."""
     is_checked = False
 
     @event.listens_for(engine, "do_connect")
@@ -82,7 +82,7 @@ def _apply_defaults(connection: Any, named: dict[str, Any]) -> None:
 
 
 def read_connection_parameters(given: Engine) -> dict[str, Any]:
-    """Open a connection through a psycopg engine and return its libpq parameters, which the engine's hooks may vary per call."""
+    """Open a connection with the psycopg engine `given`, and return its libpq parameters. Hooks may change them each time."""
     if given.dialect.is_async:
         return _probe_async_engine(given)[0]
     with closing(_open_detached(given)) as connection:
@@ -91,7 +91,7 @@ def read_connection_parameters(given: Engine) -> dict[str, Any]:
 
 @contextmanager
 def _report_hook_errors(given: Engine) -> Iterator[None]:
-    """Turn whatever the application's hooks raise, such as a failed request for a password, into a failure to connect."""
+    """Convert an exception from the application's connection hooks, such as a failed password lookup, to `ConnectionError`."""
     try:
         yield
     except given.dialect.loaded_dbapi.Error:
@@ -132,7 +132,7 @@ def _get_parameters(connection: Any) -> dict[str, Any]:
 
 
 def _open_blocking_twin(dialect: Dialect, given: Engine) -> Any:
-    """Open a blocking psycopg connection with the parameters, role and settings of an asynchronous one."""
+    """Open a blocking psycopg connection with the same parameters, role and settings as the asynchronous engine `given` uses."""
     parameters, settings = _probe_async_engine(given)
     connection: Any = dialect.connect(**parameters)
     try:

@@ -1,11 +1,11 @@
-"""The database of a SQL store: its connections, its preparation, and the running of one transaction.
+"""Database access for the SQL store: opening connections, checking or creating the tables, and running transactions.
 
 Invariants:
-* No connection: `NotSent`. A transaction that fails before its COMMIT is rolled back and took no effect. It is repeated (a
-  conflict with another), refused as `overloaded` (locked, a deadlock), or `NotSent`. If the COMMIT fails, the outcome is unknown:
-  `NoResponse`, except if the database reports a rollback.
+* A failure to connect raises `NotSent`. A transaction that fails before its COMMIT has no effect. It is retried after a conflict,
+  refused as `overloaded` after a lock timeout or deadlock, and otherwise raises `NotSent`. A failed COMMIT raises `NoResponse`,
+  because the outcome is unknown, unless the database reports a rollback.
 * The tables are checked whenever the store is at a new place: another file under the same path, a restarted server, or a server
-  after a failover. A new file has lost data, and the others may have (`detection.py`). They are also checked when one is missing,
+  after a failover. A new file has lost data, and such a server may have (`detection.py`). The check also runs for a missing table,
   and after a connection to PostgreSQL was lost.
 * All statements of a read-only transaction see one snapshot, so a response never mixes the states before and after a commit.
 * On PostgreSQL, work gets a connection whose `schema_translate_map` names the schema of the tables (`namespaces.py`).
@@ -84,7 +84,7 @@ class _TablesNotChecked(Exception):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Prepared:
-    """The result of checking a store's tables: their server or file, their schema, and the role's access to the `once` tables."""
+    """The cached result of checking the store's tables: where they are, and whether the database role may use the `once` tables."""
 
     database_id: object
     lost_connections: int
@@ -104,7 +104,7 @@ class Database:
     """The connections of one client to PostgreSQL or SQLite."""
 
     def __init__(self, address: StoreAddress, pool_size: Callable[[str], int]) -> None:
-        """Create the engine without connecting. `pool_size` gives the number of connections for a dialect."""
+        """Create the engine without connecting. `pool_size` maps the name of a SQL dialect to the size of the connection pool."""
         url = make_url(address.url)
         engines.require_driver(url)
         self._address = address
@@ -129,7 +129,7 @@ class Database:
         self._losses = LossDetector(address.shown, address.fence_floor)
 
     def create_listener(self, wakes: WaiterWakeups, clock: Clock) -> Any:
-        """Create a notification listener with the engine's settings, or None without psycopg."""
+        """Create the PostgreSQL LISTEN client that wakes waiting acquires, or return None if the driver is not psycopg."""
         engine, direct = self.engine, self._address.direct
         if engine.driver != "psycopg":
             return None
@@ -204,13 +204,13 @@ class Database:
         )
 
     def has_postgres_store(self) -> bool:
-        """Return whether the database has the tables of a store, or remains of them. This creates nothing."""
+        """Return whether the database has Holdfast's lock tables, or objects left over from dropping them. This creates nothing."""
         return self._run_transaction_once(
             lambda c: namespaces.has_any_object(c, tables.TABLE_SET, self._address.schema), None
         )
 
     def _prepare_once(self, outdated: _Prepared | None) -> _Prepared:
-        """Prepare the database, unless another thread has done so since `outdated`."""
+        """Check or create the tables and cache the result, unless another thread has already replaced the result `outdated`."""
         with self._preparing:
             if self._prepared is None or self._prepared is outdated:
                 try:
@@ -227,9 +227,9 @@ class Database:
             return self._prepared
 
     def _prepare_without_queueing(self, connection: Connection) -> _Preparation | None:
-        """Check or create the PostgreSQL tables. Return None if they still need changes after waiting for another client.
+        """Check the PostgreSQL tables, and take the table creation lock only if they need changes, so clients start in parallel.
 
-        Clients that start together would otherwise wait for each other's round trips, although at most one has work to do.
+        If another client has that lock, wait for it to finish. Return None if the tables still need changes after that.
         """
         if found := self._confirm_database(connection):
             return found
@@ -257,7 +257,7 @@ class Database:
         return None if self._prepared is None else self._prepared.placement
 
     def _prepare_database(self, connection: Connection) -> _Preparation:
-        """Prepare the tables and the token counter, while other clients are locked out."""
+        """Create missing tables, check for lost data and adjust the fencing token counter, while other clients are locked out."""
         database_id, lost = self._identify_database(connection), self._lost_connections
         placement = None
         if connection.dialect.name == "postgresql":
@@ -296,7 +296,7 @@ class Database:
         read_only: bool = False,
         keeps: bool = False,
     ) -> T:
-        """Run `work` in one transaction, without retries. `prepared` is the last check of the tables, if `work` needs one."""
+        """Run `work` in one transaction, without retries. If `prepared` is given, verify that this table check still holds."""
         connection = self._take_kept_connection(prepared if keeps else None)
         connection = connection or self._connect(prepared, read_only=read_only)
         is_kept = False
@@ -316,7 +316,7 @@ class Database:
         return outcome
 
     def _take_kept_connection(self, prepared: _Prepared | None) -> Connection | None:
-        """Return a cached idle connection that was last used with the table check `prepared`, or None. Close outdated ones."""
+        """Return a cached idle connection, or None. Close those cached under a different check of the tables than `prepared`."""
         while self._kept:
             try:
                 connection, kept_under = self._kept.pop()
@@ -361,7 +361,7 @@ class Database:
     def _run_work(
         self, work: Callable[[Connection], T], connection: Connection, prepared: _Prepared | None
     ) -> tuple[T, DBAPIError | None]:
-        """Return the outcome of `work`, and the error of a commit that was sent with its last statements."""
+        """Begin a transaction and run `work`. Return its result, and the error of the COMMIT if that was pipelined and failed."""
         try:
             if connection.in_transaction():  # a kept one, whose commit SQLAlchemy has not seen
                 poolers.begin_transaction(connection)
@@ -408,9 +408,9 @@ class Database:
         self._losses.watch(connection)
 
     def _build_lasting_error(self, message: str) -> Exception:
-        """Build the error for a fault that only an operator can remedy, which is raised without retries.
+        """Build the exception for a fault that retries cannot fix, because an operator must act.
 
-        `Unsuitable` says that the call had no effect. After a write, only the caller knows whether this is a retry of it.
+        `Unsuitable` promises that the call had no effect, so a client that may already have written gets `Refusal` instead.
         """
         if not self._may_have_written:
             return Unsuitable(message)

@@ -1,6 +1,6 @@
 """The fast path of a blocking client on a SQL store: the calling thread hands its transaction to a worker thread itself.
 
-It stands in for the thread's own stream (`blocking/driver.py`), and runs the same transactions as `store.py`. Waiting, retries
+`blocking/driver.py` uses it in place of a cluster connection. It runs the same transactions as `store.py`. Waiting, retries
 and errors other than refusals are left to the event loop, which repeats the request under the same id.
 """
 
@@ -43,7 +43,7 @@ _read_grant_fields: Final = attrgetter(*entries.GrantWithCheckpointsEntry.__stru
 
 
 class DirectCalls:
-    """The fast path that runs the first try of an acquire, release, complete or mark without going through the event loop."""
+    """The fast path of a blocking client on a SQL store. It runs the first try of a lock request without using the event loop."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class DirectCalls:
         self._paused_until = -math.inf
 
     def exchange(self, entry: Entry, seconds: float) -> tuple[Entry | None, float] | None:
-        """Run a request and return its response and send time, or None if the request was left untouched for the event loop.
+        """Run the request `entry`, and return its response and send time. Return None if the event loop must run it instead.
 
         The response is None if the outcome is unknown or the acquire is queued.
         """
@@ -84,7 +84,7 @@ class DirectCalls:
         return self._build_response(entry, outcome), sent_at
 
     def _prepare(self, entry: Any) -> Callable[[], object] | None:
-        """Validate a request, and return its transaction, or None if it has a field that this path does not know."""
+        """Validate the request `entry` and return a function that runs it, or None if the fast path cannot run the request."""
         kind = type(entry)
         if kind in (entries.ShortAcquireEntry, entries.AcquireEntry):
             whole: Any = entries.AcquireEntry(*astuple(entry))

@@ -1,6 +1,6 @@
 """Batching of SQL statements into one round trip with libpq's pipeline mode, through psycopg's low-level interface.
 
-SQLAlchemy compiles each statement once, and psycopg converts the values. Executing through both costs several times as much
+SQLAlchemy compiles each statement once, and psycopg converts the values. Their normal execution path costs several times as much
 CPU as the server needs for the statement.
 
 Invariant: a failure counts as a rollback only if the server has finished the pipeline. If the connection breaks, libpq blames
@@ -39,12 +39,12 @@ _IDLE: Final = int(pq.TransactionStatus.IDLE)
 
 
 def is_supported() -> bool:
-    """Return whether the installed libpq has pipelines, and `poll` can wait for them. eventlet removes that function."""
+    """Return whether pipeline mode is usable. It needs support in libpq, and `select.poll`, which eventlet removes."""
     return psycopg.capabilities.has_pipeline() and hasattr(select, "poll")
 
 
 class _Compiled(NamedTuple):
-    """A statement's text, and for each of its parameters: a name, a position in a list or None, and a default."""
+    """A compiled SQL statement. Each entry of `parameters` has a name, an index if the named value is a list, and a default."""
 
     text: bytes
     parameters: tuple[tuple[str, int | None, object], ...] = ()
@@ -60,7 +60,7 @@ _COMMIT: Final = _Compiled(b"COMMIT", has_plan=False)
 def _compile(
     statement: ClauseElement, schema: str | None, lists: tuple[tuple[str, int], ...]
 ) -> _Compiled:
-    """Compile a statement for a schema, and for the lengths of the lists among its values."""
+    """Compile `statement` to SQL for `schema`. `lists` has the name and length of each list parameter, to expand placeholders."""
     translation: Any = {"schema_translate_map": {None: schema}, "render_schema_translate": True}
     compiled: Any = statement.compile(dialect=_DIALECT, **(translation if schema else {}))
     required = {name: None for name, each in compiled.binds.items() if each.required}
@@ -192,7 +192,7 @@ class LibpqPipeline:
     def _send_all(
         self, queue: list[_QueuedStatement]
     ) -> list[tuple[_QueuedStatement, bytes | None]]:
-        """Send the statements. Return what each result will belong to: a statement, or its preparation under a name."""
+        """Send the statements in `queue`. Return one (statement, name) pair per expected result; only a PREPARE step has a name."""
         pgconn, names = self._pgconn, self._names
         steps: list[tuple[_QueuedStatement, bytes | None]] = []
         new_names: dict[bytes, bytes] = {}
@@ -215,7 +215,7 @@ class LibpqPipeline:
         return steps
 
     def _receive_all(self, results: list[PGresult]) -> None:
-        """Add the results up to the end of the pipeline, or raise if the connection breaks. The socket has its own timeout."""
+        """Read all results of the pipeline into `results`. Raise if the connection breaks or its TCP timeout expires."""
         pgconn = self._pgconn
         while pgconn.flush():
             self._wait(select.POLLIN | select.POLLOUT)

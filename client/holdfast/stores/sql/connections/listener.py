@@ -38,7 +38,7 @@ class NotificationListener:
         clock: Clock,
         given: Engine | None = None,
     ) -> None:
-        """Prepare a listener that connects with the given `psycopg.connect` arguments, or as the engine `given` does."""
+        """Create a listener that will connect with the `psycopg.connect` `arguments`, or with the settings of engine `given`."""
         self._arguments = arguments
         self._given = given
         self._wakes = wakes

@@ -26,7 +26,7 @@ _PIPELINE: Final = "holdfast_pipeline"
 
 
 def send(connection: Connection, statement: Executable, values: Mapping[str, Any]) -> Rows:
-    """Send a statement and return its rows. The statement must be a constant, because its compiled form is kept."""
+    """Execute or queue `statement`, and return its rows. Pass a prebuilt statement, because compiled SQL is cached per object."""
     pipeline: LibpqPipeline | None = connection.info.get(_PIPELINE)
     if pipeline is not None:
         return pipeline.send(connection, statement, values)
@@ -40,7 +40,7 @@ def first_row(rows: Rows) -> Row[Any] | None:
 
 
 def first_value(rows: Rows) -> int | None:
-    """Return the integer in the first of the rows, or None."""
+    """Return the first column of the first row as an integer, or None if there are no rows."""
     return next((int(each[0]) for each in rows), None)
 
 

@@ -36,7 +36,7 @@ _ADOPT_REMOTE_APPLY: Final = (
 def build_synchronous_commit(*, is_local: bool) -> str:
     """Return a SQL expression that turns `synchronous_commit` on, or keeps `remote_apply`, the only stronger value.
 
-    It also sets a value that is already right, so that a reload of the server's configuration cannot lower it.
+    The value is set explicitly even if it is already correct, so that a reload of the server's configuration cannot lower it.
     """
     return (
         "set_config('synchronous_commit', CASE current_setting('synchronous_commit')"
@@ -45,7 +45,7 @@ def build_synchronous_commit(*, is_local: bool) -> str:
 
 
 def apply_connection_settings(engine: Engine, settings: Mapping[str, str]) -> None:
-    """Apply PostgreSQL settings per connection or, behind a pooler, per transaction. Only a value of 0 or `on` is replaced."""
+    """Apply `settings` to each connection, or each transaction behind a pooler. Only settings now at 0 or `on` are overridden."""
     values = ", ".join(f"('{name}', '{value}')" for name, value in settings.items())
 
     def set_all(is_local: bool) -> str:
@@ -86,7 +86,7 @@ def begin_transaction(connection: Connection) -> None:
 
 
 def is_pooled(connection: Connection) -> bool:
-    """Return whether a connection leads to a pooler, or False if its driver does not tell."""
+    """Return whether `connection` goes through a pooler such as PgBouncer. Return False if the driver reports no backend pid."""
     info = getattr(connection.connection.driver_connection, "info", None)
     actual_pid = connection.exec_driver_sql("SELECT pg_backend_pid()").scalar_one()
     return bool(getattr(info, "backend_pid", actual_pid) != actual_pid)

@@ -52,7 +52,7 @@ _FORGET: Final = "holdfast_forget"
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Use:
-    """A thread's use of a connection, from before it is opened or checked out until it is returned."""
+    """A record that a thread is using a connection to `file`. It lasts from just before checkout until the connection's return."""
 
     file: str | None
     thread: int
@@ -73,13 +73,13 @@ _connections: Final = ProcessLocal(_Connections)
 
 
 class SqlitePool(QueuePool):
-    """A pool that records when its connections are in use, and lends none during a fork."""
+    """A SQLite connection pool that tracks which connections are checked out, and delays new checkouts while the process forks."""
 
     file: str | None = None
     """The resolved path of the database, or None if it is in memory."""
 
     def connect(self) -> PoolProxiedConnection:
-        """Check out a connection, which is in use until it is checked in."""
+        """Check out a connection, and record it as in use so that a fork waits for its return."""
         use = _Use(self.file, threading.get_ident())
         try:
             _begin_use(use)
@@ -107,7 +107,7 @@ class SqlitePool(QueuePool):
 
 
 def track_connections(engine: Engine, file: str | None) -> None:
-    """Record the connections of an engine that has a `SqlitePool`. `file` is None for a database in memory."""
+    """Track the connections of `engine`, so that a forked child can close them. `file` is None for an in-memory database."""
     cast("SqlitePool", engine.pool).file = None if file is None else os.path.realpath(file)
 
     @event.listens_for(engine, "checkin")  # codespell:ignore checkin
@@ -134,7 +134,7 @@ def _forget_connection(connection: DBAPIConnection) -> None:
 
 
 def _begin_use(use: _Use) -> None:
-    """Mark a connection as in use, once no other thread is forking. Both sides set their flag first, so one sees the other."""
+    """Wait until no other thread is forking, and register `use`. Each try registers before it checks, so no fork can miss it."""
     own = _connections.get()
 
     def try_begin() -> bool:
@@ -163,7 +163,7 @@ def _resume_after_fork() -> None:
 
 
 def _poll(condition: Callable[[], bool]) -> bool:
-    """Wait until `condition` holds, and return False if it never did."""
+    """Poll `condition` up to `POLLS_MAX` times, and return whether it became true."""
     for _ in range(POLLS_MAX):
         if condition():
             return True
@@ -172,7 +172,7 @@ def _poll(condition: Callable[[], bool]) -> bool:
 
 
 def close_inherited(file: str) -> str | None:
-    """Close the connections to `file` that this process has inherited. Return why it must not open the file, or None."""
+    """Close the connections to `file` inherited through a fork. Return an error message if the file is unsafe to open, or None."""
     path, ancestors = os.path.realpath(file), _connections.list_inherited()
     if any(use.file == path for each in ancestors for use in each.uses):
         return (
@@ -198,9 +198,9 @@ def close_inherited(file: str) -> str | None:
 
 
 def _close_without_checkpoint(path: str, connections: list[DBAPIConnection]) -> bool:
-    """Close inherited connections under a reader's lock, or return False if the lock is unavailable.
+    """Close inherited SQLite connections while holding a shared lock on the file. Return False if the lock is unavailable.
 
-    Without that lock, the last connection would checkpoint the -wal file that it knows and delete the one that has the name now.
+    Without that lock, closing the last connection could checkpoint an outdated -wal file and delete the current one.
     """
     try:
         # Never closed: closing any descriptor of a file drops all of the process's SQLite locks on it.
@@ -218,7 +218,7 @@ def _close_without_checkpoint(path: str, connections: list[DBAPIConnection]) -> 
 
 
 def _try_set_reader_lock(descriptor: int, *, is_locked: bool) -> bool:
-    """Set or clear a lock that belongs to the descriptor, and so also blocks SQLite's exclusive lock in this process."""
+    """Try to take or drop a shared file lock. `descriptor` owns it, so it blocks SQLite's exclusive lock even in this process."""
     try:
         if sys.platform == "linux":
             kind = fcntl.F_RDLCK if is_locked else fcntl.F_UNLCK

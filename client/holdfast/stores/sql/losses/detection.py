@@ -1,14 +1,14 @@
-"""How a SQL store notices that it may have lost data, after which it starts a verification period and raises its tokens.
+"""Detection of possible data loss in a SQL store. After a loss, a verification period starts and fencing tokens skip ahead.
 
 A client checks before its first transaction on a server or file, after losing a connection, and whenever a transaction raises
-`LossSuspected`. It compares the store's marker (`markers.py`) with the database (`inspection.py`, `origin.py`) and with witnesses
-outside it (`witnesses.py`).
+`LossSuspected`. The marker, a row that records the database's identity (`markers.py`), is compared with the actual database
+(`inspection.py`, `origin.py`). The latest token is compared with copies kept outside the database (`witnesses.py`).
 
 Invariants:
 * Checks that write exclude each other, and one transaction writes the period and the new marker. So a loss starts one period,
   however many clients notice it.
 * A client whose check has not committed grants nothing.
-* Tokens skip ahead on every new run of a PostgreSQL server, because a snapshot of its disk looks like a crash.
+* Tokens skip ahead after every PostgreSQL restart, because a restored disk snapshot cannot be told from crash recovery.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _SQLITE_STATE: Final = (
 
 
 class Loss(NamedTuple):
-    """A detected possible loss of `once` records: the cause for the verification period, and an explanation for operators."""
+    """A sign that `once` records may have been lost. `cause` is a code such as `restore`, and `reason` explains it to operators."""
 
     cause: VerificationCause
     reason: str
@@ -66,7 +66,7 @@ _RECORDS_LOST: Final = Loss("missing_tables", "holdfast_records was dropped or e
 
 
 class _Findings(NamedTuple):
-    """The facts that a check for lost data has read: `stored` is the saved marker, and `here` describes the present database."""
+    """The inputs of a check for lost data. `stored` is the database identity saved earlier, and `here` is the current identity."""
 
     stored: StoredMarker | None
     here: Marker
@@ -89,9 +89,9 @@ class LossDetector:
     # -- in every transaction
 
     def watch(self, connection: Connection) -> None:
-        """Make a new transaction raise `LossSuspected` if the store's marker has changed since the last check for lost data.
+        """Make a new transaction raise `LossSuspected` if the database's identity has changed since the last check for lost data.
 
-        SQLite is compared at once. PostgreSQL is compared by a later statement, such as a grant, which saves a round trip.
+        On SQLite the comparison runs at once. On PostgreSQL it is part of a later statement, which saves a round trip.
         """
         checked, file = self._checked, self._file
         if checked is None:
@@ -116,7 +116,7 @@ class LossDetector:
             raise LossSuspected
 
     def note_outcome(self, outcome: object) -> None:
-        """Remember the token of a committed grant or import outside the database, so that a later loss of it can be detected."""
+        """Save the token of a committed grant or import outside the database, to detect a later restore of an older copy."""
         if self._checked is not None and isinstance(outcome, Granted | Imported):
             token = outcome.token if isinstance(outcome, Granted) else outcome.floor
             self._note(Witness(self._checked.id, token))
@@ -135,9 +135,9 @@ class LossDetector:
     # -- while the database is prepared
 
     def confirm(self, connection: Connection, database_id: object) -> Callable[[], None] | None:
-        """Check PostgreSQL for lost data, read-only. Return a callback for after the commit, or None if `check` has to write.
+        """Check PostgreSQL for lost data without writing. Return a callback to run after the commit, or None if `check` must run.
 
-        If another client's check replaces the marker meanwhile, the next grant sees that in the stamp.
+        No lock is needed: if another client records a loss meanwhile, this client's next grant notices and checks again.
         """
         witnesses = self._read_witnesses()
         found = _inspect(connection, database_id, is_new=False, created=frozenset())
@@ -158,10 +158,10 @@ class LossDetector:
         created: frozenset[str] = frozenset(),
         is_displaced: bool = False,
     ) -> Callable[[], None]:
-        """Check for lost data, start a verification period and skip tokens as needed, and return a callback for after the commit.
+        """Check for lost data. After a loss, start a verification period and skip fencing tokens. Return a post-commit callback.
 
         Args:
-            connection: The transaction that prepares the database, which keeps out those of other clients.
+            connection: The transaction that sets up the tables. Only one client at a time runs such a transaction.
             database_id: On PostgreSQL, the server's start time.
             is_new: Whether the row of `holdfast_store` was missing.
             created: The names of the tables that were missing.
@@ -233,7 +233,7 @@ def _inspect(
 
 
 def _find_loss(connection: Connection, found: _Findings) -> Loss | None:
-    """Compare the stored marker with the present database, and return the data loss that a difference indicates, or None."""
+    """Compare the database's saved identity with its current identity. Return a `Loss` if they suggest lost data, or else None."""
     if found.stored is None:
         return _find_loss_without_marker(connection, found)
     (before, is_copy), here = found.stored, found.here
@@ -269,7 +269,7 @@ def _find_loss_of_server(connection: Connection, before: Server, now: Server) ->
 
 
 def _find_loss_without_marker(connection: Connection, found: _Findings) -> Loss | None:
-    """Return the data loss of a store that has no marker row, or None if the store is new or was created by an earlier release."""
+    """Return a `Loss` for a store whose identity row is missing, or None if the store is new or predates that row."""
     created = found.created
     has_keys = inspection.has_key_rows(connection)
     if found.here.server is not None:
@@ -289,7 +289,7 @@ def _find_loss_without_marker(connection: Connection, found: _Findings) -> Loss 
 
 
 def _find_step_back(found: _Findings, witnesses: Sequence[Witness]) -> Loss | None:
-    """Return a loss if the database lacks a token that it is known to have issued since the last detected loss, or else None."""
+    """Return a `Loss` if the database has gone back in time, judged by `witnesses`: copies of issued tokens kept outside it."""
     here = found.here
     for name, token in witnesses:
         if token < here.loss_token or token == 0:
@@ -306,7 +306,10 @@ def _find_step_back(found: _Findings, witnesses: Sequence[Witness]) -> Loss | No
 def _raise_tokens(
     connection: Connection, found: _Findings, witnesses: Sequence[Witness], *, is_lost: bool
 ) -> tuple[Marker, str | None]:
-    """Skip the tokens that may have been issued and lost. Return the new marker, and a warning if the role may not skip all."""
+    """Advance the fencing token counter past any tokens that the database may have issued and then forgotten.
+
+    Return the updated `Marker`, and a warning if the database role lacks the privilege to advance the counter far enough.
+    """
     here, last = found.here, found.last_token
     is_new_run = here.server is not None and (
         found.stored is None or found.stored.marker.server != here.server

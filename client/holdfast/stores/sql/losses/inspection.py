@@ -1,4 +1,4 @@
-"""Queries by which an unprivileged role finds signs of a restore, a failover or emptied tables. `detection.py` evaluates them."""
+"""Queries that look for signs of a restore, a failover or emptied tables. They need no special database privileges."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def _ask_server(connection: Connection, query: str) -> Any:
 
 
 def identify_records_table(connection: Connection) -> tuple[int | None, int | None, str | None]:
-    """Return the current oid, file number and file path of `holdfast_records`. On SQLite the "oid" is 1 if the table is tagged."""
+    """Return the oid, file number and path of `holdfast_records`. On SQLite, the oid is 1 if `tag_records_table` has marked it."""
     if connection.dialect.name == "sqlite":
         return connection.exec_driver_sql(HAS_TAG_SQL).scalar(), None, None
     row = connection.execute(_RECORDS, {"name": qualify_name(connection, records.name)}).first()
@@ -122,6 +122,6 @@ def _has_rows(connection: Connection, table: sa.Table, *where: sa.ColumnElement[
 
 
 def read_highest_stored_token(connection: Connection) -> int:
-    """Return the highest token in the tables. A logical replica has these, but not the sequence."""
+    """Return the highest fencing token in any row. Logical replication copies rows but not sequences, so the counter may lag."""
     tables = (locks, records) if can_use_records_table(connection) else (locks,)
     return max(connection.scalar(sa.select(sa.func.max(each.c.token))) or 0 for each in tables)

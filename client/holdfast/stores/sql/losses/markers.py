@@ -6,8 +6,8 @@ Reserved rows are in `holdfast_requests`. That needs no DDL, and earlier release
 session, so they neither list nor sweep them.
 
 On PostgreSQL, the marker's stamp is the id of the transaction that wrote its row, with the path of `holdfast_records`. It changes
-if the row or its database is copied or replaced, and if that table is emptied, dropped or rewritten. Every grant compares it with
-the stamp that its client has checked.
+if the row or its database is copied or replaced, and if that table is emptied, dropped or rewritten. Every grant compares the
+current stamp with the stamp that the client saw at its last check for lost data.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ CHECKED_STAMP: Final = "holdfast_stamp"
 
 
 class LossSuspected(Exception):
-    """The store has changed since the client checked its marker. Roll back, prepare the database again, and retry."""
+    """The database may have lost data since the client last checked it. The caller must roll back, check again, and retry."""
 
 
 class Server(msgspec.Struct, frozen=True):
-    """The identity of a PostgreSQL server since its start. `system` and `timeline` are None if the server does not report them."""
+    """The identity of one run of a PostgreSQL server. `system` and `timeline` are None if the server does not report them."""
 
     started_us: int
     system: int | None = None
@@ -76,19 +76,19 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def stamp(self) -> str:
-        """The text that `current_stamp` yields until the marker's row or `holdfast_records` is copied or replaced."""
+        """A fingerprint of this marker's row and the `holdfast_records` file. If `current_stamp` differs, data may be lost."""
         return f"{self.writer}/{self.records_path or ''}"
 
 
 class StoredMarker(NamedTuple):
-    """A marker read from its row. `is_copy` is true if the row was not inserted by `marker.writer`, as after a restore."""
+    """The store's identity as read from its row. `is_copy` is true if the row was copied, as by a restore from a dump."""
 
     marker: Marker
     is_copy: bool
 
 
 class current_stamp(FunctionElement[str]):
-    """A SQL expression for the stamp of the row `MARKER`, followed by a space."""
+    """A SQL expression for a fingerprint that changes when the store's tables are restored or emptied. It ends in a space."""
 
     type = sa.Text()
     inherit_cache = True
@@ -108,7 +108,7 @@ MARKER: Final = requests.alias("marker")
 
 
 def is_reserved_row(table: FromClause, number: int) -> ColumnElement[bool]:
-    """Return a SQL condition, without bound parameters, that selects the reserved row `number` of `table`."""
+    """Return a SQL condition, without bound parameters, that selects the store's metadata row `number` in `table`."""
     return sa.and_(
         table.c.session == sa.literal_column(f"'{RESERVED_SESSION}'"),
         table.c.request_id == sa.literal_column(str(number)),
@@ -122,7 +122,7 @@ LAST_LOSS_MS: Final = (
 
 
 def build_reserved_upsert(dialect: str, number: int, /, **values: object) -> Insert:
-    """Build the statement that creates or locks a reserved row, and sets the given columns."""
+    """Build the upsert that writes `values` to the store's metadata row `number` in `holdfast_requests`, locking that row."""
     values = {"state": "reserved", **values}
     return (
         insert_into(dialect, requests)
@@ -132,7 +132,7 @@ def build_reserved_upsert(dialect: str, number: int, /, **values: object) -> Ins
 
 
 def read_marker(connection: Connection) -> StoredMarker | None:
-    """Return the marker, or None if the store has none."""
+    """Read the marker, the row that records the store's identity for detecting restores. Return None if the row is missing."""
     writer = sa.null() if connection.dialect.name == "sqlite" else _WRITER
     query = sa.select(requests.c.outcome, writer).where(is_reserved_row(requests, MARKER_ROW))
     row = connection.execute(query).first()
@@ -143,7 +143,7 @@ def read_marker(connection: Connection) -> StoredMarker | None:
 
 
 def write_marker(connection: Connection, marker: Marker) -> Marker:
-    """Store a marker, and return it with `writer` set to the current transaction on PostgreSQL."""
+    """Save `marker` as the store's identity, and return it. On PostgreSQL, its `writer` is set to the current transaction id."""
     dialect = connection.dialect.name
     if dialect == "postgresql":
         locking = build_reserved_upsert(dialect, MARKER_ROW).returning(_WRITER)

@@ -1,7 +1,7 @@
 """Detection of recreated tables through the "origin": a PostgreSQL domain that stores the oid of the first `holdfast_store` table.
 
-It outlasts dropped tables and sequences, and is part of a dump without data. So it tells empty tables that have replaced others
-from those of a new store. Nothing depends on it, it never changes, and every role can read it.
+The domain survives when tables and sequences are dropped, and is included in a schema-only dump. So it distinguishes recreated
+empty tables from a new store. No database object depends on the domain, it never changes, and every role can read it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _IS_REPLACED: Final = sa.text(
 
 
 def build_creation(schema: str) -> str:
-    """Return the SQL that creates the domain `holdfast_origin` if missing, owned by the tables' owner for the sake of restores."""
+    """Return SQL that creates the domain `holdfast_origin` if missing. It gets the same owner as the tables, so restores work."""
     table = f"{quote(schema)}.{store.name}".replace("'", "''")
     return f"""\
         DO $holdfast$ DECLARE first record; BEGIN
@@ -46,7 +46,7 @@ def build_creation(schema: str) -> str:
 
 
 def create(connection: Connection, schema: str) -> None:
-    """Create the domain `holdfast_origin`, if it is missing and the role has the privileges."""
+    """Create the PostgreSQL domain `holdfast_origin`, used to detect recreated tables, if it is missing and the role may do so."""
     try:
         with connection.begin_nested():
             statement = build_creation(schema)

@@ -1,6 +1,6 @@
 """Witnesses: copies of a store's latest token that are kept outside the database, to detect a return to an older state.
 
-Invariant: a witness is told of a token only after its commit. So no witness is ahead of a store that has lost nothing.
+Invariant: a token is copied only after its transaction commits. So a copy that is ahead of the database proves a loss of data.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _LINE_BYTES: Final = 64
 
 
 class Witness(NamedTuple):
-    """A record, kept outside the database, that the store whose marker has this `id` has issued `token`."""
+    """A record that the store `id` has issued the fencing token `token`. It is kept outside the database to detect a restore."""
 
     id: str
     token: int
@@ -33,7 +33,7 @@ class WitnessFile:
     """A file beside a SQLite database that records the latest issued token, so that new clients notice a restored older copy.
 
     The file is one line of fixed length, which is overwritten in place and has a checksum. Only its creation is synced, because
-    an outdated witness is still true.
+    an outdated token cannot cause a false alarm.
     """
 
     def __init__(self, database: str) -> None:
@@ -85,7 +85,7 @@ class WitnessFile:
             self._warn(error)
 
     def read_database_version(self) -> tuple[int, int] | None:
-        """Return values that change whenever the database file itself is written, or None if it is missing."""
+        """Return the ctime and size of the SQLite database file, to detect writes to it. Return None if the file is missing."""
         try:
             found = self._database.stat()
         except FileNotFoundError:

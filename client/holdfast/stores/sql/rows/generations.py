@@ -1,7 +1,7 @@
-"""The rows of `holdfast_generations`: keys that an operator has reopened under a new provider idempotency key.
+"""The rows of `holdfast_generations`. A generation is the version of a key's idempotency key, which an operator can renew.
 
 `table/once/generations.py` has the rules. Invariant: a generation is written or deleted only while its key's row in
-`holdfast_locks` is locked, so it cannot vanish under an attempt that has received it.
+`holdfast_locks` is locked, so a generation cannot vanish while a `once` attempt is using it.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ _EXTEND: Final = (
 
 
 def read_generation(connection: Connection, key: str) -> int | None:
-    """Return the generation of a key, or None if it has its first idempotency key."""
+    """Return the idempotency key version of the lock `key`, or None if the lock still uses its original idempotency key."""
     return first_value(send_generation_query(connection, key))
 
 
 def send_generation_query(connection: Connection, key: str) -> Rows:
-    """Send the query for the generation of a key. No row is returned if the key still has its first idempotency key."""
+    """Query the idempotency key version of the lock `key`. There is no row if the lock still uses its original idempotency key."""
     has_table = has_generations_table(connection)
     return send(connection, _GENERATION_OF_KEY, {"a_key": key}) if has_table else ()
 
 
 def read_generations(connection: Connection, keys: Collection[str]) -> dict[str, int]:
-    """Return the generations of those keys that have one."""
+    """Return the idempotency key version of each of `keys`. Omit keys that still use their original idempotency key."""
     if not has_generations_table(connection):
         return {}
     query = select(generations.c.key, generations.c.generation).where(generations.c.key.in_(keys))
@@ -52,7 +52,7 @@ def read_generations(connection: Connection, keys: Collection[str]) -> dict[str,
 
 
 def start_generation(connection: Connection, key: str, generation: int) -> None:
-    """Store a new generation for a key, so that its later attempts send a new idempotency key to the provider."""
+    """Store `generation` as the idempotency key version of `key`, so that later attempts send a new idempotency key."""
     require_generations_table(connection)
     values = {"generation": generation, "expires_ms": now_ms() + RETAIN_MS}
     statement = insert_into(connection.dialect.name, generations).values(key=key, **values)
@@ -62,13 +62,13 @@ def start_generation(connection: Connection, key: str, generation: int) -> None:
 
 
 def extend_generations(connection: Connection, keys: Collection[str]) -> None:
-    """Keep the generations of the keys, if they have any, for another `RETAIN_MS`."""
+    """Postpone the expiry of any idempotency key versions stored for `keys` until `RETAIN_MS` from now."""
     if keys and has_generations_table(connection):
         connection.execute(_EXTEND, {"some_keys": list(keys)})
 
 
 def list_expired_generations(connection: Connection, now: int, count: int) -> list[str]:
-    """Return up to `count` keys whose generation expired by `now`."""
+    """Return up to `count` lock keys whose stored idempotency key version has expired by `now`."""
     if not has_generations_table(connection):
         return []
     query = select(generations.c.key).where(generations.c.expires_ms <= now).limit(count)
@@ -76,6 +76,6 @@ def list_expired_generations(connection: Connection, now: int, count: int) -> li
 
 
 def delete_expired_generations(connection: Connection, keys: Collection[str], now: int) -> None:
-    """Delete the generations of the keys, except those that have been extended beyond `now`."""
+    """Delete the stored idempotency key version of each of `keys`, if that version has expired by `now`."""
     expired = generations.c.key.in_(keys), generations.c.expires_ms <= now
     connection.execute(delete(generations).where(*expired))

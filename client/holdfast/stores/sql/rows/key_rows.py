@@ -98,7 +98,7 @@ def decode_last_hold(
 
 
 def free_keys(connection: Connection, holds: Mapping[str, Previous | None]) -> None:
-    """Free the locked rows of the keys, and store the last hold of each, if it has had one."""
+    """Mark each key in `holds` as free, and store its value as the key's previous holder. The caller must have locked the rows."""
     for key, hold in holds.items():
         send(connection, SET_LAST_HOLD, _encode_last_hold(key, hold))
 

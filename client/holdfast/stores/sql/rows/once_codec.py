@@ -1,6 +1,6 @@
-"""The conversion between a row of `holdfast_records` and the lock table's `Hold` and `Closure`, to which its rules apply.
+"""Conversion between rows of `holdfast_records` and the state machine's `Hold` (running attempt) and `Closure` (ended attempt).
 
-The row of an attempt or a doubt has its details in `result`, as JSON. Earlier releases ignore that column until the key is done,
+A running or in-doubt attempt has its details in `result`, as JSON. Earlier releases ignore that column until the key is done,
 and overwrite it whenever they write the row. So the details need no DDL, never describe the attempt of an earlier release, and
 are erased by whoever settles the key.
 
@@ -14,7 +14,7 @@ of an attempt, but they keep the digest.
 
 Invariants:
 * A granted attempt whose hold has ended reads exactly as if its end had been recorded. So a crash needs no write.
-* No doubt reads as older than the store's last loss, because its body may have run again in the records that were lost.
+* The age of an in-doubt key restarts when the store loses data, because the lost records may have included a later attempt.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ NOTE_SEPARATOR: Final = "\x02"
 
 
 class DatabaseMoment(msgspec.Struct, frozen=True):
-    """A reading of the database's clock, in the form of the `Moment` that the lock table's `once` rules take."""
+    """A reading of the database's clock. It implements `Moment`, so that the SQL store can reuse the cluster's `once` logic."""
 
     cluster_time_ms: int
     recoveries: tuple[str, ...] = ()
@@ -54,17 +54,17 @@ class DatabaseMoment(msgspec.Struct, frozen=True):
 
 
 class KeyRecord(msgspec.Struct):
-    """A decoded row of `holdfast_records`: the running attempt, the doubt or the stored result of one key.
+    """A decoded row of `holdfast_records`: the running `once` attempt, the in-doubt state or the stored result of one key.
 
     Attributes:
         key: The key.
         now_ms: The time at which the row was read.
-        closure: The done record or the doubt, unless an attempt is running.
-        hold: The running attempt, with the doubt that it has inherited.
-        found: The last hold of the key before its attempt.
-        is_outdated: Whether the row lacks the end of its attempt.
-        restores_found: Whether that end makes `found` the last hold again.
-        completed_by: The session that wrote the done record, also if `hold` has reopened it.
+        closure: The stored result or the in-doubt state. None while an attempt is running.
+        hold: The running attempt, with any in-doubt state that an earlier attempt left.
+        found: The key's previous holder, as the attempt found it when it began.
+        is_outdated: Whether the attempt has ended, but the row still shows it as running.
+        restores_found: Whether recording the attempt's end must restore `found` as the key's previous holder.
+        completed_by: The session that stored the result. It stays set if the running attempt has reopened the key.
     """
 
     key: str
@@ -83,7 +83,7 @@ class KeyRecord(msgspec.Struct):
 
     @property
     def listed_closure(self) -> Closure | None:
-        """The record to show for this key in a list of closed keys. A doubt stays listed while an attempt recovers it."""
+        """The key's stored result or in-doubt state, for listings. A key stays listed as in doubt while an attempt recovers it."""
         return self.closure if self.hold is None else self.hold.doubt
 
 
@@ -183,7 +183,7 @@ def _decode_hold(row: Row[Any], running: _RunningAttempt, doubt: Closure | None)
 def encode_attempt(
     hold: Hold, found: Previous | None, completed_by: str | None
 ) -> dict[str, object]:
-    """Return the `holdfast_records` columns for a running attempt. A mere lookup of an unused key stores no argument digest."""
+    """Return the `holdfast_records` column values for the running `once` attempt `hold`. `found` is the key's previous holder."""
     attempt, doubt = cast("Attempt", hold.terms.attempt), hold.doubt
     done, note = hold.reopened, hold.note or (None if doubt is None else doubt.note)
     running = _RunningAttempt(
@@ -220,7 +220,7 @@ def encode_attempt(
 
 
 def encode_closure(closure: Closure, completed_by: str | None = None) -> dict[str, object]:
-    """Return the columns of a key that is in doubt, pending or done."""
+    """Return the `holdfast_records` column values for a key that is in doubt, pending or done."""
     if closure.result is not None:
         return {
             "token": closure.token,
@@ -237,7 +237,7 @@ def encode_closure(closure: Closure, completed_by: str | None = None) -> dict[st
 
 
 def encode_age(since_ms: int) -> bytes:
-    """Return the details of a doubt that an earlier release has left, whose age counts from `since_ms`."""
+    """Encode JSON that says that a key has been in doubt since `since_ms`, for rows that older versions stored without a time."""
     return _encode(_Details(DoubtDetails(since_ms)))
 
 
@@ -250,7 +250,7 @@ def _append_note(digest: str, note: str | None) -> str:
 
 
 def _decode_digest(column: str | None) -> tuple[str | None, str | None]:
-    """Return the digest and the note in the column `digest`."""
+    """Split the `digest` column into the hash of the call's arguments and the note in which a payment records its outcome."""
     if column is None:
         return None, None
     digest, _, note = column.removeprefix(PENDING_PREFIX).partition(NOTE_SEPARATOR)

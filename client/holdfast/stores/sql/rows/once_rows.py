@@ -1,9 +1,9 @@
-"""The rows of `holdfast_records`: attempts, doubts and done records, and the acquires that they refuse.
+"""Access to `holdfast_records`, the table of running `once` attempts, in-doubt keys and stored results (done records).
 
 Invariants:
-* An attempt is written in the transaction of its grant, and is a doubt as soon as its hold has ended (`once_codec.py`). So no
-  crash can lose a doubt, and no sweep deletes one.
-* A done record stops counting when it expires, whether or not it has been swept.
+* An attempt is written in the transaction of its grant, and reads as in doubt once its lock has ended (`once_codec.py`). So a
+  crash cannot hide unfinished work. The background cleanup never deletes an in-doubt key.
+* A done record is ignored once it expires, even if its row has not been deleted yet.
 * A record is replaced only while its key's row in `holdfast_locks` is locked.
 """
 
@@ -86,12 +86,12 @@ _BLANK: Final = dict.fromkeys(records.c.keys())
 def read_records(
     connection: Connection, keys: Sequence[str], held: Collection[int] | None = None
 ) -> dict[str, KeyRecord]:
-    """Return the attempts, doubts and unexpired done records of the keys. `held` is as for `decode_records`."""
+    """Return the running attempt, in-doubt state or unexpired result of each of `keys`. `held` is passed to `decode_records`."""
     return decode_records(send_records_query(connection, keys), held)
 
 
 def send_records_query(connection: Connection, keys: Sequence[str]) -> Rows:
-    """Send the query for the records of the keys."""
+    """Query the `holdfast_records` rows of `keys`. Return no rows if that table is missing or inaccessible."""
     is_usable = can_use_records_table(connection)
     return send(connection, _SELECT_BY_KEYS, {"some_keys": keys}) if is_usable else ()
 
@@ -105,7 +105,7 @@ def send_attempt_query(connection: Connection, token: int) -> Rows:
 def decode_records(rows: Rows, held: Collection[int] | None) -> dict[str, KeyRecord]:
     """Decode rows of `holdfast_records` into a dict by key.
 
-    A transaction that has read the holders gives the tokens that it found `held`, because a lease may have run out since.
+    If the transaction has already read the lock holders, pass their tokens as `held`, so both reads agree even if a lease expires.
     """
     return {
         row.key: decode_record(row, is_held=row.is_held if held is None else row.token in held)
@@ -122,7 +122,7 @@ def read_done_record_of_hold(connection: Connection, session: str, token: int) -
 def list_closed_keys(
     connection: Connection, prefix: str, by: ClosedBy | None, after: str | None, limit: int
 ) -> list[ClosedView]:
-    """Return up to `limit` closed keys, sorted by key. The filter `done` includes declined keys."""
+    """Return up to `limit` done, in-doubt or pending keys, in key order. `by` selects one state; `done` includes declined keys."""
     require_records_table(connection)
     if by == "delay":
         return []
@@ -145,7 +145,7 @@ def list_closed_keys(
 def _scan_prefix(
     connection: Connection, query: Select[Any], prefix: str, after: str | None, count: int
 ) -> Iterator[Row[Any]]:
-    """Yield the rows below a prefix, reading `count` at a time. They are adjacent, so the scan ends at the first other key."""
+    """Yield the rows of `query` whose key starts with `prefix` and sorts after `after`, reading `count` rows at a time."""
     start = records.c.key >= prefix if after is None or after < prefix else records.c.key > after
     while True:
         rows = connection.execute(query.where(start).limit(count)).all()
@@ -158,7 +158,7 @@ def _scan_prefix(
 def acquire_refusal_from_record(
     request: StoreAcquireRequest, found: Mapping[str, KeyRecord], *, is_waiting: bool
 ) -> Refusal | None:
-    """Refuse an acquire whose key is done or in doubt. A new attempt is also refused if one with other arguments is running."""
+    """Return a refusal if a requested key is done, in doubt, or in use by a `once` call with other arguments; otherwise None."""
     attempt = request.attempt
     for key in request.keys:
         if (record := found.get(key)) is None:

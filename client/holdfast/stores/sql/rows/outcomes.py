@@ -92,7 +92,7 @@ def replay_outcome(
 
 
 def encode_grant(granted: Granted) -> str:
-    """Encode a grant's previous holds and horizon as JSON, because a retried acquire could no longer read them from the tables."""
+    """Encode what `granted` says about previous holders as JSON. A retry needs this copy, as the grant overwrites their rows."""
     previous = [
         (None, None) if each is None else (each.token, each.ended, each.resolved, each.failed)
         for each in granted.previous

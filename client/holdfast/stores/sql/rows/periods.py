@@ -1,7 +1,7 @@
-"""The verification periods of a SQL store, which are JSON in a reserved row (`markers.py`).
+"""Storage of verification periods, which follow a possible loss of `once` records, as JSON in one metadata row (`markers.py`).
 
 `table/once/verification.py` has the rules.
-Invariant: a transaction locks this row after all its key rows, so that there is no deadlock.
+Invariant: a transaction locks this row only after its rows in `holdfast_locks`, which prevents deadlocks.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ DRAW_TOKEN_AND_READ_PERIODS: Final = {
 
 
 def decode_periods(connection: Connection, stored: str) -> Periods:
-    """Decode the verification periods. Raise `LossSuspected` if the store's marker changed since the last check for lost data."""
+    """Decode the verification periods in `stored`. Raise `LossSuspected` if the store may have lost data since its last check."""
     stamp, _, periods = stored.partition(" ")
     if stamp != connection.info.get(markers.CHECKED_STAMP, stamp):
         raise markers.LossSuspected
@@ -64,18 +64,18 @@ def _decode(periods: str) -> Periods:
 
 
 def list_periods(connection: Connection) -> PeriodsView:
-    """Return the store's current verification periods."""
+    """Return the current verification periods, which mark the key prefixes whose `once` records may have been lost."""
     stored, now = connection.execute(select(STORED_PERIODS, now_ms())).one()
     return build_periods_view(decode_periods(connection, stored), now)
 
 
 def require_checked_store(connection: Connection) -> None:
-    """Raise `LossSuspected` if the store's marker has changed since this client last checked for lost data."""
+    """Raise `LossSuspected` if the tables may have been restored or emptied since this client last checked for lost data."""
     decode_periods(connection, connection.execute(select(STORED_PERIODS)).scalar_one())
 
 
 def set_verification(connection: Connection, operation: SetVerification) -> None:
-    """Start or shorten the verification period of the keys below a prefix."""
+    """Start or shorten a verification period, which marks a key prefix whose `once` records may have been lost."""
     require_checked_store(connection)
     change_periods(
         connection,
@@ -86,7 +86,7 @@ def set_verification(connection: Connection, operation: SetVerification) -> None
 
 
 def change_periods(connection: Connection, change: Callable[[Periods, int, int], Periods]) -> int:
-    """Replace the periods by `change(periods, number, now_ms)`, and return `number`, which is a new token."""
+    """Replace the stored verification periods with `change(periods, number, now_ms)`. Return `number`, a newly issued token."""
     dialect = connection.dialect.name
     locking = markers.build_reserved_upsert(dialect, PERIODS_ROW)
     stored, now = connection.execute(locking.returning(requests.c.outcome, now_ms())).one()

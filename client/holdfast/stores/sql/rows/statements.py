@@ -110,7 +110,7 @@ COUNT_WAITERS_AHEAD: Final = COUNT_WAITERS.where(queue.c.number < bindparam("a_n
 
 @functools.lru_cache(2 * KEYS_PER_ACQUIRE_MAX)
 def build_lock_upsert(dialect: str, count: int) -> Executable:
-    """Build the upsert that creates or locks, until the transaction ends, the rows of the keys in its numbered parameters."""
+    """Build the upsert that creates or locks `count` rows of `holdfast_locks`. Each key is a numbered bind parameter."""
     rows = [{"key": bindparam(f"key_{at}"), "token": 0, "ended": NEVER_HELD} for at in range(count)]
     statement = insert_into(dialect, locks).values(rows)
     return statement.on_conflict_do_update(
@@ -119,7 +119,7 @@ def build_lock_upsert(dialect: str, count: int) -> Executable:
 
 
 def bind_all_columns(table: Table) -> dict[str, Any]:
-    """Return the values of an insert that takes each column from the parameter of its name."""
+    """Map each column of `table` to a bind parameter of the same name, for use as the values of an INSERT."""
     return {each.name: bindparam(each.name, type_=each.type) for each in table.c}
 
 

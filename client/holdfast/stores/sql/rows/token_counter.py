@@ -1,4 +1,4 @@
-"""The token counter of a SQL store, outside a grant: a sequence on PostgreSQL, and a column of `holdfast_store` on SQLite.
+"""Reading and advancing a SQL store's fencing token counter: a sequence on PostgreSQL, a column of `holdfast_store` on SQLite.
 
 Invariant: the counter never moves backwards.
 """
@@ -22,7 +22,7 @@ DRAWN_MAX: Final = 1_000_000
 
 
 def qualify_name(connection: Connection, name: str) -> str:
-    """Return the name of a table or sequence of the store, for use in the text of a statement."""
+    """Prefix the table or sequence `name` with the store's schema, if there is one, for use in raw SQL."""
     schema = get_schema(connection)
     return name if schema is None else f"{quote(schema)}.{name}"
 
@@ -36,7 +36,7 @@ def read_last_token(connection: Connection) -> int:
 
 
 def draw_tokens(connection: Connection, count: int) -> Sequence[int]:
-    """Return `count` new tokens."""
+    """Advance the token counter, and return `count` new fencing tokens."""
     if connection.dialect.name == "sqlite":
         drawing = sa.update(store).values(token=store.c.token + count).returning(store.c.token)
         last = connection.execute(drawing).scalar_one()
@@ -48,8 +48,8 @@ def draw_tokens(connection: Connection, count: int) -> Sequence[int]:
 def raise_token_floor(connection: Connection, floor: int) -> bool:
     """Make all later tokens greater than `floor`. Return False, without a change, if the role may not move the counter so far.
 
-    Call this before locking any row. The table lock blocks grants between reading and setting the sequence, which could otherwise
-    move it backwards.
+    Call this before locking any row. On PostgreSQL it locks a table to block grants while it reads and then sets the sequence.
+    Otherwise, setting the sequence after a concurrent grant could move it backwards.
     """
     if connection.dialect.name == "sqlite":
         connection.execute(sa.update(store).where(store.c.token < floor).values(token=floor))
@@ -72,7 +72,7 @@ def raise_token_floor(connection: Connection, floor: int) -> bool:
 
 
 def describe_denied_floor(connection: Connection, floor: int) -> str:
-    """Return the message for a floor that `raise_token_floor` could not reach."""
+    """Return the error message for a PostgreSQL role that lacks the privilege to raise the fencing tokens above `floor`."""
     sequence = qualify_name(connection, tokens.name)
     return (
         f"this PostgreSQL role may not raise the fencing tokens above {floor}; "

@@ -1,4 +1,4 @@
-"""Generation of the SQL script with which a database owner creates Holdfast's tables for roles that lack DDL privileges."""
+"""Generation of a SQL script that creates Holdfast's tables. A database owner runs it if the workers lack DDL privileges."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ def build_script(
     sequences: Iterable[sa.Sequence] = (),
     further: Iterable[str] = (),
 ) -> str:
-    """Return one PostgreSQL transaction that creates what is missing, runs `further` in the schema, and grants access.
+    """Return a PostgreSQL script that creates missing `tables` and `sequences`, runs the SQL `further`, and grants `roles` access.
 
-    It inserts no row, so the first client still finds a new store.
+    The script is one transaction. It inserts no rows, so the first client to connect still initializes the store as new.
     """
     dialect = postgresql.dialect()  # type: ignore[no-untyped-call]
     elements: list[ExecutableDDLElement] = [

@@ -1,11 +1,11 @@
-"""The creation of the store's tables, including those that later releases added, and checks for access to the added ones.
+"""Creation of the store's tables, and access checks for the tables that later releases added for `once`.
 
 Invariants:
 * The migration only adds tables and leaves the schema version alone, so earlier releases can keep sharing the database. They
   neither read nor sweep a table that they do not know.
 * On PostgreSQL a table that is added, or made again after it was dropped, gets the grants of the tables beside it. Otherwise
   only the role that created it could go on working.
-* A role that cannot create an added table gets everything that works without it, and starts to use the table as soon as it can.
+* A role that cannot create an added table can still use every feature that does not need it, and uses the table once it can.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ _UNIQUE_KEYS: Final = text(
 def prepare_tables(connection: Connection) -> tuple[bool, frozenset[str]]:
     """Create the missing tables and sequences. Return whether the store is new, and the names of the objects created.
 
-    Empty tables that an owner has made for a new store, with `holdfast sql-schema`, count as made now.
+    Empty tables that a database owner created in advance with `holdfast sql-schema` are also reported as created.
     """
     before = _list_objects(connection)
     is_new = tables.prepare_database(connection)
@@ -113,7 +113,7 @@ def _require_primary_keys(connection: Connection, where: str) -> None:
 
 
 def create_records_table(connection: Connection) -> None:
-    """Create `holdfast_records` and the other added tables, if they are missing and the role is allowed to.
+    """Create `holdfast_records` and `holdfast_generations`, if they are missing and the database role may create tables.
 
     Call this after `tables.prepare_database` in the same transaction, whose lock keeps concurrent clients out.
     """
@@ -152,7 +152,7 @@ def _create_table(connection: Connection, table: Table) -> None:
 
 
 def _copy_grants(connection: Connection, model: Table, name: str) -> None:
-    """Give each role its privileges on `model` for a new table, or their counterparts for a new sequence."""
+    """Copy every role's privileges from the table `model` to the new table or sequence `name`, translating them for a sequence."""
     prefix = _build_prefix(connection)
     is_sequence = any(name == each.name for each in SEQUENCES)
     counterparts = {"INSERT": "USAGE", "DELETE": "USAGE"} if is_sequence else {}
@@ -193,7 +193,7 @@ def require_records_table(connection: Connection) -> None:
 
 
 def has_generations_table(connection: Connection) -> bool:
-    """Return whether `holdfast_generations` exists.
+    """Return whether `holdfast_generations`, the table of idempotency key versions, exists.
 
     Raise `Unsuitable` if the role may not use it, because an attempt could then send an outdated idempotency key.
     """
@@ -210,7 +210,7 @@ def require_generations_table(connection: Connection) -> None:
 
 
 def _read_access(connection: Connection, table: Table) -> bool | None:
-    """Return whether the role may use an added table, or None if it does not exist. Only a positive result is cached."""
+    """Return whether the database role may use `table`, or None if the table does not exist. Only True is cached."""
     if connection.dialect.name == "sqlite":
         return True
     if not connection.info.get(table.name):

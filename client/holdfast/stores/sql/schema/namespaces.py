@@ -1,6 +1,6 @@
 """The choice of the PostgreSQL schema that holds a set of tables, for the lock store and the ledger.
 
-Two sets of tables do not exclude each other, so the search path, which differs between roles, must not decide alone:
+Clients that use different schemas could both hold the same lock. The search path differs between roles, so it cannot decide alone:
 
 1. A schema that the address names is used.
 2. Otherwise existing tables are used: the first on the search path, or else the only ones in the database.
@@ -60,14 +60,14 @@ _SCHEMA_EXISTS: Final = sa.text("SELECT FROM pg_catalog.pg_namespace WHERE nspna
 
 @dataclass(frozen=True, slots=True)
 class TableSet:
-    """The tables that belong together in one schema.
+    """A group of tables that must share one PostgreSQL schema, such as the lock store's tables or the ledger's.
 
     Attributes:
-        title: What messages call them.
-        markers: The tables, each with the columns that it must have, of which any one shows that a schema holds the set.
+        title: The name of the group in messages.
+        markers: Table names with their required columns. A schema that has any one of these tables contains the group.
         privileges: What a worker needs on each object, keyed by `("TABLE" or "SEQUENCE", name)`.
         command: The command that prints their DDL.
-        remains: The sequences and domains that outlast the tables, and show where they were.
+        remains: The sequences and domains that survive dropping the tables, and so show which schema had the tables.
     """
 
     title: str
@@ -77,7 +77,7 @@ class TableSet:
     remains: Collection[str] = ()
 
     def build_grants(self, schema: str, role: str) -> list[str]:
-        """Return the statements that give `role` all that a worker needs."""
+        """Return the GRANT statements that allow `role` to use these tables and sequences in `schema`."""
         grouped: dict[str, list[str]] = {}
         for (kind, name), privileges in self.privileges.items():
             grouped.setdefault(f"{privileges} ON {kind}", []).append(f"{quote(schema)}.{name}")
@@ -88,9 +88,9 @@ class TableSet:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """The schema chosen for a set of tables, whether they were there, and the other schemas that hold such a set.
+    """The PostgreSQL schema chosen for `tables`. `exists` says if they are there already; `others` are other schemas with them.
 
-    `is_displaced` tells that the address names no schema, and that such tables were dropped from another one.
+    `is_displaced` is true if the address names no schema, and the same tables were dropped from a different schema.
     """
 
     tables: TableSet
@@ -148,7 +148,7 @@ def choose_schema(
 def lock_or_await_creator(connection: Connection) -> bool:
     """Take the advisory lock for table creation and return True, or wait until its current holder is done and return False.
 
-    After False, the transaction must end before the lock is asked for, or two waiters would deadlock.
+    If the result is False, end the transaction before requesting the lock again. Otherwise two waiting clients would deadlock.
     """
     if connection.scalar(sa.select(sa.func.pg_try_advisory_xact_lock(CREATION_LOCK))):
         return True
@@ -161,7 +161,7 @@ def find_placement(
 ) -> Placement:
     """Decide which PostgreSQL schema holds, or should hold, a set of tables. This takes no lock and logs nothing.
 
-    `earlier` is the last choice of a running client. It stands unless the tables have moved to a schema that had none.
+    `earlier` is this client's previous choice. It is kept unless the tables have since moved to a schema that did not have them.
 
     Raises:
         Unsuitable: The choice is ambiguous, or the role may not use the tables.
@@ -201,7 +201,7 @@ def enter_schema(connection: Connection, placement: Placement) -> None:
 
 
 def find_schemas(connection: Connection, markers: Mapping[str, Collection[str]]) -> dict[str, bool]:
-    """Return each schema that has one of the tables with its columns, and whether the role has any access there."""
+    """Find the schemas that contain a table in `markers` (table name to required columns). Map each to whether it is accessible."""
     found: dict[str, bool] = {}
     for schema, table, columns, is_usable in connection.execute(_TABLES, {"names": list(markers)}):
         if set(markers[table]) <= set(columns):
@@ -222,7 +222,7 @@ def _find_remains(connection: Connection, tables: TableSet) -> set[str]:
 
 
 def read_search_path(connection: Connection) -> list[str]:
-    """Return the schemas of the search path, without what another client of a pooler has left in the session."""
+    """Return the schemas on the search path. Behind a pooler, reset the path first, because another client may have changed it."""
     if poolers.is_pooled(connection):
         connection.exec_driver_sql("SET LOCAL search_path TO DEFAULT")
     return list(connection.execute(_SEARCH_PATH).scalars())
@@ -231,9 +231,9 @@ def read_search_path(connection: Connection) -> list[str]:
 def _choose_unnamed(
     connection: Connection, tables: TableSet, found: Collection[str], emptied: Collection[str]
 ) -> tuple[str, str | None]:
-    """Return the schema for an address that names none, and a warning if it is not on the search path.
+    """Choose a schema when the address specifies none. Also return a warning if the chosen schema is not on the search path.
 
-    `found` are the schemas with tables, and `emptied` those with only their remains.
+    `found` lists the schemas that contain the tables. `emptied` lists the schemas from which the tables were dropped.
     """
     path = read_search_path(connection)
     for schema in path:

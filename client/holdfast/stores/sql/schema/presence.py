@@ -22,7 +22,7 @@ log = logging.getLogger("holdfast")
 
 
 def probe_postgres(address: StoreAddress) -> bool | None:
-    """Return whether there is a store at a PostgreSQL address, or None if the database does not tell."""
+    """Return whether the PostgreSQL database at `address` contains a lock store, or None if the database cannot be queried."""
     database = Database(address, lambda _: 1)
     try:
         return database.has_postgres_store()

@@ -133,7 +133,7 @@ sa.Index("holdfast_generations_expiry", generations.c.expires_ms)
 
 
 class _next_value(sa.sql.functions.next_value):
-    """`nextval` for a schema of any name. SQLAlchemy puts the name between apostrophes, without escaping those in it."""
+    """A `nextval` expression that escapes apostrophes in the schema name, which SQLAlchemy's own version fails to do."""
 
     inherit_cache = True
 
