@@ -164,11 +164,11 @@ class LocalCluster:
         return self.directory / "data" / name
 
     def build_command(self, name: str) -> Sequence[str]:
-        """Return the command that runs a node; a subclass may run it under another program."""
+        """Return the command line that starts node `name`. A subclass may override this to wrap the node in another program."""
         return (sys.executable, "-m", "holdfast", *self.build_arguments(name, self.config_path))
 
     def build_arguments(self, name: str, config_path: Path) -> Sequence[str]:
-        """Return the `holdfast` arguments for a node that exits even if this process is killed."""
+        """Return the `holdfast serve` arguments for node `name`. They make the node exit when this process dies."""
         supervised = ("--supervised-by", str(os.getpid()))
         return ("serve", "--node", name, "--config", str(config_path), *supervised)
 

@@ -205,7 +205,7 @@ async def _serve(
 
 
 def _disconnect_clients_soon(listeners: Sequence[ConnectionListener | None]) -> None:
-    """End a damaged node's watches, streams and subscriptions, so that their clients move to another node."""
+    """Disconnect all clients after a short delay, so that they move from this damaged node to another node."""
     for listener in filter(None, listeners):
         asyncio.get_running_loop().call_later(LAST_RESPONSES_SECONDS, listener.disconnect_clients)
 
@@ -332,7 +332,7 @@ def _reveal_secrets(config: ClusterConfig) -> tuple[bytes, bytes | None]:
 
 
 def _derive_session_ref_key(config: ClusterConfig) -> bytes:
-    """Return the key that hashes session ids for display, derived from the primary secret so that all nodes agree on the key."""
+    """Return the key used to hash session ids for display. It is derived from the cluster secret, so all nodes get the same key."""
     return config.cluster.encode() + config.secret.reveal()
 
 

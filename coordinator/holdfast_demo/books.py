@@ -23,7 +23,7 @@ class Books(Protocol):
     """The merchant's payment records, which workers write and the reconciliation reads."""
 
     def find_entry(self, order: Order) -> Entry | None:
-        """Return the charge or refund of an order, or None if it is not booked."""
+        """Return the booked entry for `order`, a requested charge or refund, or None if it is not booked."""
 
     def book(
         self, grant: Grant, entry: Entry, before_write: Callable[[], object], *, exist_ok: bool
@@ -74,7 +74,7 @@ class FencedBooks:
         )
 
     def reverse(self, grant: Grant, action: str, **booking: Any) -> None:
-        """Post the reversal of a charge or refund under the grant's fence."""
+        """Post the reversal of a charge or refund to the ledger, which checks the fencing token of `grant`."""
         if action == "collect":
             self._ledger.reverse_capture(grant, **booking)
         else:
@@ -145,7 +145,7 @@ class NaiveBooks:
             self._execute(statement, entry.reference, row.payment, row.refund_id)
 
     def reverse(self, grant: Grant, action: str, **booking: Any) -> None:
-        """Mark a charge or refund as reversed, ignoring the fence."""
+        """Mark a charge or refund as reversed, without checking the fencing token of `grant`."""
         statement = "UPDATE bookings SET reversed = 1 WHERE payment = ? AND refund_id = ?"
         self._execute(statement, booking["payment"], booking.get("refund_id", ""))
 

@@ -5,7 +5,7 @@
     * One worker is stopped (SIGSTOP) between its charge and its ledger write, until another worker has booked the payment.
     * Some messages never return after a crash, and webhooks are lost or repeated.
 
-No wall clock decides anything, and every process that was started is ended by its id, also on Ctrl-C.
+No decision depends on the wall clock. The director ends every process that it started, even after Ctrl-C.
 """
 
 from __future__ import annotations
@@ -196,7 +196,7 @@ class DemoDirector:
         )
 
     async def run(self) -> None:
-        """Run until every order is finished and the leader kill and the worker freeze are over, or raise `DemoError`."""
+        """Run the demo until all payments are finished and the injected faults are over, or raise `DemoError`."""
         self._last_progress = self._now()
         if self._plan.has_reconciler:
             self._follow_ups.start_reconciler(self._plan.timeout_factor)
@@ -358,7 +358,7 @@ class DemoDirector:
         return outcome in (DeliveryOutcome.DECLINED, DeliveryOutcome.MISMATCH)
 
     def _record_done(self, name: str, order: Order) -> bool:
-        """Count an order as done by a worker, and return False if it was done before."""
+        """Count `order` as completed by the worker `name`. Return False, and count nothing, if it was already completed."""
         if order in self._done[order.action]:
             return False
         self._done[order.action].add(order)
@@ -413,7 +413,7 @@ class DemoDirector:
     async def _crash_and_lose_message(
         self, worker: WorkerProcess, delivery: Delivery, order: Order, step: Step
     ) -> None:
-        """Remove a message from the queue once its attempt has begun, and fail its handler at the chosen step."""
+        """Simulate a lost message: acknowledge `delivery` before the provider call, then crash its handler at the planned step."""
         crash_step = self._losses.crash_steps[order]
         if step is Step.BEFORE_PROVIDER:
             if not self.state.lost:
@@ -512,7 +512,7 @@ class DemoDirector:
             frozen.late_write = "stale" if report.stale else "failed"
 
     def _is_leader_kill_due(self) -> bool:
-        """Return whether it is time to kill the leader. With `--ui`, the kill waits for the frozen worker's late write."""
+        """Return whether it is time to kill the leader. With `--ui`, the demo first shows the suspended worker's stale write."""
         frozen = self.state.frozen
         is_written = frozen is not None and frozen.late_write is not None
         may_be_killed = is_written or self._queue.is_done or not self._plan.has_ui

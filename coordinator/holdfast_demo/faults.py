@@ -53,7 +53,7 @@ class Fault(StrEnum):
 
 
 class FaultSchedule:
-    """A schedule that injects each fault once at each handler step of charges and of refunds, if there are enough orders."""
+    """A schedule that injects every kind of fault once at every step of the charge and refund handlers, given enough payments."""
 
     def __init__(
         self, orders: Mapping[str, int], steps: Sequence[Step], rng: random.Random
@@ -77,13 +77,13 @@ class FaultSchedule:
 
 
 class LossSchedule:
-    """A schedule of the webhooks that are lost or duplicated, and of the orders whose message is not redelivered after a crash.
+    """A schedule that decides which webhooks are lost or duplicated, and which payment messages are lost in a worker crash.
 
-    Such an order gets neither duplicates nor webhooks, so that only `reconcile` can finish it, whatever the timing.
+    A payment whose message is lost gets no duplicate messages or webhooks either, so only `reconcile` can finish it.
     """
 
     def __init__(self, orders: Collection[Order], rng: random.Random) -> None:
-        """Choose at random which of `orders` lose their messages."""
+        """Choose at random the charges and refunds in `orders` whose queue messages will be lost in a crash."""
         self.crash_steps: dict[Order, Step] = {}
         """The step at which the handler of each lost order crashes."""
         for action in ("collect", "refund"):
@@ -95,7 +95,7 @@ class LossSchedule:
         self._webhooks: Counter[str] = Counter()
 
     def is_lost_duplicate(self, order: Order, index: int) -> bool:
-        """Return whether to drop the message at `index`, because it is a duplicate for an order that loses its messages."""
+        """Return whether to drop the message at `index`. If the message of `order` is to be lost, so are its duplicates."""
         return order in self.crash_steps and self._first_indexes.setdefault(order, index) != index
 
     def draw_webhook_copies(self, webhook: Webhook) -> int:

@@ -1,6 +1,6 @@
-"""Queues the provider's webhooks and the reconcile job, and finds out when they have nothing left to do.
+"""Scheduling of the provider's webhooks and the `reconcile` job, and detection of the end of the demo.
 
-The run ends on what the provider and the cluster report, not after a fixed time, so a slow machine gets the same verdict.
+The demo ends when the provider and the cluster report no open work, not after a fixed time, so a slow machine gets the same result.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ OLDER_THAN_SECONDS: Final = 1.0
 
 
 async def list_open_keys(client: AsyncClient) -> set[str]:
-    """Return the keys that are pending or in doubt. Pending keys are listed first, so a key that becomes overdue is not missed."""
+    """Return the keys of unfinished payments. Pending keys are read before in-doubt keys, as a pending key can become in doubt."""
     return {each.key for by in ("pending", "in_doubt") async for each in client.all_closures(by=by)}
 
 
 class FollowUpScheduler:
-    """Puts webhooks and the reconcile job in the queue, and repeats them as needed."""
+    """A scheduler that queues webhooks and the periodic `reconcile` job for the workers, and requeues failed webhooks."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class FollowUpScheduler:
 
     @property
     def may_book_more(self) -> bool:
-        """Whether a webhook or the reconcile job may still book a charge, even if no message asks for the charge again."""
+        """Whether a webhook or the `reconcile` job may still add a charge to the ledger."""
         return self._has_reconciler or self._is_provider_busy or self._queue.has_webhooks
 
     def start_reconciler(self, timeout_factor: int) -> None:
@@ -65,7 +65,7 @@ class FollowUpScheduler:
         self._queue.add(ReconcileJob(OLDER_THAN_SECONDS * timeout_factor))
 
     async def relay_webhooks(self, provider: ProviderClient, client: AsyncClient) -> bool:
-        """Wait briefly for webhooks and queue them. Return True once neither the provider's books nor the ledger can change."""
+        """Fetch the provider's new webhooks and queue them. Return True once no work remains, so that the demo can end."""
         # Read before the provider is asked, so that its answer covers every call of a message.
         was_drained = self._is_queue_drained()
         page = await provider.fetch_webhooks(after=self._counts.sent)
@@ -80,7 +80,7 @@ class FollowUpScheduler:
     def ack_or_repeat(
         self, task: Webhook | ReconcileJob, report: DeliveryReport, now: float
     ) -> bool:
-        """Acknowledge a finished webhook and return True, or requeue a failed webhook or the reconcile job and return False."""
+        """Acknowledge `task` and return True if it is a finished webhook. Otherwise requeue `task` and return False."""
         has_ended = report.outcome in (DeliveryOutcome.DONE, DeliveryOutcome.ALREADY_DONE)
         if isinstance(task, ReconcileJob):
             if has_ended:

@@ -1,7 +1,7 @@
 """Payment handlers that charge and refund once, and finish every payment without an operator. This is the code to copy.
 
-Each has three parts: `find_*` asks the provider, the decorated function sends the request, and `book_*` gets the outcome. If a
-handler is interrupted, or its payment is processing, whichever comes first continues: the next delivery, a webhook, or `reconcile`.
+Each handler has three parts: `find_*` asks the provider, the decorated function sends the request, and `book_*` records the
+outcome. An interrupted or still processing payment is continued by the next delivery, a webhook or `reconcile`.
 
 Acknowledge a message when its handler returns, and deliver it again after an exception. The demo injects its faults from outside,
 so this module has no code for them.
@@ -48,7 +48,7 @@ def read_outcome(transfer: Transfer) -> Outcome:
 
 
 def create_handlers(hf: AsyncClient, provider: ProviderClient, ledger: AsyncLedger) -> Handlers:
-    """Create the handlers for messages and webhooks, and the periodic job."""
+    """Create a worker's handlers for charges, refunds and webhooks, and its periodic `reconcile` job."""
     # -- charges
 
     async def find_charge(

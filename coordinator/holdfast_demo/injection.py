@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Position(NamedTuple):
-    """A delivery's number, and the order that its handler is working on. One reconcile delivery works on several orders."""
+    """What a worker is handling: the number of the queue delivery, and the current charge or refund within that delivery."""
 
     delivery: int
     order: Order
@@ -35,7 +35,7 @@ class InjectedError(Exception):
 
 @dataclass
 class DeliveryTrace:
-    """The steps that a handler reached for one delivery, and its ledger writes."""
+    """A record of what a handler did with one queue message: the steps that it reached and the ledger writes that it started."""
 
     delivery: int = 0
     steps: list[Step] = field(default_factory=list)
@@ -43,14 +43,14 @@ class DeliveryTrace:
 
 
 class FaultInjector:
-    """A worker's fault injector, which asks the director at each handler step whether the current delivery should fail."""
+    """A worker's fault injector. At each handler step, it asks the demo's main process whether to inject a fault."""
 
     def __init__(self, gate: Gate) -> None:
         self.gate = gate
         self.trace = DeliveryTrace()
 
     async def reach_step(self, order: Order, step: Step) -> None:
-        """Tell the director that the handler has reached `step`, and inject the fault that the director orders, if any."""
+        """Report `step` to the demo's main process, and inject the fault that its reply names, if any."""
         self.trace.steps.append(step)
         fault = await asyncio.to_thread(self.gate, Position(self.trace.delivery, order), step)
         if fault is None:

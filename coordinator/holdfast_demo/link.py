@@ -1,4 +1,4 @@
-"""The messages between a worker and the director: one JSON object a line, over a socket pair that the worker inherits.
+"""The protocol between a worker and the demo's main process (the director): JSON lines over an inherited socket pair.
 
 There is no port, so no other process can connect. If either process ends, the other one reads the end of the stream.
 
@@ -8,7 +8,7 @@ There is no port, so no other process can connect. If either process ends, the o
            director: {"end": true}
     gate   worker: {"position": [...], "step": ...}      director: {"fault": ...}
 
-The gate is a second, blocking pair, so that the thread of a ledger write can use it too.
+The gate is a second socket pair, on which a worker asks which fault to inject. It is blocking, so ledger threads can use it too.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class DeliveryReport:
 
 
 def parse_task(body: dict[str, Any]) -> Task:
-    """Return the task of a delivery that the director has sent."""
+    """Decode the payment message, webhook or reconcile job in `body`, a JSON object sent to a worker."""
     kind, name = next(each for each in TASK_FIELDS.items() if each[1] in body)
     return msgspec.convert(body[name], kind)
 

@@ -50,7 +50,7 @@ def reconcile(
     booked: Iterable[Entry],
     keys_in_doubt: Collection[str],
 ) -> list[ReconciledOrder]:
-    """Compare the provider's books with the ledger, and return the result for each order in them or in the messages."""
+    """Compare the provider's `statement` with the ledger entries `booked`. Return a result for each charge or refund."""
     ordered = {each.order: replace(each, refund_id=each.order.refund_id) for each in messages}
     at_provider, in_ledger = _group_by_order(statement.movements), _group_by_order(booked)
     declined = {each.order for each in statement.declined}
@@ -112,7 +112,7 @@ class CountAndAmount:
 class ProviderAndLedgerTotals:
     """The provider and ledger totals for one currency and action: `collect`, `refund` or `bounce`.
 
-    `in_doubt` sums the entries of orders in doubt that only one side has: positive at the provider, negative in the ledger.
+    `in_doubt` is the difference due to unfinished payments: entries only at the provider, minus entries only in the ledger.
     """
 
     action: str

@@ -92,11 +92,11 @@ def run_demo(
     Args:
         messages: A JSON Lines or CSV file. None uses the sample.
         workers: The number of worker processes.
-        without_fence: Replace the ledger by a table without fences or a unique payment key.
+        without_fence: Replace the ledger by a table that checks neither fencing tokens nor duplicate payments.
         json_output: Print one JSON object instead of the report.
         seed: Fixes the fault schedule, but not the order in which processes run.
         ui: Run slowly, and keep the cluster for the console until Ctrl-C.
-        without_once: Use handlers built from `lock` and `complete`.
+        without_once: Use unsafe handlers, built from `lock` and `complete` instead of `payment`.
         without_reconciler: Never run `reconcile`, so that only messages and webhooks finish payments.
 
     Returns:

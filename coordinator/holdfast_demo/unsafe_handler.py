@@ -1,12 +1,12 @@
 """Deliberately unsafe handlers for `--without-once`, built from `lock` and `complete`; they can charge twice.
 
-They have a lock, a done record, a stable idempotency key and a fenced ledger, but no record of the attempt:
+They use a lock, a stored result, a stable idempotency key and fencing tokens, but do not record that a charge has started:
 
     time 0  worker A charges, and fails before `complete`
     time 1  the provider forgets the idempotency key
     time 2  worker B finds the lock free and charges again; the ledger shows one payment
 
-They cannot follow up a payment, so their run has no pending charges, bounces or lost messages.
+They handle neither webhooks nor `reconcile`, so the demo runs them without pending charges, bounces or lost messages.
 """
 
 from __future__ import annotations

@@ -91,7 +91,7 @@ class Worker:
 def _classify_outcome(
     task: asyncio.Task[holdfast.Outcome | None], trace: injection.DeliveryTrace
 ) -> tuple[DeliveryOutcome, str]:
-    """Return the delivery outcome and detail of a finished handler. An unexpected exception propagates and ends the worker."""
+    """Return the outcome of the finished handler `task`, with an explanation. An unexpected exception ends the worker."""
     try:
         outcome = task.result()
     except handler.PaymentNotYetCollected as error:

@@ -1,6 +1,6 @@
 """Incremental application of log entries to a node's lock table, without blocking the event loop.
 
-Ending a session with 100,000 holds takes a second, and a node that receives no heartbeat for that long starts an
+Ending a session with 100,000 locks takes a second, and a node that receives no heartbeat for that long starts an
 election. Entries are therefore applied in slices of a few milliseconds.
 
 The table may be read only between entries. Readers await `readable_table`, and the next entry starts after all waiting
@@ -93,7 +93,7 @@ class LockTableReplica:
         return self._machine
 
     async def table_for_diagnostics(self) -> Machine:
-        """Return the lock table once no entry is partly applied, or an empty table while the record store is damaged."""
+        """Return the lock table between two log entries. If the node's database is damaged, return an empty table at once."""
         while not (self._is_readable or self.is_suspended):
             await self._wait_for_change()
         return self._machine
@@ -108,7 +108,7 @@ class LockTableReplica:
 
     @property
     def machine_in_any_state(self) -> Machine:
-        """The lock table, even while an entry is partly applied; only for uses that need no consistent state."""
+        """The lock table, possibly with a log entry half applied. Use this only where an inconsistent state is harmless."""
         return self._machine
 
     # -- entries ---------------------------------------------------------------------------------------
@@ -146,7 +146,7 @@ class LockTableReplica:
     def replay_privately(
         self, machine: Machine, entries: Iterable[Entry]
     ) -> Generator[None, None, None]:
-        """Apply entries to a lock table that nobody reads yet, discarding their outcomes, and yield after each slice."""
+        """Apply `entries` to `machine`, a lock table not yet in service. Yield regularly, so that the event loop can run."""
         _prepare_for_store(machine)
         for entry in entries:
             if entry.level >= STORED_RECORDS_LEVEL:
@@ -161,7 +161,7 @@ class LockTableReplica:
         self._mark_readable()
 
     def suspend(self) -> None:
-        """Discard the lock table, which may be half applied, and make readers wait for `replace_table`."""
+        """Discard the lock table, and make readers wait until `replace_table` installs a new one."""
         self._machine, self._steps = Machine(self._machine.limits), None
         self._is_readable, self.is_suspended = False, True
         self._wake_readers()
@@ -184,7 +184,7 @@ class LockTableReplica:
 
 
 def _prepare_for_store(machine: Machine) -> Machine:
-    """Make a lock table keep its deletions and events in memory until a snapshot has written them to the record store."""
+    """Make `machine` remember record deletions and history events until a snapshot has written them to RocksDB."""
     machine.state.records.expects_store = True
     if machine.level >= STORED_RECORDS_LEVEL:
         machine.event_log.keep_unarchived()

@@ -91,7 +91,7 @@ class BatchDelay:
         return not self._has_waited
 
     def is_waiting_for_more(self, count: int) -> bool:
-        """Return whether a batch delay is running, and `count` queued operations are too few to end the delay early."""
+        """Return whether the leader, with `count` operations queued, is still waiting for more to batch into one log entry."""
         return (
             self._timer is not None
             and count < self._expected_callers.count

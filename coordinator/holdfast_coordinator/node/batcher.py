@@ -110,7 +110,7 @@ class LogEntryBatcher:
         return len(self._queue)
 
     def is_collecting(self, arriving: int) -> bool:
-        """Return whether the batch delay would still hold back the next entry if `arriving` more operations were queued."""
+        """Return whether the leader would keep waiting to fill its batch even after `arriving` more operations were queued."""
         return self.batch_delay.is_waiting_for_more(len(self._queue) + arriving)
 
     def begin_term(self, term: int) -> None:

@@ -89,23 +89,23 @@ class LockTableReplayer:
         self._generation: StoreGeneration | None = None
 
     def open_attachments(self, directory: Path) -> None:
-        """Open `directory`, a writable copy of the previous snapshot's record store, and attach it to the lock table."""
+        """Attach the RocksDB files in `directory` to the lock table. They are a writable copy of the last snapshot's files."""
         with _reporting_damage():
             self._generation = StoreGeneration(directory, writable=True)
             self._generation.attach_to(self.machine)
 
     @property
     def needs_attachments(self) -> bool:
-        """Whether the lock table has reached the format level at which snapshots include a record store."""
+        """Whether the snapshot must include RocksDB files. Older versions of the log format keep all state in memory."""
         return self.machine.level >= STORED_RECORDS_LEVEL
 
     @property
     def unstored_bytes(self) -> int:
-        """The estimated memory use of the replayed records and events that are not yet in the record store."""
+        """The estimated memory use of the replayed records and events that are not yet written to RocksDB."""
         return self.machine.unstored_bytes
 
     def write_attachments(self, directory: Path, index: int) -> None:
-        """Write the replayed records and events to the record store, and close the record store."""
+        """Write the replayed records and events to the RocksDB databases in `directory`, and close the databases."""
         with _reporting_damage():
             generation = self._generation or StoreGeneration(directory, writable=True)
             generation.write(self.machine, index, self._parameters)
@@ -129,7 +129,7 @@ class LockTableReplayer:
             raise AttachmentsDamaged.because(damage) from damage
 
     def snapshot(self) -> bytes:
-        """Serialize the lock table, except for the records and events that are in the record store."""
+        """Serialize the lock table, except for the records and events that are kept in RocksDB."""
         return self.machine.snapshot_beside_store()
 
 

@@ -190,6 +190,6 @@ class OperationForwarder:
         self._request_round_unless_collecting()
 
     def _request_round_unless_collecting(self) -> None:
-        """Wake the Raft engine to append an entry, unless the batch delay is running; the delay's timer then wakes the engine."""
+        """Wake the Raft engine to append a log entry, unless a batch is still filling. The batch's timer then wakes the engine."""
         if not self._batcher.is_collecting(len(self._submissions.admitted)):
             self._engine.request_round()

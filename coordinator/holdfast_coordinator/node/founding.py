@@ -6,8 +6,8 @@ Empty nodes cannot tell a first deployment from one that has lost all its data:
     time 1  the operator forgets the restore, and founds a cluster at the same addresses
     time 2  a restarted worker receives P again, finds no record, and charges it again
 
-So the first entry of a founded cluster starts a verification period. Every leader that has not applied that entry appends it
-before any other. Its origin is always the same, so the lock table skips the repeats.
+So a new cluster's first log entry starts a verification period, in which workers can ask the provider before they trust a missing
+record. Each new leader appends that entry first, unless it has applied the entry already. The lock table ignores duplicates.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ FIRST_OPERATION: Final = SetVerification(
 
 
 class FoundableNode(Node):
-    """A node for `holdfast found`: it refuses requests until it has a cluster, which starts with a verification period."""
+    """A node that can start with no cluster. It then refuses requests until it joins one, for example through `holdfast found`."""
 
     engine: Engine
     _founding_term = 0
 
     def next_entry_payload(self, term: int) -> bytes | None:
-        """Return the leader's next log entry, starting with the entry that opens a founded cluster's verification period."""
+        """Return the leader's next log entry. A new cluster's first entry declares that earlier records may have been lost."""
         if term != self._founding_term:
             self._founding_term = term
             if (
@@ -71,13 +71,13 @@ class FoundableNode(Node):
 
 @dataclass(frozen=True, slots=True)
 class Founder:
-    """The handler of `holdfast found` on one node, which checks that the node may form a new cluster and starts doing so."""
+    """The server side of `holdfast found`, the command that bootstraps a new cluster from empty nodes."""
 
     node: FoundableNode
     config: ClusterConfig
 
     def read_status(self) -> FoundingStatus:
-        """Return whether this node can found a cluster, and with which nodes."""
+        """Report whether this node can bootstrap a new cluster, and list the nodes that the cluster would have."""
         status = self.node.status()
         return FoundingStatus(
             status.cluster,
@@ -89,7 +89,7 @@ class Founder:
         )
 
     def begin(self) -> None:
-        """Start forming a new cluster with the peers, unless this node has already started, or raise `AdminRefused`."""
+        """Start bootstrapping a new cluster; a second call does nothing. Raise `AdminRefused` if this node may not bootstrap."""
         if self.node.engine.registry.is_founded_by_command:
             return
         if (obstacle := self._find_obstacle()) is not None:

@@ -21,7 +21,7 @@ Its quorum check has already taken an election timeout. This is enough to be ele
 
 
 class LeaderLoss:
-    """The tracker of the deadline after which a node without a leader counts as cut off from the cluster."""
+    """A tracker that decides when a node has had no leader for so long that its clients should try another node."""
 
     def __init__(self, name: str, engine: EnginePort) -> None:
         self._name = name

@@ -1,7 +1,7 @@
-"""Supervision of the replicated limits: logs their changes, compares them with cluster.yml, and raises older versions' defaults.
+"""A background task that logs changes to the cluster's limits, compares them with cluster.yml, and upgrades old defaults.
 
-A cluster starts its log with the defaults of the versions that kept done records in memory, so that those versions agree with
-it. At format level 7 the leader lifts them once. After that, only an operator changes the limits.
+A cluster starts with the low default limits of older releases, so that old and new nodes apply the log identically. When the log
+format reaches version 7, the leader increases these limits once. After that, only an operator changes the limits.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def find_outdated_limits(config: ClusterConfig, machine: Machine) -> list[str]:
 
 
 def lift_former_defaults(limits: Limits, configured: Limits) -> Limits:
-    """Return `limits` with each limit that still has an older version's default raised to its `configured` value."""
+    """Return a copy of `limits`. Any limit still at an older release's default is increased to its value in `configured`."""
     lifted: dict[str, Any] = {
         name: max(former, getattr(configured, name))
         for name, former in FORMER_DEFAULTS.items()
@@ -53,7 +53,7 @@ def _find_differences(one: Limits, other: Limits) -> list[str]:
 
 
 class LimitsKeeper:
-    """The background task that logs changed limits, warns of an outdated cluster.yml, and raises older versions' default limits."""
+    """A background task that logs changes to the cluster's limits, warns if cluster.yml differs, and upgrades old defaults."""
 
     def __init__(self, node: Node, config: ClusterConfig) -> None:
         """Start the task; the node must have started, and its lock table must be readable."""
@@ -115,7 +115,7 @@ class LimitsKeeper:
             warned_of = names
 
     async def _lift_if_due(self) -> bool:
-        """On the leader, raise the limits that still have an older version's defaults; return False if a retry is needed."""
+        """If this node leads, increase the limits still at an older release's defaults. Return False if a retry is needed."""
         node = self._node
         machine = await node.readable_table()
         if (

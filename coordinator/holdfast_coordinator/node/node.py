@@ -2,8 +2,8 @@
 
 The path is: caller -> `submit` -> forwarding -> leader's batcher -> log -> every node's table -> response.
 
-A caller's response always comes from this node's own apply, never from a peer's message. Only `apply` changes the
-table, and everything runs on one event loop.
+A node answers a caller only after applying the operation to its own lock table, never from a peer's message. Only `apply` changes
+the table, and everything runs on one event loop.
 
 The parts are `admission` and `throttle` (load limits), `submissions` (pending requests), `forwarding` (to the leader), `batcher`
 and `batch_delay` (log entries), `applied_table` (applying them), `orphans` (cleanup after disconnected callers), `diagnostics`,
@@ -368,7 +368,7 @@ class Node:
 
     @property
     def is_ready(self) -> bool:
-        """Whether this node knows a leader, is neither damaged nor paused, and lags by at most `LAG_MS_MAX`."""
+        """Whether this node can serve clients: it knows a leader, is not damaged or paused, and lags by at most `LAG_MS_MAX`."""
         lag_ms = None if self.is_damaged or self._is_paused else self.lag_ms
         return self.leader is not None and lag_ms is not None and lag_ms <= LAG_MS_MAX
 
@@ -508,7 +508,7 @@ class Node:
             callback()
 
     def use_attachments(self, directory: Path) -> None:
-        """Switch to the newest snapshot's record store, in `directory`, for reading done records and history."""
+        """Read stored results and event history from `directory`, which holds the RocksDB files of the newest snapshot."""
         try:
             self._store.switch(self._table.machine_in_any_state, directory)
         except AttachmentsDamaged as damage:
@@ -523,7 +523,7 @@ class Node:
 
     @property
     def store_refusal(self) -> Refused:
-        """The refusal that clients get while this node's record store is damaged or removed."""
+        """The error to return to clients while this node's RocksDB record store is damaged or deleted."""
         return STORE_REMOVED if self.engine.storage_status.is_store_removed else DAMAGED
 
     def _end_service_if_damaged(self) -> None:
@@ -539,7 +539,7 @@ class Node:
         return report is not None and report.can_repair
 
     def on_attachment_damaged(self, path: str, reason: str) -> None:
-        """Start a repair, or a salvage of the history, because a scrub has found the record store's file `path` damaged."""
+        """Handle a corrupt RocksDB file: rebuild the event history if `path` is part of it, or else start a repair from a peer."""
         if is_expendable(path):
             self._store.report_history_damage(reason)
         else:
@@ -547,19 +547,19 @@ class Node:
 
     @property
     def wants_snapshot(self) -> bool:
-        """Whether a snapshot is needed early, to move many changed records to the record store or to salvage damaged history."""
+        """Whether to snapshot early, because many changed records wait in memory or the event history must be rebuilt."""
         records = self._table.machine_in_any_state.state.records
         return records.change_count >= CHANGES_BEFORE_SNAPSHOT or self._store.is_salvage_due
 
     @property
     def unstored_bytes(self) -> int:
-        """The estimated memory use of the records and events that are not yet in the record store."""
+        """The estimated memory use of the stored results and history events that are not yet written to RocksDB."""
         return self._table.machine_in_any_state.unstored_bytes
 
     def load_snapshot(
         self, index: int, term: int, payload: bytes, attachments: Path | None = None
     ) -> Generator[None, None, None]:
-        """Replace the lock table, in steps, with the snapshot taken at entry `index`, whose record store is in `attachments`.
+        """Replace the lock table with the snapshot at log `index`, yielding regularly. `attachments` holds its RocksDB files.
 
         Callers whose operations the snapshot covers get an unknown outcome, because this node never applied them. A
         retry with the same request id returns the real outcome.
@@ -572,7 +572,7 @@ class Node:
     def rebuild(
         self, payload: bytes | None, attachments: Path | None, entries: Sequence[bytes]
     ) -> Generator[None, None, None]:
-        """Rebuild the suspended lock table, in steps, from this node's own snapshot and the entries that it had applied since."""
+        """Rebuild the lock table after damage: load the local snapshot `payload`, then replay `entries`. Yield regularly."""
         machine = Machine(self._limits)
         if payload is not None:
             machine = yield from self._restore_table(payload, "this node's snapshot")
@@ -591,7 +591,7 @@ class Node:
         return machine
 
     def _take_over(self, machine: Machine) -> int:
-        """Replace the lock table with `machine`, and return the number of waiting callers whose outcomes become unknown."""
+        """Replace the lock table with `machine`. Return how many pending requests must be answered with "outcome unknown"."""
         self._table.replace_table(machine)
         boot = self.engine.boot_number
         skipped, orphans = self._submissions.reconcile_with_snapshot(
@@ -720,7 +720,7 @@ class Node:
         self._forwarding.forward_soon()
 
     def _update_throttle(self) -> None:
-        """Update the throttle from the snapshot backlogs, tell the engine which nodes are paused, and send peers any changes."""
+        """Recompute the write throttle from how far each node's snapshots lag, and inform the Raft engine and the peers."""
         engine, throttle = self.engine, self._throttle
         backlog, peers = engine.backlog, self._levels.list_backlogs(engine.connected_peers)
         throttle.update(
@@ -798,7 +798,7 @@ class Node:
             self._orphans.reset_disconnect_times()
 
     def _time_out_requests(self) -> None:
-        """Time out overdue requests, or every request if this node is cut off, damaged, paused or removed."""
+        """Fail the requests that are past their deadline. Fail all pending requests if this node can no longer apply the log."""
         self._members.refresh(self.engine)
         now_ns, pending = self._clock_ns(), self._submissions
         self._is_cut_off = self._leader_loss.is_overdue(now_ns)

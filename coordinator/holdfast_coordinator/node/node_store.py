@@ -1,4 +1,4 @@
-"""A node's open record store: the done records, unclean ends and history on disk that its lock table reads.
+"""Access to a node's record store, the RocksDB databases that hold state such as stored results and the event history.
 
 Each snapshot has an immutable copy of the record store, called a generation (docs/internals/storage.md). Damaged history is not
 fetched from a peer but salvaged: the next snapshot rebuilds it from the readable events (record_store/history_salvage.py).
@@ -30,9 +30,9 @@ CHANGES_BEFORE_SNAPSHOT: Final = 50_000
 
 
 class NodeStore:
-    """The owner of a node's open record store. `on_damage` receives the error of every failed read of the records.
+    """The handle to a node's RocksDB databases of records and event history. A failed read of a record calls `on_damage`.
 
-    Damage in the history is instead marked in the generation's directory, and the next snapshot salvages the history.
+    A failed read of the history only leaves a marker file, so that the next snapshot rebuilds the history.
     """
 
     def __init__(self, on_damage: Callable[[AttachmentsDamaged], None]) -> None:
@@ -44,11 +44,11 @@ class NodeStore:
         """Whether the history is marked as damaged, so that a snapshot would salvage it."""
 
     def switch(self, machine: Machine, directory: Path | None) -> None:
-        """Make `machine` read the record store in `directory`, if one is given, and close the previous record store.
+        """Make the lock table `machine` read from the RocksDB databases in `directory`, if given, and close the previous ones.
 
         Raises:
             AttachmentsDamaged: The records are damaged, or do not belong to the machine's state.
-            SnapshotError: The generation cannot be opened for another reason, such as a full disk.
+            SnapshotError: The databases cannot be opened for another reason, such as a full disk.
         """
         generation, previous = None, self._generation
         try:
@@ -71,13 +71,13 @@ class NodeStore:
             self.mark_history_damage()
 
     def report_history_damage(self, reason: str) -> None:
-        """Have the next snapshot salvage the history, in which a damaged file was found."""
+        """Mark the event history as damaged, so that the next snapshot rebuilds the history from its readable events."""
         if self._generation is not None:
             self._generation.archive.damage = reason
             self.mark_history_damage()
 
     def mark_history_damage(self) -> None:
-        """Log any damage that a read has found in the history, and leave a marker file so that the next snapshot salvages it."""
+        """If the event history is damaged, log that and write a marker file, so that the next snapshot rebuilds the history."""
         generation = self._generation
         if generation is None or generation.archive.damage is None or self.is_salvage_due:
             return
@@ -93,7 +93,7 @@ class NodeStore:
             log.error("history_damaged", reason=generation.archive.damage, **delay)
 
     def needs_entry_for_salvage(self, applied_index: int) -> bool:
-        """Return whether a log entry must be appended before the next snapshot, which salvages the damaged history, can start."""
+        """Return whether damaged history awaits a new snapshot, which cannot be taken until another log entry is applied."""
         generation = self._generation
         return (
             self.is_salvage_due
@@ -114,14 +114,14 @@ class NodeStore:
 
 
 def _check_history_files(directory: Path) -> str | None:
-    """Check the sizes of the history's files and the contents of the small files, and describe any damage; RocksDB may miss it."""
+    """Describe any damage to the event history's files, which RocksDB may miss. Large files are checked only by size."""
     files = [each for each in snapshots.read_manifest_beside(directory) if each.is_expendable]
     damage = attachments.find_damage(directory, files, thoroughly=False)
     return f"{directory}: {describe_damage(damage)}" if damage else None
 
 
 def _review_history(generation: StoreGeneration, base: StoreGeneration | None) -> None:
-    """Log the salvage and new gaps of a record store's history, and inherit unsalvaged damage from its predecessor `base`."""
+    """Log repairs and new gaps in the event history of `generation`. Carry over unrepaired damage from the previous one, `base`."""
     archive = generation.archive
     if base is None:
         if archive.damage is None and (generation.directory / attachments.DAMAGE_FILE).exists():

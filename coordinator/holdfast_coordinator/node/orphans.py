@@ -1,4 +1,4 @@
-"""Cleanup of the grants and waiters (orphans) that disconnected callers leave behind.
+"""Cleanup of the held locks and queued acquires (waiters) that disconnected callers leave behind.
 
 A caller with a request id can retry to retrieve its grant. Without one it cannot, so the grant is released and a waiter
 is withdrawn immediately:
@@ -7,12 +7,12 @@ is withdrawn immediately:
     time 1   n2 is killed
     time 2   the lock is released; unless withdrawn, the unreachable worker would hold it until its lease ends
 
-A caller may have one request id open at two nodes. Its waiter belongs to the try that was applied last, and a
-withdrawal names that try. So a waiter that the caller may still want is kept for a grace period:
+A caller may send the same request to two nodes. Its place in the queue then belongs to the copy that was applied last, and
+withdrawing that copy gives up the place. So a waiter that the caller may still want is kept for a grace period:
 
     time 0   a worker sends an acquire to n1, which is frozen
     time 1   it repeats the acquire at n2, is queued there, and closes its connection to n1
-    time 2   n1 wakes up; its try takes the waiter, and n2 tells the worker to retry
+    time 2   n1 wakes up; its copy of the request takes over the waiter, and n2 tells the worker to retry
     time 3   the retry takes the waiter back; had n1 withdrawn it at time 2, the worker would have lost its place
 
 Cleanup goes through the log like any other operation. Only the leader withdraws the waiters of other nodes.
@@ -86,7 +86,7 @@ class OrphanCleaner:
             self._kept_since_ns.setdefault(orphan.submission.sequence, self._clock_ns())
 
     def withdraw_unclaimed_waiters(self, now_ns: int) -> None:
-        """Withdraw the waiters of disconnected callers that have not retried their acquire within the grace period."""
+        """Remove disconnected clients from the lock queues if they have not retried their acquire within the grace period."""
         if not self._kept_since_ns:
             return
         grace_ns = (REPEAT_GRACE_MS + self._engine.timing.backoff_ms) * 1_000_000
@@ -98,7 +98,7 @@ class OrphanCleaner:
                 self._withdraw(sequence)
 
     def restart_grace_periods(self) -> None:
-        """Restart the grace periods of disconnected callers' waiters, because the callers could not retry without a leader."""
+        """Give disconnected clients a new grace period to retry their queued acquires; they could not retry without a leader."""
         self._kept_since_ns = dict.fromkeys(self._kept_since_ns, self._clock_ns())
 
     def _withdraw(self, sequence: int) -> None:

@@ -6,8 +6,8 @@ An upgrade proceeds like this:
     time 1   n1, n2 and n3 are restarted with the new one, one after the other; each reports that it knows levels up to 2
     time 2   the leader is connected with all of them, and has all reports: its next entry is of level 2
 
-* A node sends its version report on connecting. The report is valid only for that connection, because the node may
-  return as another version. The report is repeated when the backlog in it changes (throttle.py).
+* A node sends its version report on connecting. The report is valid only for that connection, because the node may return as
+  another version. The report also says how far the node's snapshots lag, and is resent when that lag changes (throttle.py).
 * The level rises only when every member has reported support for it on its current connection to the leader. A
   disconnected node holds the level back.
 * The level never falls. A node that sees a level above those it supports stops with an error.
@@ -79,7 +79,7 @@ class FormatLevelTracker:
     def encode_report(
         self, level: int, initial_limits: Limits | None = None, backlog: BacklogReport = NO_BACKLOG
     ) -> bytes:
-        """Encode this node's version report, given the format level of its applied log, its initial limits and its backlog."""
+        """Encode the message that tells peers this node's version, log format `level`, initial limits and snapshot backlog."""
         limits = None if initial_limits is None else encode_limits(initial_limits)
         own = self.supported
         packed: bytes = msgpack.packb(
@@ -101,7 +101,7 @@ class FormatLevelTracker:
         return self._reports.get(peer)
 
     def list_backlogs(self, connected: Collection[str]) -> dict[str, BacklogReport]:
-        """Return the snapshot backlog of each connected peer that has reported; an older peer counts as having no backlog."""
+        """Return how far each connected peer's snapshots lag, as last reported. An older release counts as not lagging."""
         reports = sorted(self._reports.items())
         return {peer: each.backlog or NO_BACKLOG for peer, each in reports if peer in connected}
 

@@ -156,8 +156,8 @@ class SubmissionTracker:
     ) -> OrphanedAcquire | None:
         """Record the outcome of operation `sequence`, and deliver it to the caller if it is final.
 
-        Return the grant or waiter to undo if the caller has disconnected. `is_takeover` marks a queued acquire that
-        took the waiter of another try with the same request id.
+        If the caller has disconnected, return its granted or queued acquire, which must be undone. `is_takeover` means that the
+        acquire inherited its place in the queue from an earlier request with the same request id.
         """
         submission = self.outstanding.pop(sequence, None)
         if isinstance(outcome, Queued):
@@ -238,7 +238,7 @@ class SubmissionTracker:
         return orphans
 
     def give_up_all(self, *, refusal: Refused = NO_LEADER) -> list[OrphanedAcquire]:
-        """Fail every pending request, because this node can apply no entries, and return the waiters that it must withdraw."""
+        """Fail every pending request when this node cannot apply the log. Return the queued acquires, which must be withdrawn."""
         while self.admitted:
             self.admitted.popleft().respond_if_pending(refusal)
         reason = "this node has lost contact with the leader or the quorum"
@@ -257,10 +257,10 @@ def _give_up(submission: Submission, reason: str) -> None:
 
 
 def _operation_to_send(submission: Submission) -> Operation:
-    """Return an abandoned submission's operation, or a no-op in place of an acquire with a request id.
+    """Return the operation to replicate after its caller has gone. An acquire with a request id is replaced by a no-op.
 
-    The caller may have repeated the acquire at another node. Sent late, it would take the waiter away from that
-    try, or acquire a lock that is no longer wanted. The no-op uses up the sequence number.
+    The caller may have retried the acquire at another node. The late original would then steal the retry's place in the queue, or
+    take a lock that is no longer wanted. The no-op keeps the sequence numbers free of gaps.
     """
     operation = submission.operation
     if type(operation) is Acquire and operation.request_id is not None:

@@ -1,14 +1,14 @@
 """Throttling of new work while snapshots lag, which bounds the memory of every node.
 
-A node's backlog (raft/snapshot/steps.py) is given in percent of the size at which a snapshot is due. Each node reports it to its
-peers, because work that enters at one node fills all of them. The rules, which each node applies to its own callers:
+A node's backlog is the memory that a snapshot would free, in percent of the size that triggers a snapshot. Nodes report their
+backlogs to each other, because a write at one node uses memory on all. Each node applies these rules to its own callers:
 
 * New work is delayed while any healthy node's backlog is above `SLOW_PERCENT`. The delay grows with the backlog.
-* New work is refused while this node, or a node in every quorum, is at `FULL_PERCENT`.
-* A node that the others can do without does not hold them back. Past its bound it *pauses*: it hands over its leadership, sends
-  its callers to other nodes, and accepts no entries. It resumes when its snapshots have caught up, or as soon as a quorum needs it.
+* New work is refused while this node is at `FULL_PERCENT`, or while the nodes below that level are too few for a quorum.
+* A node that the quorum does not need *pauses* when its backlog is too large: it hands over its leadership, sends its callers to
+  other nodes, and accepts no entries. It resumes when its snapshots have caught up, or as soon as a quorum needs it.
 
-Operations that continue or end work are neither delayed nor refused, so a node that a quorum needs never pauses.
+Renewals, releases and other operations on existing work are never delayed or refused, so a node that a quorum needs never pauses.
 """
 
 from __future__ import annotations
@@ -54,10 +54,9 @@ CONDITIONS: Final = get_args(Condition)
 
 
 class BacklogReport(NamedTuple):
-    """A node's snapshot backlog and condition, as it reports them to its peers.
+    """A node's report to its peers of its health and its backlog, the memory that its next snapshots will free.
 
-    `percent` is relative to the backlog at which a snapshot is due. Up to `SLOW_PERCENT` it is reported as 0, so that a healthy
-    cluster sends no updates.
+    `percent` is 100 when a snapshot is due. Values up to `SLOW_PERCENT` are reported as 0, so a healthy cluster sends no updates.
     """
 
     percent: int = 0
@@ -65,7 +64,7 @@ class BacklogReport(NamedTuple):
 
     @property
     def can_carry_load(self) -> bool:
-        """Whether the node can be part of a quorum that accepts new work."""
+        """Whether the reporting node is healthy and its snapshot backlog leaves room for new writes."""
         return self.condition == "ok" and self.percent < FULL_PERCENT
 
 
@@ -80,7 +79,7 @@ def decide_throttle(
     voters: Collection[str],
     leader: str | None,
 ) -> ThrottleStatus:
-    """Return whether node `name` accepts, delays or refuses new work, or pauses, given its own and its peers' snapshot backlogs.
+    """Decide from the nodes' snapshot backlogs whether node `name` accepts, delays or refuses new requests, or stops replicating.
 
     `own.condition` is "paused" if the node has been paused until now.
     """
@@ -109,9 +108,9 @@ def decide_throttle(
 
 
 def is_new_work(operation: Operation, machine: Machine) -> bool:
-    """Return whether an operation begins work, rather than continuing, ending or reading it.
+    """Return whether `operation` starts new work, such as a first acquire, and so may be throttled. Renewals and releases do not.
 
-    `machine` may be in the middle of an entry. An acquire that it has seen is a retry, or a waiter that continues to wait.
+    An acquire whose request id is already in the lock table `machine` is a retry. `machine` may have a log entry half applied.
     """
     if isinstance(operation, Acquire):
         request_id = operation.request_id
@@ -134,7 +133,7 @@ def _is_new_redis_value(write: RedisWrite, machine: Machine) -> bool:
 
 
 class Throttle:
-    """The limiter that delays or refuses a node's new work while snapshots lag, with the queue of the delayed submissions.
+    """A limiter that delays or refuses a node's new requests while snapshots lag behind the log.
 
     Args:
         name: This node's name.
@@ -185,19 +184,19 @@ class Throttle:
         _log_change(before, status)
 
     def delay(self, submission: Submission) -> None:
-        """Hold a submission back for the current delay, counted from its `admitted_ns`."""
+        """Queue the request `submission` until the throttle's current delay has passed since `submission.admitted_ns`."""
         self.counts["delayed"] += 1
         self.delayed.append(submission)
         if self._timer is None:
             self._set_timer(self.status.delay_ms / 1000)
 
     def stop(self) -> None:
-        """Cancel the timer; the caller responds to the submissions in `delayed`."""
+        """Stop releasing delayed requests. The caller must answer the requests that remain in `delayed`."""
         if self._timer is not None:
             self._timer.cancel()
 
     def release_due(self) -> None:
-        """Release the submissions whose delay has ended, and set the timer for the others."""
+        """Pass on the delayed requests that have waited long enough, and set the timer for the next delayed request."""
         self.stop()
         self._timer = None
         delayed, due = self.delayed, list["Submission"]()
@@ -224,13 +223,13 @@ def _build_refusal(cause: str, *, is_failing: bool) -> Overloaded:
 
 
 def paused_node_refusal(name: str) -> Overloaded:
-    """Build the refusal by which a paused node sends callers to another node immediately."""
+    """Build the error that tells clients to retry on another node, because node `name` has paused until its snapshots catch up."""
     detail = f"{name} has paused until its snapshots catch up; retry on another node, and see `holdfast doctor`"
     return Overloaded("no_leader", detail, retry_after_ms=0)
 
 
 def _log_change(before: ThrottleStatus, after: ThrottleStatus) -> None:
-    """Log when the node starts or stops refusing work or pausing. Delays are not logged, because they are routine under load."""
+    """Log when the throttle enters or leaves the "refusing" or "paused" state. Delays are routine under load, and not logged."""
     if after.state == before.state:
         return
     if after.state in ("refusing", "paused"):

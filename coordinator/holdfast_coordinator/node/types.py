@@ -185,15 +185,15 @@ class NodePort(Protocol):
         """
 
     async def table_for_diagnostics(self) -> Machine:
-        """Return the lock table once no entry is partly applied, or an empty table while the record store is damaged."""
+        """Return the lock table between two log entries. If the node's database is damaged, return an empty table at once."""
 
     @property
     def is_damaged(self) -> bool:
-        """Whether this node's record store is damaged or removed, so that the node serves no clients until it is repaired."""
+        """Whether this node's RocksDB record store is damaged or deleted. Such a node serves no clients until it is repaired."""
 
     @property
     def store_refusal(self) -> Refused:
-        """The refusal that clients get while this node's record store is damaged or removed."""
+        """The error to return to clients while this node's RocksDB record store is damaged or deleted."""
 
     @property
     def leader(self) -> str | None:
@@ -214,8 +214,9 @@ class NodePort(Protocol):
     async def submit(self, operation: Operation, tenant: str = "") -> Outcome | Unknown:
         """Replicate an operation on behalf of `tenant` and return its final outcome.
 
-        A `no_leader` or `overloaded` refusal is definite; `Unknown` is not. Cancelling the call signals that the caller
-        has disconnected: the node withdraws its waiter, and releases a grant without a request id.
+        A `no_leader` or `overloaded` refusal means that the operation had no effect; after `Unknown`, it may have had one.
+        Cancelling the call tells the node that the client has disconnected. The node then removes the client from the lock's queue,
+        and releases a lock that was acquired without a request id.
         """
 
     @property

@@ -1,1 +1,1 @@
-"""Work on backup files and on the data directory of a stopped node: verification, restore and inspection."""
+"""Tools that verify, restore and inspect backup files and the data directories of stopped nodes."""

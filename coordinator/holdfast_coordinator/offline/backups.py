@@ -85,7 +85,7 @@ class _Backup:
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """The log position at which a restored cluster starts, and the incarnation and checksum of its backup."""
+    """The starting point of a restored cluster: its Raft index and term, and the backup's fencing token epoch and checksum."""
 
     index: int
     term: int
@@ -98,7 +98,7 @@ EMPTY_ORIGIN: Final = Origin(seeding.START_INDEX_MIN, 1, 0, "")
 
 
 def read_origin(path: Path, on_progress: Progress | None = None) -> Origin:
-    """Verify the parts of a backup that a restore needs, and return the backup's `Origin`, or raise `BackupError`."""
+    """Verify the backup at `path`, and return the log position that a restore would start from, or raise `BackupError`."""
     backup = _read_backup(path, on_progress, rescue=True)
     info, machine = backup.header.info, _load_state_machine(backup, NO_LIMITS)
     index = max(info.index, seeding.START_INDEX_MIN)
@@ -134,8 +134,8 @@ def restore(
 ) -> RestoreResult:
     """Write the data directories of `nodes` (all nodes if empty) from a backup.
 
-    `data_dir` overrides the configured directory. The directories share files with the backup only if `is_temporary` is set. A
-    damaged history is salvaged, with a warning. Raises `BackupError`, or `ConfigError` for an unknown node.
+    `data_dir` overrides the configured directory. With `is_temporary`, the new directories may share files with the backup. If the
+    event history is damaged, its readable part is restored. Raises `BackupError`, or `ConfigError` for an unknown node.
     """
     backup = _read_backup(path, on_progress, rescue=True)
     warnings: list[str] = []

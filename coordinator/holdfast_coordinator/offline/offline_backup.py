@@ -80,7 +80,7 @@ class SourceSummary:
 
 @dataclass(frozen=True, slots=True)
 class ReplayedDirectory:
-    """A temporary snapshot file, with its record store beside it, that holds everything in a data directory."""
+    """A temporary snapshot of a stopped node's whole state, built by replaying the log in the node's data directory."""
 
     snapshot: Path
     cluster: str
@@ -88,7 +88,7 @@ class ReplayedDirectory:
     summary: SourceSummary
 
     def write_backup(self, out: IO[bytes], on_progress: Progress) -> None:
-        """Write the snapshot and its record store to `out` as one backup file, or raise `OSError`."""
+        """Write the snapshot and its RocksDB files to `out` as one backup file, or raise `OSError`."""
         store = snapshots.SnapshotStore(
             OsDirectory(self.snapshot.parent), cluster=self.cluster, life=0
         )
@@ -233,7 +233,7 @@ def _choose_initial_limits(source: Path, configured: Limits | None) -> tuple[Lim
 def _copy_store(
     directory: StoppedDirectory, manifest: attachments.Manifest, target: Path, on_progress: Progress
 ) -> None:
-    """Copy and verify the snapshot's record store, tolerating a damaged history. Hard links would tie the copy to its source."""
+    """Copy the snapshot's RocksDB files to `target`, without hard links, and verify them. Damaged event history is tolerated."""
     assert directory.snapshot is not None  # noqa: S101 - the manifest is that of the snapshot
     name = snapshots.attachments_name(snapshots.file_name(directory.snapshot.info.index))
     source = directory.files.path / name

@@ -1,4 +1,4 @@
-"""Settings of glibc's allocator that keep a node's resident memory close to what it uses.
+"""Settings of glibc's allocator that limit heap fragmentation, and so a node's resident memory.
 
 By default, once a large block has been freed, glibc puts later blocks of that size into its heap, between the log entries. The
 table's largest dicts are rebuilt again and again under load, and each rebuild then leaves a hole of up to 20 MiB that the next

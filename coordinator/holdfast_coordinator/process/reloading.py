@@ -66,10 +66,10 @@ class ConfigReloader:
         self._lock = asyncio.Lock()
 
     async def reload(self) -> ConfigReloadedView:
-        """Reload cluster.yml, and return its epoch and the names of the settings that have not taken effect.
+        """Reload cluster.yml. Return the file's `epoch` field and the names of the changed settings that are not yet in effect.
 
         Raises:
-            AdminRefused: The file is invalid, or a running node may not change to it. Nothing has changed.
+            AdminRefused: The file is invalid, or has a change that a running node must reject. The old settings stay in effect.
         """
         async with self._lock:
             try:
@@ -142,7 +142,7 @@ def log_config_warnings(config: ClusterConfig) -> None:
 
 
 def _find_changes(old: ClusterConfig, new: ClusterConfig) -> list[str]:
-    """Return the paths, as in cluster.yml, of the settings that differ."""
+    """Return the dotted cluster.yml names of the settings that differ between `old` and `new`."""
     paths = (path for path in _walk_differences(old, new) if path[0] not in _DERIVED_FIELDS)
     return sorted(
         {
@@ -153,7 +153,7 @@ def _find_changes(old: ClusterConfig, new: ClusterConfig) -> list[str]:
 
 
 def _walk_differences(old: object, new: object, *path: str) -> Iterator[tuple[str, ...]]:
-    """Yield the path of each innermost field in which two values differ."""
+    """Compare `old` and `new` recursively, and yield the path of each field that differs, as a tuple of field names."""
     if isinstance(old, msgspec.Struct) and type(old) is type(new):
         names = list(old.__struct_fields__)
     elif dataclasses.is_dataclass(old) and type(old) is type(new):

@@ -60,7 +60,7 @@ class AdminCommands:
         self._request_number = 0
 
     def begin_founding(self, registry: PeerRegistry) -> None:
-        """Begin to bootstrap a new cluster, and drop all peer connections, whose handshakes presented this node as a newcomer."""
+        """Start bootstrapping a new cluster, and disconnect all peers so that new handshakes announce the bootstrap."""
         with self._stop_engine_on_failure():
             registry.begin_founding()
         if (network := self._resources.network) is not None:

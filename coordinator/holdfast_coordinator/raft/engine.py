@@ -90,7 +90,7 @@ class Engine:
 
     @property
     def registry(self) -> PeerRegistry:
-        """The registry of the members' data directory ids, which callers must not modify; available after `start`."""
+        """The registry that maps each member to the id of its data directory. It is read-only, and available after `start`."""
         assert self._resources.book is not None  # noqa: S101 - narrows the type
         return self._resources.book
 
@@ -253,7 +253,7 @@ class Engine:
         await self._resources.close()
 
     def set_paused_nodes(self, names: frozenset[str]) -> None:
-        """Set which nodes, possibly including this one, accept no entries until snapshots have reduced their backlog."""
+        """Mark the nodes `names`, which may include this node, as accepting no log entries until their snapshots catch up."""
         if (kernel := self._scheduler.running_kernel) is not None:
             kernel.set_paused_nodes(names)
 
@@ -299,7 +299,7 @@ class Engine:
             network.set_secrets(secret, secondary)
 
     def begin_founding(self) -> None:
-        """Begin the bootstrap of a node that has no cluster."""
+        """Start bootstrapping a new cluster. This node must not belong to a cluster yet."""
         self._admin.begin_founding(self.registry)
 
     async def step_down(self) -> str:

@@ -57,7 +57,7 @@ class SnapshotFileError(ValueError):
 
 
 class AttachmentsDamaged(SnapshotError):
-    """This node's snapshot or an attached file is missing or corrupt, so the node needs a peer's snapshot (snapshot/repair.py)."""
+    """A file of this node's snapshot is missing or corrupt, so the node needs a peer's snapshot (snapshot/repair.py)."""
 
     @classmethod
     def because(cls, cause: object) -> AttachmentsDamaged:

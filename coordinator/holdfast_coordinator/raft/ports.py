@@ -37,15 +37,15 @@ class StorageStatus:
         snapshots: Snapshots begun since the node started, by outcome.
         snapshots_sent: Snapshots sent to followers since the start.
         snapshots_installed: Snapshots received from a leader since the start.
-        store_bytes: Size of the newest snapshot's attachments: done records, unclean ends and history.
-        refused_directories: The members whose data directory is refused, each with the handshake verdict.
+        store_bytes: Size of the newest snapshot's RocksDB files (the record store).
+        refused_directories: The members whose data directory was rejected in the peer handshake, each with the reason.
         is_without_cluster: Whether the data directory is new, and the node has seen no cluster that could admit it.
         damage: What is damaged, while the node needs a peer's snapshot; otherwise None.
         is_store_removed: Whether `damage` only means that the node has removed its outdated record store to make room.
         is_waiting_for_copy: Whether the node is damaged, and no peer is sending it a snapshot.
         transfer: The progress of a snapshot transfer to the node, or why it cannot start; otherwise None.
         repairs: Repairs finished since the start.
-        scrub_age_seconds: Time since the last complete scrub, or since the start.
+        scrub_age_seconds: Time since the last complete scrub (background checksum scan), or since the start.
         scrub_passes: Complete scrubs since the start.
         scrub_damaged_files: Damaged files that the scrub has found since the start.
     """
@@ -141,12 +141,12 @@ class AttachmentHost(Protocol):
 
     @property
     def unstored_bytes(self) -> int:
-        """An estimate of the memory that a snapshot taken now would free by moving state into its attached files."""
+        """An estimate of the memory that a snapshot taken now would free by moving state to files on disk."""
 
 
 @runtime_checkable
 class RepairableHost(Protocol):
-    """A state machine that can recover from a damaged snapshot (snapshot/repair.py). With other hosts, damage stops the engine."""
+    """A state machine that can recover from a damaged snapshot. Without these methods, such damage stops the Raft engine."""
 
     def suspend(self, reason: str) -> None:
         """Stop serving, and discard the state. No entry is applied or proposed until the state is loaded or rebuilt."""
@@ -154,19 +154,19 @@ class RepairableHost(Protocol):
     def rebuild(
         self, payload: bytes | None, attachments: Path | None, entries: Sequence[bytes]
     ) -> Generator[None, None, None]:
-        """Rebuild the discarded state in steps, from a snapshot (None for an empty state) and the entries applied after it.
+        """Rebuild the state after `suspend`: load the snapshot `payload`, if any, then replay `entries`. Yield regularly.
 
-        The entries have no effect outside the state. Only the last step ends the suspension, so nobody sees an earlier state.
+        The replay has no side effects. Service resumes only at the end, so clients never see an older state.
 
         Raises:
-            SnapshotError: The attachments cannot be read. The host stays suspended.
+            SnapshotError: The snapshot's files in `attachments` cannot be read. The state machine stays suspended.
         """
 
     def can_repair_from(self, peer: str) -> bool:
-        """Return whether a connected peer's version understands a request for a repair."""
+        """Return whether `peer` runs a release that can send its snapshot to repair a damaged node."""
 
     def on_attachment_damaged(self, path: str, reason: str) -> None:
-        """Handle a damaged file that the scrub has found; call `EnginePort.report_damage` if the state needs the file."""
+        """Handle a snapshot file that failed its checksum. Call `EnginePort.report_damage` if the file is essential."""
 
 
 class SnapshotPayloadReader(Protocol):
@@ -281,7 +281,7 @@ class EnginePort(Protocol):
         """Suspend the state machine until a peer's snapshot has replaced this node's damaged snapshot."""
 
     def set_paused_nodes(self, names: frozenset[str]) -> None:
-        """Set which nodes, possibly including this one, accept no entries until snapshots have reduced their backlog."""
+        """Mark the nodes `names`, which may include this node, as accepting no log entries until their snapshots catch up."""
 
     def request_round(self) -> None:
         """Request a call of `Host.next_entry_payload` soon, if this node is the leader."""

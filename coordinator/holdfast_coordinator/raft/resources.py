@@ -168,7 +168,7 @@ class EngineResources:
         return stats
 
     async def stop_compactor(self) -> None:
-        """Stop the compactor and the scrubber, cancelling any snapshot or scrub in progress."""
+        """Stop the background snapshots and checksum scans, cancelling any that are in progress."""
         scrubber, self.scrubber = self.scrubber, None
         if scrubber is not None:
             await scrubber.stop()

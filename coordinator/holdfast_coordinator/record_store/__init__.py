@@ -1,5 +1,5 @@
-"""A node's record store: the state that is too large for memory (done records, unclean ends and history), kept in RocksDB.
+"""A node's record store: RocksDB databases for the state that is too large for memory, such as stored results and event history.
 
-Each snapshot has its own immutable generation of the record store. Only the snapshot subprocess writes a generation; a node reads
-the newest and keeps later changes in memory. docs/internals/storage.md describes the design.
+Each snapshot has its own immutable version of the databases, called a generation. Only the snapshot subprocess writes a generation.
+A node reads the newest generation and keeps later changes in memory. docs/internals/storage.md describes the design.
 """

@@ -3,7 +3,7 @@
 Every block has a checksum, so damage raises `StoreDamaged` and never reads as an absent key. The library runs in raw mode, in
 which it never unpickles. There is no write-ahead log: a writer's changes count only once it has been closed.
 
-Only the table files and the MANIFEST file, which says how they are layered, have data. A database opens without any other file.
+Only the SST files and RocksDB's MANIFEST file are essential. A database opens even if all other files are missing.
 """
 
 from __future__ import annotations
@@ -159,12 +159,12 @@ class Database:
             raise self._translate(error) from error
 
     def settle(self) -> None:
-        """Flush the changes and finish the compactions that they cause, which may find damage."""
+        """Flush pending writes, and wait for RocksDB's compactions to finish. A compaction may detect corruption."""
         self.flush()
         self._wait_for_compactions()
 
     def abandon(self) -> None:
-        """Close a writer after an error. Its files are left as after a crash."""
+        """Close a writable database after an error, leaving its files as a crash would."""
         self._rocks.cancel_all_background(True)
         del self._rocks
 
@@ -232,7 +232,7 @@ def _open_database(
 
 
 def _restore_pointer(path: Path) -> None:
-    """Point RocksDB's CURRENT file at the only MANIFEST file. CURRENT is never verified, and must not name an outdated MANIFEST."""
+    """Point RocksDB's CURRENT file at the newest MANIFEST file. No checksum protects CURRENT, so its contents are not trusted."""
     names = [each.name for each in path.glob("MANIFEST-*") if each.name.partition("-")[2].isdigit()]
     if not names:
         return  # the library reports that

@@ -1,4 +1,4 @@
-"""One generation of the record store: the databases in the directory that belongs to one snapshot."""
+"""The RocksDB databases that belong to one snapshot, together called a generation of the record store."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ if TYPE_CHECKING:
 
 
 class StoreGeneration:
-    """The open databases of one snapshot's version of the record store. If `writable`, an empty directory gets new databases.
+    """The open RocksDB databases of one snapshot: its records and its event history. If `writable`, they may be new.
 
-    Damage in the history raises no `StoreDamaged`: a reader finds it in `archive.damage`, and a writer salvages the history.
+    A damaged history does not raise `StoreDamaged`. The damage is reported in `archive.damage`, and `write` rebuilds the history.
 
     Args:
-        directory: The generation's directory.
+        directory: The directory of the databases.
         writable: Whether `write` will be called.
         on_damage: A callback for each `StoreDamaged` that a later read of the records raises.
-        history_damage: What is wrong with the history, if it must not be opened.
+        history_damage: A description of known damage to the history. If given, the history is not opened.
 
     Attributes:
         archive: The history as of the opening or the last write.
-        salvaged_damage: What was wrong with the history, if a write has salvaged it.
+        salvaged_damage: What was wrong with the history, if `write` has rebuilt the history.
 
     Raises:
         StoreDamaged: The records cannot be opened.
@@ -129,7 +129,7 @@ class StoreGeneration:
         self.archive = HistoryArchive(self._history)
 
     def list_history_warnings(self) -> list[str]:
-        """Return warnings for the operator: one if this writer salvaged a damaged history, and one for each gap in the history."""
+        """Return warnings for the operator: one if a damaged event history was rebuilt, and one for each range of lost events."""
         warnings = [str(parse_history_gap(gap)) for gap in self.archive.gaps]
         if self.salvaged_damage is not None:
             outcome = "what was readable is kept" if warnings else "no event was lost"

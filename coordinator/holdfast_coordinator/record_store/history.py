@@ -35,11 +35,11 @@ _NO_CAP: Final = INTEGER_MAX
 
 
 def archive_events(database: Database, machine: Machine, parameters: Mapping[str, Any]) -> None:
-    """Append and index the lock table's sealed event blocks that the archive lacks, then prune by age and size.
+    """Copy the new, completed blocks of events from the lock table to the history database, then prune it by age and size.
 
     Args:
-        database: The `history` database of a new generation, open for writing.
-        machine: The lock table, whose event log has kept its unarchived blocks.
+        database: The `history` database of the snapshot being built, open for writing.
+        machine: The lock table, which holds the unwritten events in memory.
         parameters: The snapshot job's parameters. `history` may give `retention_ms` and `bytes_max`, or `keeps_all`.
     """
     finish_archive(create_writer(database, parameters), machine)
@@ -58,7 +58,7 @@ def create_writer(
 
 
 def finish_archive(writer: HistoryWriter, machine: Machine) -> None:
-    """Append the lock table's sealed event blocks that the archive lacks, and then call `writer.finish`."""
+    """Pass the completed blocks of events that are still only in memory from `machine` to `writer`, then call `writer.finish`."""
     before, blocks = machine.event_log.copy_blocks_in_memory(writer.catalog.last_revision)
     for block in blocks:
         writer.append_block(before, block)
@@ -71,7 +71,7 @@ def _measure_disk_cap(database: Database) -> int:
 
 
 class HistoryArchive:
-    """The event log's `EventArchive` on one immutable generation of the `history` database.
+    """Read-only access to the past lock events in one snapshot's `history` database. Implements `EventArchive`.
 
     Args:
         database: The database, or None if it is too damaged to open. Every read then raises `ArchiveDamaged`.
@@ -80,7 +80,7 @@ class HistoryArchive:
         damage: What is wrong with the database, as far as known. A failed read sets it.
 
     Raises:
-        StoreDamaged: The catalog cannot be read.
+        StoreDamaged: The database's catalog (its table of contents) cannot be read.
     """
 
     def __init__(self, database: Database | None) -> None:

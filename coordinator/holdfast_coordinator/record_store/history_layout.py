@@ -1,15 +1,16 @@
 """The keys and values of the `history` database.
 
-Sealed event blocks are grouped into segments, which are the unit of indexing and pruning. Every key begins with its segment's
-first revision, so keys rise with time: RocksDB rarely has to merge files, and pruning is one range deletion.
+Events are numbered by revision and stored in immutable (sealed) blocks. Blocks are grouped into segments, which are the unit of
+indexing and pruning. Every key begins with its segment's first revision, so keys rise with time: RocksDB rarely has to merge files,
+and pruning is one range deletion.
 
     segment, "b", number    a sealed block, with the hash that it follows
     segment, "i", bucket    part of the key index: sorted 32-bit entries, each 22 bits of a key's hash and a block number
     segment, "t"            the time index: the revisions and the range of wall times of each block
     last revision + 1       the catalog, which describes all segments
 
-A key's history therefore costs one read per segment, plus one per block with its events. Two keys may have the same hash; a
-search then decodes a block in vain. The file `CATALOG_FILE` has a copy of the catalog, for a salvage.
+Reading one lock's history therefore costs one read per segment, plus one per block with its events. A hash collision only costs an
+extra block read. The file `CATALOG_FILE` has a copy of the catalog, which is used to rebuild a damaged database.
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ _decode_catalog: Final = msgspec.msgpack.Decoder(Catalog).decode
 
 
 def read_catalog(database: Database) -> Catalog:
-    """Read the catalog, which has the highest key, or raise `StoreDamaged`. A new database has an empty catalog."""
+    """Read the event history's table of contents, which is empty in a new database, or raise `StoreDamaged`."""
     found = database.last_before(AFTER_ALL_KEYS)
     if found is not None and len(found[0]) != REVISION_BYTES:
         raise StoreDamaged(f"{database.path} has no catalog")
@@ -121,7 +122,7 @@ def read_catalog(database: Database) -> Catalog:
 
 
 def decode_catalog(value: bytes) -> Catalog:
-    """Decode a catalog, or raise `StoreDamaged`."""
+    """Decode the event history's table of contents from `value`, or raise `StoreDamaged`."""
     try:
         return _decode_catalog(value)
     except msgspec.DecodeError as error:

@@ -1,11 +1,11 @@
-"""Salvage of a damaged `history` database in a new generation, which no node reads yet.
+"""Rebuilding of a damaged event history database from its readable parts, while a new snapshot is being built.
 
-1. The sound table files are linked into a new database, which RocksDB rebuilds from them. They are read, but not rewritten.
-2. A segment whose values still add up to the size in the catalog is kept as it is.
-3. Any other segment is written again from the blocks that match their hash, in the new database or in the damaged one.
+1. The intact SST files are linked into a new directory, where RocksDB rebuilds a database without rewriting them.
+2. A segment (a range of event blocks) is kept unchanged if it still has the size that the history's catalog records.
+3. Any other segment is rewritten from the blocks that still match their hash, taken from the new or the damaged database.
 4. The newest events are appended from the lock table's memory. Each break in the hash chain is recorded as a gap.
 
-One flipped bit therefore usually costs one block of events, and a lost table file costs the events in that file.
+One flipped bit therefore usually costs one block of events, and a lost SST file costs the events in that file.
 """
 
 from __future__ import annotations
@@ -40,20 +40,20 @@ _DAMAGED_FOLDER: Final = "history-damaged"
 
 
 def describe_damage(marked: Mapping[str, str]) -> str:
-    """Describe the contents of a generation's damage file."""
+    """Format `marked`, which maps each damaged file's path to its problem, as a one-line message."""
     return "; ".join(f"{path} {why}" for path, why in marked.items()) or "a read had failed"
 
 
 def salvage_history(
     directory: Path, machine: Machine, parameters: Mapping[str, Any], base_index: int
 ) -> Database:
-    """Rebuild a generation's damaged history database, which must be closed, add the newest events, and return it for writing.
+    """Rebuild a damaged event history database, add the newest events, and return the new database, open for writing.
 
     Args:
-        directory: The generation, whose damage file is removed.
-        machine: The lock table, whose event log has kept its unarchived blocks.
+        directory: The new snapshot's RocksDB directory. Its history database must be closed. Its damage marker file is removed.
+        machine: The lock table, which holds the newest events in memory.
         parameters: The snapshot job's parameters.
-        base_index: The log index of the generation that `directory` is a copy of.
+        base_index: The log index of the previous snapshot, from which `directory` was copied.
 
     Raises:
         OSError: The disk is full or failing.
@@ -88,7 +88,7 @@ def salvage_history(
 
 
 def _create_database(source: Path, path: Path, tables: set[str], unusable: set[str]) -> None:
-    """Create a closed database at `path` from some of the table files in `source`."""
+    """Build a RocksDB database at `path` from the SST files in `source` that `tables` names, and leave the database closed."""
     if not tables | unusable:
         Database(path, "history", writable=True).close()
         return
@@ -131,9 +131,9 @@ def _fill_database(
 
 
 class _Salvage:
-    """One pass over the segments of a rebuilt database, oldest first.
+    """A job that recovers the readable events of a damaged history into `database`, oldest first.
 
-    `sources` are readers of that database and, if it opens, of the damaged one. `old` is the newest readable catalog.
+    `sources` read `database` and, if it opens, the damaged original. `old` is the history's newest readable table of contents.
     """
 
     def __init__(
@@ -155,7 +155,7 @@ class _Salvage:
         self._writer = history.create_writer(database, parameters, self._catalog)
 
     def run(self, machine: Machine) -> None:
-        """Keep or rewrite each archived segment, append the newer events from the lock table's memory, and write the catalog."""
+        """Recover the readable events on disk, append the newer events from `machine`, and write the new table of contents."""
         event_log, sizes = machine.event_log, _measure_segments(self._sources[0])
         end = event_log.first_revision_in_memory
         # The machine has the newest events, even if the catalog says that they were pruned.
@@ -207,7 +207,7 @@ class _Salvage:
                 )
 
     def _record_gap(self, before: bytes, first: int, wall_ms: int) -> None:
-        """Record a gap if events are missing before the block that follows the hash `before` and begins at revision `first`."""
+        """Record a gap in the history if events are missing before revision `first`. `before` is the preceding block's hash."""
         catalog, old = self._catalog, self._old
         if before == catalog.head or first <= catalog.last_revision + 1:
             return
@@ -220,7 +220,7 @@ class _Salvage:
         catalog.gaps.append(EventGap(catalog.last_revision + 1, first - 1, from_ms, wall_ms))
 
     def _read_blocks(self, first: int, end: int) -> Iterator[tuple[bytes, SealedEventBlock]]:
-        """Yield the readable blocks of the segment at revision `first` that are not yet salvaged and precede revision `end`."""
+        """Yield the readable event blocks of the segment starting at revision `first`, up to `end`, skipping recovered ones."""
         for number in range(1 << layout.BLOCK_NUMBER_BITS):
             found = self._read_block(first, number)
             if found is not None and self._catalog.last_revision < found[1].first < end:
@@ -238,7 +238,7 @@ class _Salvage:
 
 
 def _measure_segments(database: Database) -> Counter[int]:
-    """Return the total size of each segment's values, by its first revision."""
+    """Return the stored bytes of each segment of the event history, keyed by the segment's first revision."""
     sizes: Counter[int] = Counter()
     start = b""
     while items := database.scan(start, SCAN_ITEMS):

@@ -30,9 +30,9 @@ _INDEX_ENTRY_BYTES: Final = 4
 
 
 class HistoryWriter:
-    """Appends sealed blocks to an archive and prunes it. Call `finish` last.
+    """A writer that appends blocks of events to the history database and prunes old events. Call `finish` last.
 
-    A salvage passes an empty `catalog`, and fills it with `keep_segment` and `append_block`.
+    To rebuild a damaged history, pass an empty `catalog` (table of contents), then call `keep_segment` and `append_block`.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class HistoryWriter:
         segment.size_bytes += len(value) + layout.TIME_ENTRY.size + _INDEX_ENTRY_BYTES * len(hashes)
 
     def keep_segment(self, segment: Segment, before: bytes, head: bytes) -> None:
-        """Append a segment that is already in the database, follows the hash `before` and ends with the hash `head`."""
+        """Add the already stored `segment` to the catalog. `before` and `head` are the hash chain's values at its start and end."""
         self._write_indexes()
         self._database.flush()  # a file with keys on both sides of the segment would have it rewritten
         self._note_missing_link(before, segment.first)

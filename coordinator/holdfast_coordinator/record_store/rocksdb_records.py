@@ -4,7 +4,8 @@
     order     kind, position (8 bytes, big-endian), key       token, size of the result and checksum, in msgpack
               0xff                                            applied index, number of changes, first key of each kind
 
-The first keys let a reader skip the deleted entries, which stay at the start of each kind until RocksDB compacts them.
+`order` lists the records of each kind in sequence. Deletions leave tombstones at the start of each list until RocksDB compacts
+them, so the entry 0xff stores the first live key of each kind, where readers start.
 """
 
 from __future__ import annotations

@@ -161,9 +161,9 @@ class CommandDispatcher:
             return convert_to_error_reply(error)
 
     def _refuse_early(self, command: Command) -> None:
-        """Dry-run a command that MULTI queues on an empty table; raise `RequestRefused` for a bad name or size or a missing right.
+        """Check `command` before MULTI queues it. Raise `RequestRefused` for a bad key name, size or missing permission.
 
-        phpredis raises an error in place of QUEUED, but cannot read one in response to EXEC.
+        The check cannot wait for EXEC, because the phpredis client handles an error reply only while it queues commands.
         """
         services = self._services
         run_command(command, KeyspaceView(_EMPTY_TABLE, self.handshake.caller, services.unix_ms()))

@@ -1,8 +1,7 @@
-"""The two ways in which a Redis command fails. Each message starts with an error code.
+"""The exceptions for failed Redis commands, `CommandError` and `RequestRefused`. Each message starts with an error code.
 
-`ERR` is only for errors that Redis reports too. phpredis returns `false` for `ERR`, which lock libraries read as "the lock is
-held". The port's own codes are `REFUSED` (no effect) and `UNKNOWN` (may have taken effect): clients raise them, and do not retry
-them.
+`ERR` is only for errors that Redis reports too, because phpredis turns it into `false`, which lock libraries read as "lock held".
+Holdfast's own codes are `REFUSED` (no effect) and `UNKNOWN` (may have taken effect). Clients raise these without retrying.
 """
 
 

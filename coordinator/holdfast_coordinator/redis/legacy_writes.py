@@ -1,14 +1,14 @@
-"""Translation of a Redis transaction into the operations of format levels below 6, for the time of an upgrade.
+"""Translation of Redis transactions into older lock operations, used until an upgrade brings the log format to version 6.
 
     free keys set        Acquire (all keys or none)
     held key deleted     CloseSession (each lock has its own session)
     TTL changed          SetLease
     value changed        ReplaceHold
 
-Each operation is conditional on one hold. A transaction that needs more has to wait for the upgrade.
+Each operation can check the state of only one held lock. A transaction that needs more is refused until the upgrade is done.
 
-Redisson's final unlock is an exception: it runs without writing the latch key that detects a resend, because a resent final unlock
-finds no lock of its owner to free. The unlock of a re-entered lock does need the latch key, and is refused.
+Redisson's unlock also writes a second key, the latch, to detect a resent request. The final unlock runs without that write, because
+repeating it is harmless. Unlocking a re-entered lock does need the latch, and is refused.
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ def has_prefix(name: str, prefixes: tuple[str, ...]) -> bool:
 
 
 def shorten_derived_key(name: str) -> str:
-    """Replace the end of an overlong derived key by a digest, so that a lock with a long name can be released."""
+    """Shorten an overlong Redisson helper key with a hash, so that a lock with a long name can still be released."""
     if not name.startswith(_DERIVED_KEY_PREFIXES):
         return name
     encoded = name.encode()

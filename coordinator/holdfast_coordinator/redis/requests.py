@@ -110,11 +110,10 @@ def convert_to_error_reply(error: Exception) -> ErrorReply:
 
 
 class PendingCommands(Submission):
-    """Consecutive commands of one connection in flight, including their retries.
+    """A pipeline of Redis commands from one connection, which this object runs in groups and retries after conflicts.
 
-    An item of `commands` that is not callable is a reply that is already known. After `begin`, `on_replies` receives all replies
-    in order, in one or more calls and possibly synchronously. No group starts while `writable` is cleared. The same object is
-    submitted for each try.
+    `commands` may also contain ready-made replies. After `begin`, `on_replies` receives all replies in order, in one or more calls
+    and possibly synchronously. No group starts while the event `writable` is cleared. Each retry resubmits this object.
     """
 
     def __init__(
@@ -148,7 +147,7 @@ class PendingCommands(Submission):
         self._waiting: asyncio.Task[None] | None = None
 
     def begin(self) -> None:
-        """Try the next group of commands, first waiting for a partly applied log entry to finish."""
+        """Run the next group of pipelined commands, as soon as the lock table is readable and the connection is writable."""
         if self.abandoned:
             return
         if self._services.node.is_damaged:

@@ -2,7 +2,7 @@
 
 No list is stored. A waiter is woken when the lock is free in the local table, whether it was released, expired or was
 forced. Waiters are woken one at a time in arrival order; the next one follows if the lock is still free shortly afterwards.
-A request may therefore send a signal only if it frees the lock or finds it free.
+A client may therefore push to a signal key only if the same request frees the lock, or the lock is already free.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def lock_name_from_signal_key(signal: bytes) -> bytes | None:
 
 
 def is_stored(name: bytes) -> bool:
-    """Return whether a name is an ordinary key, and not the signal key of python-redis-lock."""
+    """Return whether `name` is an ordinary key. The `lock-signal:` keys that wake python-redis-lock's waiters are not stored."""
     return not name.startswith(SIGNAL_PREFIX)
 
 
@@ -50,7 +50,7 @@ def find_stored_key(view: KeyspaceView, name: bytes) -> KeyState | None:
 
 
 def push_signal(view: KeyspaceView, arguments: list[bytes]) -> Reply:
-    """Handle LPUSH of a python-redis-lock signal, which BLPOP returns when the lock is free."""
+    """Handle LPUSH, which is allowed only for python-redis-lock's wake-up signal. A BLPOP gets the signal once the lock is free."""
     lock = lock_name_from_signal_key(arguments[0])
     if lock is None or arguments[1:] != [SIGNAL]:
         raise RequestRefused(
@@ -61,7 +61,7 @@ def push_signal(view: KeyspaceView, arguments: list[bytes]) -> Reply:
 
 
 def has_pushed_signal(view: KeyspaceView, signal: bytes) -> bool:
-    """Return whether the running script or transaction has pushed to this signal key."""
+    """Return whether the running script or transaction has called LPUSH on `signal`, a wake-up key of python-redis-lock."""
     lock = lock_name_from_signal_key(signal)
     return any(lock in names for names in reversed(view.announced_releases))
 

@@ -46,7 +46,7 @@ class Subscriptions:
     ) -> list[PushMessage]:
         """Subscribe to `channels` and return one confirmation for each.
 
-        `key_of` adds the database to a channel's lock names, and raises `RequestRefused` if the caller may read none of the locks.
+        `key_of` maps the lock names in a channel's name to the lock to watch. It raises `RequestRefused` if access is denied.
         """
         keys = {}
         for channel in channels:

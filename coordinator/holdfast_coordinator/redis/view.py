@@ -93,7 +93,7 @@ class WatchedKey(ImmutableRecord, frozen=True):
 
 
 class KeyspaceView:
-    """The Redis keyspace as one execution of a request's commands sees it: the lock table plus the commands' buffered writes.
+    """The Redis keyspace that one request's commands see: the lock table, overlaid with the request's uncommitted writes.
 
     Attributes:
         state: The node's replica of the lock table, which must not be modified.
@@ -102,7 +102,7 @@ class KeyspaceView:
         needs_fresh_table: Whether a result depends on something that a transaction cannot check, such as the cluster time.
         has_incremented: Whether a command has changed a counter.
         acquired: The names of the locks that the commands acquire.
-        announced_releases: For each signal or unlock message of the running command, the names that its lock may have.
+        announced_releases: The possible lock names for each release that the running command announced by LPUSH or PUBLISH.
         script_usage: What the Lua scripts have used and logged, or None if none has run.
         script_operation: The operation of a SCRIPT command, which runs alone.
     """
@@ -162,7 +162,7 @@ class KeyspaceView:
             )
 
     def require_right_on_any_key(self, command: str, *, is_write: bool) -> None:
-        """Raise `RequestRefused` unless the caller may read, or write, at least one name."""
+        """Raise `RequestRefused` unless the caller has permission to read at least one key, or to write one if `is_write`."""
         identity = self._caller.identity
         rights = (Right.ACQUIRE,) if is_write else (Right.ACQUIRE, Right.READ)
         if not any(map(identity.has_right_on_any_key, rights)):
@@ -265,7 +265,7 @@ class KeyspaceView:
         return True
 
     def check_announced_releases(self) -> None:
-        """Raise `RequestRefused` if the last command announced the release of a lock that stays held: no waiter would wake."""
+        """Raise `RequestRefused` if the last command sent an unlock notification (LPUSH or PUBLISH) for a lock that stays held."""
         for names in self.announced_releases:
             readable = [n.encode() for n in select_readable_names(self._caller.identity, names)]
             keys = [self._resolved.get((self.database, name), "") for name in readable]

@@ -1,8 +1,8 @@
 """An in-memory at-least-once queue that redelivers messages that are not acknowledged in time.
 
-A message is ready, delayed, leased or settled. Only an ack or a rejection of its current delivery settles it. No message is
-lost, but two workers may process the same one; the lock and the fence handle that case. `now` is in seconds of any
-monotonic clock. Webhooks and the reconcile job use the same queue, but are not counted as messages.
+A message stays in the queue until its latest delivery is acknowledged or rejected. No message is lost, but two workers may process
+the same one; the lock and the fencing token handle that case. `now` is in seconds of any monotonic clock. Webhooks and the
+reconcile job use the same queue, but are not counted as messages.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class MessageQueue:
 
     @property
     def has_webhooks(self) -> bool:
-        """Whether a webhook has not been acknowledged yet."""
+        """Whether the queue holds any unacknowledged webhook."""
         return any(isinstance(each, Webhook) for each in self._added.values())
 
     def add(self, task: Webhook | ReconcileJob) -> None:

@@ -169,7 +169,7 @@ class RecordReader:
         return [members.get(column) for column in (*self._columns, self._optional)]
 
     def _with_optional_json_field(self, cells: Sequence[object], members: dict[str, Any]) -> Cells:
-        """Append the value of the optional JSON field, under any spelling of its name, to the values of the required fields."""
+        """Return `cells` plus the value of the optional field in the JSON object `members`. An absent field adds None."""
         if len(members) == len(cells):
             return (*cells, None)
         values = [

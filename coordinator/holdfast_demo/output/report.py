@@ -140,7 +140,7 @@ def _render_order_details(findings: Sequence[ReconciledOrder]) -> Iterator[Text]
 
 
 def _describe_difference(finding: ReconciledOrder) -> str:
-    """Describe how an order's ledger entry differs from the provider's in its reversal or reference, or return ""."""
+    """Return a remark if the ledger and the provider disagree on a payment's reversal or reference, or else an empty string."""
     for at_provider, in_ledger in zip(finding.provider[:1], finding.ledger, strict=False):
         if at_provider.reversed != in_ledger.reversed:
             return "; bounced, not reversed" if at_provider.reversed else "; reversed in error"

@@ -34,12 +34,12 @@ class Summary:
 
     @property
     def in_doubt(self) -> list[ReconciledOrder]:
-        """The orders whose outcome is still in doubt or pending."""
+        """The charges and refunds whose outcome is still unknown, or pending at the provider."""
         return [each for each in self.findings if each.status is Status.IN_DOUBT]
 
     @property
     def lost_messages(self) -> dict[str, int]:
-        """The number of orders whose message was lost in a crash, by whether the crash came before or after the provider call."""
+        """The counts of messages lost in worker crashes, keyed by whether the crash came before or after the provider call."""
         counts = Counter(self.state.lost.values())
         return {
             each.name.lower(): counts[each] for each in (Step.BEFORE_PROVIDER, Step.AFTER_PROVIDER)

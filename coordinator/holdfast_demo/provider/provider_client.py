@@ -31,7 +31,7 @@ class ProviderClient:
     async def charge(
         self, payment: str, customer: str, amount: int, currency: str, idempotency_key: str
     ) -> Transfer:
-        """Charge a customer. The transfer may be pending, or have failed."""
+        """Ask the provider to charge `customer`, and return the charge, whose status may be pending or failed."""
         request = Message(payment, customer, "collect", amount, currency)
         return await self._execute_order(request, idempotency_key)
 
@@ -44,20 +44,20 @@ class ProviderClient:
         currency: str,
         idempotency_key: str,
     ) -> Transfer:
-        """Refund all or part of a charge. The transfer may have failed."""
+        """Ask the provider to refund all or part of a charge, and return the refund, whose status may be failed."""
         request = Message(payment, customer, "refund", amount, currency, refund_id)
         return await self._execute_order(request, idempotency_key)
 
     async def find_charge(self, payment: str) -> Transfer | None:
-        """Return a payment's charge, or None. Raises `LookupFailed`."""
+        """Ask the provider for the charge of `payment`; return None if there is none. Raise `LookupFailed` if the query fails."""
         return await self._find_transfer(Order(payment, "collect"))
 
     async def find_refund(self, payment: str, refund_id: str) -> Transfer | None:
-        """Return a refund, or None. Raises `LookupFailed`."""
+        """Ask the provider for the refund `refund_id`; return None if there is none. Raise `LookupFailed` if the query fails."""
         return await self._find_transfer(Order(payment, "refund", refund_id))
 
     async def list_bounces(self) -> list[Webhook]:
-        """Return the webhooks about bounced charges. A real provider would be asked for the last few days."""
+        """Return a webhook for every bounced charge. With a real provider, this query would cover only the last few days."""
         return msgspec.json.decode(await self._request("GET", "/bounces"), type=list[Webhook])
 
     async def fetch_webhooks(self, after: int) -> WebhookPage:

@@ -116,7 +116,7 @@ class Provider:
         return len(self._pending) + len(self._bouncing)
 
     def execute_order(self, request: Message, idempotency_key: str, now: float) -> Transfer | None:
-        """Execute or decline a request, and return its transfer, or None if the response is to be dropped."""
+        """Execute or decline the charge or refund `request`, and return its state. Return None to simulate a lost response."""
         while self._keys and next(iter(self._keys.values()))[0] <= now:
             self._keys.popitem(last=False)
         if idempotency_key in self._keys:
@@ -139,14 +139,14 @@ class Provider:
         return None if self._drop_response(request) else transfer
 
     def find_transfer(self, order: Order) -> Transfer | None:
-        """Return the transfer of an order, or None if no request has arrived. Raises `LookupFailed`."""
+        """Return the state of the charge or refund `order`, or None if it is unknown. A simulated outage raises `LookupFailed`."""
         if self._lookups_to_fail.get(order):
             self._lookups_to_fail[order] -= 1
             raise LookupFailed(f"the provider cannot look up {order}")
         return self._transfers.get(order)
 
     def advance(self, now: float) -> None:
-        """Decide the pending charges and bounce the charges that are due, with a webhook for each."""
+        """Advance the simulation to `now`: complete, fail or bounce the charges that are due, and emit a webhook for each."""
         while self._pending and self._pending[0][0] <= now:
             _, charge, transfer = self._pending.popleft()
             self._decide(charge, transfer, now)
@@ -191,7 +191,7 @@ class Provider:
         return is_ordinary and number <= WEBHOOK_CHARGES_MAX and number % every == 0
 
     def _drop_response(self, request: Message) -> bool:
-        """Decide whether a request times out, and count it if so."""
+        """Return whether to simulate a timeout by dropping the response to `request`, and count each such timeout."""
         if request.customer == IN_DOUBT_CUSTOMER and request.order not in self._lookups_to_fail:
             self._lookups_to_fail[request.order] = OUTAGE_LOOKUPS
         elif (

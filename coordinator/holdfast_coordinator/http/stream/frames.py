@@ -224,7 +224,7 @@ SUCCESS_OUTCOME_TYPES: Final = frozenset({Granted, Released, *_RESPONSE_BUILDERS
 def build_success_response(
     call: int, outcome: Outcome | Unknown, operation: Operation | None = None
 ) -> Entry | None:
-    """Build the response entry for the outcome of an operation, or return None if the outcome is a failure."""
+    """Build the WebSocket response to request number `call` from its `outcome`, or return None if the operation failed."""
     if type(outcome) is Released:
         return ReleasedEntry(call)
     if type(outcome) is not Granted:

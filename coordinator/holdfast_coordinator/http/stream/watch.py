@@ -45,7 +45,7 @@ class WatchConnection(Protocol):
         """Append an entry to the next outgoing frame."""
 
     def flush(self) -> None:
-        """Send the queued entries now."""
+        """Send the queued messages to the client now."""
 
     def queue_error(self, call: int, problem: Problem) -> None:
         """Queue an error response for request number `call`."""

@@ -1,6 +1,7 @@
-"""Logging of verification periods, in which done records may be missing, and of the `incarnation` that the next restore needs.
+"""Log messages that warn operators of possibly lost records, and name the `incarnation` setting that the next restore needs.
 
-The lock table is polled, so applying an entry costs nothing extra, and a node that replays its journal logs no past periods.
+A verification period is the time after a possible loss of records. The lock table is polled for these periods, so applying an entry
+costs nothing extra, and a node that replays its journal logs no past periods.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _PERIOD_EFFECT: Final = (
 
 
 class LossLog:
-    """A poller that logs when a verification period starts or ends, and when tokens outgrow the configured `incarnation`."""
+    """A poller that logs possible record loss, and warns when fencing tokens exceed the configured epoch, `incarnation`."""
 
     def __init__(self, incarnation: int) -> None:
         self._configured = self._logged_incarnation = incarnation
@@ -40,7 +41,7 @@ class LossLog:
         self._checked_ms = 0
 
     async def follow(self, node: NodePort) -> None:
-        """Log the changes in a node's lock table while the node is ready, until cancelled."""
+        """Call `log_changes` periodically with the lock table of `node`, whenever the node is ready. Run until cancelled."""
         while True:
             machine = await node.readable_table()
             if node.is_ready:
@@ -48,7 +49,7 @@ class LossLog:
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     def log_changes(self, machine: Machine) -> None:
-        """Log the verification periods that started or ended since the last call, and any rise in the tokens' incarnation."""
+        """Log when a period of extra checks after possible record loss starts or ends, and when the fencing token epoch rises."""
         self._log_periods(machine.state.periods, machine.cluster_time_ms)
         if (reached := incarnation_of(machine)) > self._logged_incarnation:
             self._logged_incarnation = reached
@@ -85,5 +86,5 @@ class LossLog:
 
 
 def _identify(period: VerificationPeriod | None) -> object:
-    """Return the fields that identify a verification period, which stay the same when its deadline changes."""
+    """Return a key for comparing `period` with another period. The key omits the deadline, which can change."""
     return period and (period.number, period.started_ms, period.cause, period.reason)

@@ -59,7 +59,7 @@ def list_differing_limits(one: Limits, other: Limits) -> list[str]:
 
 
 def label_quotas(quotas: Iterable[Quota], configured: Mapping[str, str]) -> dict[str, str]:
-    """Return each tenant's label for metrics: its label in cluster.yml, or `@` and its quota's position if the file has none."""
+    """Map each tenant to its metrics label. A tenant without a `configured` label gets its position in `quotas`, such as `@2`."""
     return {each.name: f"@{number}" for number, each in enumerate(quotas, 1)} | dict(configured)
 
 
@@ -72,10 +72,10 @@ def hide_tenant(limit: str, labels: Mapping[str, str]) -> str:
 
 
 def measure_table_usage(machine: Machine) -> dict[str, int]:
-    """Return the usage of each replicated limit, and each quota's sessions, holds and waiters, by limit name.
+    """Return the current usage of each cluster-wide limit and each tenant quota, keyed by the name of the limit.
 
-    Bounds on a single request, such as `ttl_ms_max`, have no usage. `in_doubt_max` also bounds the bytes of kept arguments, and
-    its usage is the fuller of the two, in keys.
+    Limits on a single request, such as `ttl_ms_max`, are left out. `in_doubt_max` limits both a number of keys and the size of
+    their stored arguments. Whichever is nearer its limit is reported, scaled to a number of keys.
     """
     state = machine.state
     usage, tally = machine.usage() | machine.cache_usage(), state.tally

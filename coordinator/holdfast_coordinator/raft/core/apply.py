@@ -1,9 +1,9 @@
 """Delivery of committed log entries to the state machine, once each and in log order.
 
-An entry is marked as applied before the host receives it, so an exception stops the node and never applies the entry
-twice (D12, D13). A long entry may take several ticks (`ports.UNFINISHED`).
+An entry is marked as applied before the state machine receives it. An exception therefore stops the node, and no entry is applied
+twice (D12 and D13 in docs/internals/engine.md). A long entry may take several ticks (`ports.UNFINISHED`).
 
-A damaged node applies nothing, but still follows the changes of the membership, because it votes and may lead.
+A node with a damaged snapshot applies only membership changes, which it needs because it still votes and may lead.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class EntryApplier:
                 self._apply_internal_entry(index, command)
 
     def _apply_internal_entry(self, index: int, command: bytes) -> None:
-        """Apply an admission, membership or no-op entry. The same entry may be applied again after a restart or a repair."""
+        """Apply a Raft-internal entry: a node replacement, membership change or no-op. A restart or repair may apply it again."""
         if command[:1] == messages.ENTRY_ADMIT:
             name, directory = messages.decode_directory_admission_entry(command)
             self._admission.on_entry_committed(name, index, directory)

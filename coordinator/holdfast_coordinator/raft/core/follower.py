@@ -153,9 +153,9 @@ class Follower:
 
 
 def _is_log_full(damage: Damage | None, append: Append) -> bool:
-    """Return whether a damaged node must reject new entries for lack of memory or disk space.
+    """Return whether a follower with a damaged snapshot must reject new log entries for lack of memory or disk space.
 
-    The node always accepts entries until the leader has committed `damage.index_min`, because the repair needs that entry.
+    Entries are always accepted until `damage.index_min` is committed, because the replacement snapshot must reach that index.
     """
     if damage is None or append.commit_index < damage.index_min:
         return False

@@ -2,7 +2,7 @@
 
 The caller drives the kernel from one thread, in this order: `receive` the messages that arrived, `tick`,
 `sync_and_send`, then wait for a message or for `next_deadline`. The order matters. Entries are appended in `tick` and
-sent before the leader's own sync, and the leader counts its own copy only in a later `tick`, after that sync (D5).
+sent before the leader's own sync. The leader counts its own copy towards a quorum only in a later `tick`, after that sync.
 
 Messages reach pysyncobj only through `receive` and leave only through `sync_and_send`. An `EngineFailure` is final: the
 caller must stop the node.
@@ -13,13 +13,13 @@ The kernel's components share one `Replica`:
     timeouts             backing off while disks or the network are slow
     sync_history         judging this node's disk
     leadership_transfer  handing leadership to another node
-    slow_leader          handing it to a node with a faster disk
+    slow_leader          handing leadership to a node with a faster disk
     replication          the leader's side: proposals, appends, acknowledgements, snapshot offers
     proposal_pause       the leader's pause between long syncs
     follower             the follower's side: appends and acknowledgements
     install_snapshot     replacing the local log with a leader's snapshot
     repair               replacing a damaged snapshot with the leader's, or resuming from the node's own files
-    apply                passing committed entries to the host
+    apply                passing committed entries to the state machine (the host)
     admission            replaced data directories
     reconfiguration      adding, promoting and removing members
 """
@@ -135,7 +135,7 @@ class Kernel:
     def _restore(
         self, store: SnapshotStore
     ) -> tuple[int, Configuration | None, recovery.DamagedSnapshot | None]:
-        """Load the stored snapshot into the host, and return the index to continue from, the membership, and any damage."""
+        """Load the stored snapshot into the state machine. Return the snapshot's log index, its membership, and any damage."""
         journal, host = self._journal, self._replica.host
         restored = None
         try:
@@ -236,7 +236,7 @@ class Kernel:
         return {name: matches[self._replica.peers[name]] for name in sorted(others)}
 
     def has_follower_behind_index(self, index: int) -> bool:
-        """Return whether a connected follower that is not paused still needs log entries before `index` from this leader."""
+        """Return whether any connected follower still needs log entries before `index`. Paused followers are ignored."""
         connected = self._replica.connected - self._replica.paused
         return any(
             name in connected and match < index - 1 for name, match in self.match_index.items()
@@ -285,33 +285,33 @@ class Kernel:
 
     @property
     def damage(self) -> str | None:
-        """A description of the damage for which this node needs a peer's snapshot, or None if the node is healthy."""
+        """A description of what is corrupt in this node's snapshot files, or None if the node is healthy."""
         damage = self._replica.damage
         return None if damage is None else damage.reason
 
     @property
     def repair(self) -> StoreRepair:
-        """The component through which the scrub resumes a damaged node whose files are intact after all."""
+        """The component that repairs this node's damaged snapshot, from a peer or from local files that prove intact."""
         return self._repair
 
     @property
     def is_store_removed(self) -> bool:
-        """Whether `damage` is set only because this node deleted its outdated record store to make room for a snapshot."""
+        """Whether this node deliberately deleted its outdated RocksDB files to make room for the leader's snapshot."""
         return self._replica.damage is not None and self._replica.damage.is_voluntary
 
     @property
     def is_waiting_for_copy(self) -> bool:
-        """Whether this node is damaged, and no peer is sending it a snapshot."""
+        """Whether this node needs a snapshot to replace its damaged one, and no peer is sending one."""
         return self._repair.is_waiting
 
     @property
     def transfer_status(self) -> str | None:
-        """The progress of the snapshot transfer to this node, or the reason why it cannot start; None if there is no transfer."""
+        """A message that gives the progress of this node's snapshot download, or why it cannot start; None without a download."""
         return self._installer.transfer_status
 
     @property
     def wanted_snapshot_index(self) -> int:
-        """The minimum log index of the snapshot that a peer is waiting for this leader to take, or 0 if no peer is waiting."""
+        """The log index that this leader's next snapshot must reach to serve a waiting peer, or 0 if no peer is waiting."""
         return self._replication.wanted_snapshot_index
 
     @property
@@ -517,7 +517,7 @@ class Kernel:
         return None
 
     def run_housekeeping(self) -> None:
-        """Seal an idle journal's last write, log changed timeouts, and clean up snapshot transfers; call this once a second."""
+        """Run the periodic maintenance of the journal, the timeout logging and the snapshot transfers; call this once a second."""
         # Waiting for a slow peer is not being idle, and the seal would block this node for another sync.
         if self._slow_leader.probe_deadline is None and not self._syncs.is_just_after_slow_sync:
             self._write_and_measure(self._journal.onOneSecondTimer)
@@ -530,7 +530,7 @@ class Kernel:
         self._election.postpone_election()
 
     def set_paused_nodes(self, names: frozenset[str]) -> None:
-        """Set which nodes accept no entries due to their snapshot backlog. A leader that is among them transfers leadership."""
+        """Mark the nodes `names` as accepting no entries until their snapshots catch up. A paused leader transfers leadership."""
         self._replica.paused, now = names, self._clock()
         if self.config.node in names and self.is_leader and now >= self._paused_handover_at:
             self._paused_handover_at = now + PAUSED_HANDOVER_SECONDS

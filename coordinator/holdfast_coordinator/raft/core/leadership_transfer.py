@@ -81,7 +81,7 @@ class LeadershipTransfer:
             replica.send(target, TimeoutNow(raft.term))
 
     def _choose_target(self, required: str | None) -> str | None:
-        """Return the `required` voter or else the one with the highest match index, or None if none is connected and undamaged."""
+        """Choose the next leader among connected, undamaged voters: `required` if given, else the most up to date; or None."""
         replica = self._replica
         matches, peers = replica.raft.match_index, replica.peers
         connected = sorted(

@@ -87,7 +87,7 @@ class KernelStats:
 
 @dataclass(slots=True)
 class Damage:
-    """The state of a node that applies no entries until it has a peer's snapshot (snapshot/repair.py)."""
+    """The repair state of a node whose snapshot is damaged. The node applies no log entries until the repair ends."""
 
     reason: str
     index_min: int

@@ -208,7 +208,7 @@ class Replication:
 
     @property
     def wanted_snapshot_index(self) -> int:
-        """The minimum log index of the snapshot that a peer is waiting for this leader to take, or 0 if no peer is waiting."""
+        """The log index that this leader's next snapshot must reach to serve a waiting peer, or 0 if no peer is waiting."""
         return 0 if self._snapshots is None else self._snapshots.wanted_index
 
     def offer_snapshot(self, peer: str) -> None:
@@ -222,7 +222,7 @@ class Replication:
         self._send_offer_if_due(peer, 0)
 
     def on_repair_request(self, peer: str, request: RepairRequest) -> None:
-        """Offer a snapshot to a damaged follower, or end the transfer if the follower cancels. Appends continue meanwhile."""
+        """Offer a snapshot to a damaged follower, or end the transfer if `request` is a cancellation. Log replication goes on."""
         replica, raft = self._replica, self._replica.raft
         if request.term > raft.term:
             return replica.adopt_term(peer, request.term)
@@ -281,7 +281,7 @@ class Replication:
         )
 
     def cancel_stalled_transfers(self) -> None:
-        """Cancel stalled transfers of snapshots that a newer snapshot has replaced, so that their disk space is freed."""
+        """Cancel stalled transfers of outdated snapshots, so that the disk space of those snapshots is freed."""
         if self._snapshots is not None:
             self._snapshots.cancel_stalled_transfers(self._replica.clock())
 
@@ -291,7 +291,7 @@ class Replication:
             self._snapshots.cancel_all_transfers()
 
     def _finish_snapshot_transfer(self, peer: str, index: int) -> None:
-        """End a peer's snapshot transfer if its acknowledged `index` covers the snapshot, unless the peer awaits a repair."""
+        """End the snapshot transfer to `peer` if its log, now at `index`, has caught up. A transfer to a damaged peer continues."""
         if peer in self._replica.damaged_peers:
             return
         if self._snapshots is not None and self._snapshots.finish_if_caught_up(peer, index):

@@ -1,1 +1,1 @@
-"""Cluster membership: adding, removing and replacing nodes, and refusing peers with a lost or rolled-back disk or other limits."""
+"""Cluster membership: adding, removing and replacing nodes, and rejecting peers that lost data or whose limits differ."""

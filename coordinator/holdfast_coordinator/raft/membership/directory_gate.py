@@ -93,7 +93,7 @@ class DirectoryIdPeerPolicy:
             log.log(level, "%s refuses %s: %s", node, peer, explain_refusal(peer, code))
 
     def _is_expected(self, code: str) -> bool:
-        """Return whether the handshake refusal `code` is normal while a node joins or `holdfast found` creates the cluster."""
+        """Return whether a peer handshake that failed with `code` is expected, because a node is joining or bootstrapping."""
         registry = self._registry
         is_founding = registry.founding and registry.is_founded_by_command
         is_new = is_founding or registry.is_without_cluster

@@ -124,7 +124,7 @@ class LimitsAgreement:
         return True
 
     def list_rewritable_files(self) -> list[RewritableFile]:
-        """Return the files with the limits and their digest, for the scrub."""
+        """Return the files that store the cluster's limits, so that the background checksum scan can verify and rewrite them."""
         return [RewritableFile.with_contents(self._files, *each) for each in self._stored]
 
     def _present(self, digest: bytes) -> None:

@@ -1,6 +1,6 @@
 """A persistent registry of each node's data directory id, which keeps a node with a lost disk from voting.
 
-Without it, one lost disk can lose a committed entry (D37):
+Without the registry, one lost disk can lose a committed entry:
 
     time 0  L and F acknowledge entry E, which commits it; G is partitioned
     time 1  F loses its disk and returns empty under the same name
@@ -14,10 +14,9 @@ The rules, which docs/internals/engine.md proves sufficient:
   until it has completed a handshake with every other one, so every voter refuses a replaced directory.
 * `replace-node` appends an admission (node, new id) to the log. A node refuses the old directory once it has the entry,
   and accepts the new one once the entry is committed.
-* Founders restored from a backup must have the same state. During bootstrap, the handshake includes a digest of that
-  state.
-* An admitted node's acknowledgements count only once it has its admission entry, which was committed without it. It
-  votes only in terms after the one in which it learned of that commit.
+* Founders restored from a backup must have the same state. During bootstrap, the handshake includes a digest of that state.
+* The other nodes commit an admission without the new node. The new node's acknowledgements count only once its log has that entry.
+  The new node votes only in terms after the one in which it learned that its admission was committed.
 * A joining node is admitted in the same way, as is a directory that reuses the name of a removed node.
 
 The `peers` file holds one line of JSON and its CRC-32C: the founders, the bootstrap flags, the known ids (and during
@@ -214,7 +213,7 @@ class PeerRegistry:
 
     @property
     def is_without_cluster(self) -> bool:
-        """Whether this node's data directory is new, and the node has seen no cluster that could admit it."""
+        """Whether this node has a new data directory and has not yet met a member of an existing cluster."""
         return not self.known and not self.has_met_member
 
     @property
@@ -465,7 +464,7 @@ class PeerRegistry:
         )
 
     def list_rewritable_files(self) -> list[RewritableFile]:
-        """Return the `peers` file, for the scrub. An older version may have written it, so only its checksum is verified."""
+        """Return the `peers` file for the background damage scan. Only its checksum is checked, as older releases' files differ."""
         file = RewritableFile.with_contents(self._files, PEERS_FILE_NAME, self._encode())
         return [file._replace(is_intact=lambda data: verify_peers_file(data) is not None)]
 

@@ -114,7 +114,7 @@ class RollbackGuard:
         return has_lost_entries or (evidence is not None and evidence.is_refused)
 
     def list_rewritable_files(self) -> list[RewritableFile]:
-        """Return the `runs` file, for the scrub."""
+        """Return the `runs` file, which lists this node's starts, for the background checksum scan to verify and rewrite it."""
         return [RewritableFile.with_contents(self._files, RUNS_FILE, self._runs.encode())]
 
     # Handshake.

@@ -1,1 +1,1 @@
-"""Creation, storage, transfer and installation of snapshots, and the scrub and repair of damaged files."""
+"""Creation, storage, transfer and installation of snapshots, and the detection and repair of damaged files."""

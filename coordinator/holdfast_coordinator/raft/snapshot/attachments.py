@@ -1,4 +1,4 @@
-"""Attachments: files of the host that belong to a snapshot, and are too large to be part of its payload.
+"""Snapshot attachments: the state machine's RocksDB files, which belong to a snapshot but are too large for its payload.
 
 In a data directory they are in a subdirectory beside the snapshot file, and never change. The next snapshot shares the large ones
 through hard links. In a transfer or a backup they follow the payload, in the order of the manifest.
@@ -9,10 +9,10 @@ The payload of such a snapshot begins with the manifest, so the payload's SHA-25
     manifest     msgpack: [[relative path, size, SHA-256], ...]
     the rest of the payload
 
-The files in `EXPENDABLE_FOLDER` are not replicated state, so their damage stops neither a start, a snapshot nor a rescue. A copy of
-the directory then has a `DAMAGE_FILE`, which tells the host to salvage that folder before the copy is sealed.
+`EXPENDABLE_FOLDER` holds the event history, which is not replicated state. Damage there does not prevent a start, a snapshot or a
+restore. A copy of the directory then gets a `DAMAGE_FILE`, which tells the state machine to rebuild the history in that copy.
 
-RocksDB can recreate some listed files (`AttachedFile.has_data`). These are never verified or copied, and only pad a transfer.
+Files that RocksDB can recreate (see `AttachedFile.has_data`) are never verified or copied. A transfer sends filler for them.
 """
 
 from __future__ import annotations
@@ -156,7 +156,7 @@ def split_manifest(payload: bytes) -> tuple[Manifest, bytes]:
 
 
 def empty_files(payload: bytes, files: frozenset[AttachedFile]) -> bytes:
-    """Return a payload whose manifest lists `files` as empty."""
+    """Return a copy of the snapshot `payload` whose file list (manifest) records each of `files` as empty."""
     (manifest, rest), digest = split_manifest(payload), hashlib.sha256().digest()
     listed = (AttachedFile(each.path, 0, digest) if each in files else each for each in manifest)
     return prepend_manifest(tuple(listed), rest)
@@ -166,7 +166,7 @@ def empty_files(payload: bytes, files: frozenset[AttachedFile]) -> bytes:
 
 
 def verify_directory(directory: Path, manifest: Manifest) -> None:
-    """Verify the attached files in a directory, except for the expendable history. Large files are checked only by size.
+    """Verify the files in `directory` against `manifest`, skipping the event history. Large files are checked only by size.
 
     Raises:
         AttachedFileError: A file is missing, unreadable or different.
@@ -197,14 +197,14 @@ def find_damage(
 
 
 def describe_unreadable_file(error: OSError) -> str:
-    """Return a description of a read error that indicates damage. Re-raise an error that means a lack of resources or rights."""
+    """Describe `error` as file damage. Re-raise `error` instead if its cause is a lack of resources or permissions."""
     if error.errno in ERRNOS_WITHOUT_DAMAGE:
         raise error
     return f"cannot be read: {error.strerror}"
 
 
 def _raise_for_damage(directory: Path, damage: Mapping[str, str]) -> None:
-    """Raise `AttachedFileError` if any file is damaged, preferring to name a file that the snapshot cannot do without."""
+    """Raise `AttachedFileError` if `damage` lists any file. The message names an essential file in preference to a history file."""
     if damage:
         path = min(damage, key=is_expendable)
         remark = "; only the history is damaged, and `holdfast restore` can do without it"
@@ -214,13 +214,13 @@ def _raise_for_damage(directory: Path, damage: Mapping[str, str]) -> None:
 
 
 def clone_directory(source: Path, manifest: Manifest, target: Path) -> None:
-    """Create `target` with the attached files of `source`. Large files are hard links, which must not be modified.
+    """Copy the snapshot files in `manifest` from `source` to `target`. Large files are hard-linked, and must not be modified.
 
-    The copies are verified, because `seal_directory` would give a damaged copy a new, matching digest. If an expendable file is
-    damaged, or `source` has a `DAMAGE_FILE`, all expendable files are hashed and `target` gets a `DAMAGE_FILE`.
+    The copies are verified, because `seal_directory` would otherwise record a valid checksum for damaged data. If a file of the
+    event history is damaged, or `source` has a `DAMAGE_FILE`, all history files are hashed and `target` gets a `DAMAGE_FILE`.
 
     Raises:
-        AttachmentsDamaged: A file that is not expendable is damaged.
+        AttachmentsDamaged: A file outside the event history is damaged.
         OSError: A disk operation failed for another reason.
     """
     damage = {}
@@ -273,10 +273,10 @@ def _try_to_link(old: Path, new: Path) -> bool:
 
 
 def seal_directory(directory: Path, cloned: Manifest) -> Manifest:
-    """Sync a directory's files and return their manifest.
+    """Sync the files in `directory` to disk, and return a manifest with the path, size and SHA-256 of each.
 
-    A table file with the path and size of one in `cloned` keeps that digest. It is not read again, and damage to it stays
-    detectable. Every other file is hashed.
+    An SST file that the previous manifest, `cloned`, lists with the same path and size keeps its old SHA-256. This saves reading
+    the file, and keeps any later corruption detectable. Every other file is hashed.
     """
     known = {(each.path, each.size): each for each in cloned if each.path.endswith(TABLE_SUFFIX)}
     manifest = []
@@ -341,9 +341,9 @@ class AttachmentReader:
 
 
 def _read_or_substitute(directory: Path, file: AttachedFile, manifest: Manifest) -> bytes:
-    """Return the bytes to send for RocksDB's CURRENT file or a scratch file: reconstructed, read from disk, or else empty.
+    """Return the bytes to send for a file that RocksDB can recreate, such as CURRENT. An unreadable file yields no bytes.
 
-    Only release 0.2.0 verifies these files. If such a peer refuses them, it gets a later snapshot, which has no scratch files.
+    Only peers on release 0.2.0 verify these files. A peer that rejects them gets a later snapshot, which has no scratch files.
     """
     for each in manifest if file.path.endswith(POINTER_FILE) else ():
         pointer = f"{each.path.partition('/')[2]}\n".encode()
@@ -357,13 +357,13 @@ def _read_or_substitute(directory: Path, file: AttachedFile, manifest: Manifest)
 
 
 class FileSource(Protocol):
-    """A source of attached files that a follower already has and need not download; `ReceivedParts` implements it."""
+    """A follower's cache of snapshot files that it already has and need not download. `ReceivedParts` is the implementation."""
 
     def prepare(self, manifest: Manifest) -> None:
-        """Begin the transfer of a snapshot whose attached files are listed in `manifest`."""
+        """Prepare for the download of a snapshot that has the files in `manifest`."""
 
     def reuse(self, file: AttachedFile, target: Path) -> int:
-        """Create `target` with the leading bytes of `file` that exist locally, and return their number, or 0 if there are none."""
+        """Create `target` from the part of `file` that is already on disk, and return its size. Return 0 if there is no part."""
 
     def keep(self, file: AttachedFile, path: Path) -> None:
         """Keep the file being downloaded to `path`, so that a later transfer can reuse it."""
@@ -372,14 +372,14 @@ class FileSource(Protocol):
         """Record whether a fully downloaded file matched its SHA-256."""
 
     def on_reused(self, file: AttachedFile) -> None:
-        """Schedule the verification of a complete file that was wholly or partly reused instead of downloaded."""
+        """Schedule a checksum check of `file`, which is now complete but came wholly or partly from a local copy."""
 
 
 class AttachmentWriter:
-    """A writer that splits a stream into the attached files and verifies each. Without a directory, it only verifies.
+    """A writer that splits a byte stream into the files in `manifest` and verifies each. If `directory` is None, it only verifies.
 
-    Bytes that `source` already has are skipped, so `position` in the stream may advance by more than was written. The source
-    verifies the reused files.
+    `source` supplies and verifies the files that are already on disk. The writer skips their bytes, so `position` in the stream may
+    advance by more than was written.
     """
 
     def __init__(
@@ -401,7 +401,7 @@ class AttachmentWriter:
         self._finish_complete_files()
 
     def write(self, data: bytes) -> None:
-        """Append the bytes of the stream at `position`, which must not exceed the manifest's total size."""
+        """Write `data`, the part of the stream that starts at `position`. `data` must not extend past the last file's end."""
         start = self.position
         while (offset := self.position - start) < len(data):
             piece = data[offset : offset + self._remaining[-1].size - self._written]
@@ -472,14 +472,14 @@ def extract_attachments(
     *,
     rescue: bool = False,
 ) -> None:
-    """Verify the attachments in `source`, and copy them, unsynced, to a new `directory` if one is given.
+    """Verify a snapshot's attached files in `source`. If `directory` is given, also copy the files there, without fsync.
 
     Args:
-        source: A directory of attachments, or a backup file, which ends with them. It is only read.
+        source: A directory or a backup file that contains the files. It is only read.
         manifest: The attached files.
         directory: The directory to create, or None.
         on_progress: A callback for the bytes done and the total.
-        rescue: Whether to accept damaged expendable files, and list them in the `DAMAGE_FILE` of `directory`.
+        rescue: Whether to accept damaged event history files, and list them in the `DAMAGE_FILE` of `directory`.
 
     Raises:
         AttachedFileError: An attached file is damaged.
@@ -527,9 +527,9 @@ def _create_copy(
 def _read_pieces(
     path: Path, start: int | None, attached: AttachedFile, damage: dict[str, str]
 ) -> Iterator[bytes]:
-    """Yield an attached file in chunks, and record a read error in `damage`.
+    """Yield the contents of the snapshot file `attached` in chunks, and record any read error in `damage`.
 
-    If `start` is None, `path` is the attached file. Otherwise `start` is the file's negative offset from the end of `path`.
+    If `start` is None, `path` is that file. Otherwise `path` is a backup, and `start` is the file's negative offset from its end.
     """
     try:
         with path.open("rb") as file:

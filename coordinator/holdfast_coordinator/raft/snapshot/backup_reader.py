@@ -1,4 +1,4 @@
-"""The reader of a snapshot for a backup, which verifies what it reads, so that a node learns of its own damage."""
+"""Reading of a snapshot for a backup. The data is verified on the way, so that the node notices corruption on its own disk."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ log = logging.getLogger("holdfast_coordinator.raft.backup")
 
 
 class BackupReader:
-    """A reader of the newest snapshot, `info`, from its first byte to its last.
+    """A sequential reader that streams the snapshot `info` for a backup, and verifies the checksums of its files.
 
-    Damaged data is passed on, because the receiver verifies it too and then names this node. The scrub then checks the record store
-    at once, and starts a repair.
+    Corrupt data is still returned, because the backup client verifies the data too and reports which node sent it. Corruption also
+    triggers an immediate checksum scan of this node's snapshot, which starts a repair.
     """
 
     def __init__(self, store: SnapshotStore, info: SnapshotInfo) -> None:
@@ -34,7 +34,7 @@ class BackupReader:
         self._digest, self._hashed_bytes, self._offset = hashlib.sha256(), 0, 0
 
     def read(self, offset: int, length: int) -> bytes:
-        """Read up to `length` bytes at `offset`, from one file; only consecutive reads are verified."""
+        """Read up to `length` bytes of the snapshot at `offset`, stopping at a file's end. Only sequential reads are verified."""
         if offset != self._offset or not self._unread:
             return self._reader.read(offset, length)
         file = self._unread[0]

@@ -2,9 +2,9 @@
 
 * A subprocess (compactor.py) builds the snapshot, so the event loop never waits. The node only starts it, renames one
   file and trims the journal.
-* One snapshot is taken at a time. It covers a bounded part of the backlog (steps.py), and the next snapshot follows at once
-  if it is due. A failure is counted, logged and retried with backoff, while the host throttles new work.
-  Damage starts a repair (repair.py), during which no snapshot is taken.
+* One snapshot is taken at a time. It covers a bounded number of new log entries (steps.py), and the next snapshot follows at once
+  if it is due. A failure is counted, logged and retried with backoff, while the node throttles new requests. A corrupt file starts
+  a repair (repair.py), during which no snapshot is taken.
 * The node kills the subprocess before their container runs out of memory (memory_limits.py).
 * The journal is not trimmed while the subprocess reads it, and the job covers only committed, durable entries. A
   leader's snapshot installed meanwhile supersedes the result.
@@ -90,7 +90,7 @@ class CompactionConfig:
         after_bytes: The size of applied entries that triggers a snapshot.
         keep_entries: The maximum number of entries retained before a snapshot.
         keep_bytes: The maximum size of the entries retained before a snapshot.
-        scrub_seconds: The interval between the starts of two scrubs (scrub.py).
+        scrub_seconds: The interval between the starts of two background checksum scans (scrub.py).
     """
 
     command: tuple[str, ...]
@@ -119,7 +119,7 @@ class CompactionStats:
     """The peak memory of the last successful subprocess, or 0 if it is unknown."""
 
     def counts_by_outcome(self) -> dict[str, int]:
-        """Return the number of snapshots for each outcome."""
+        """Return how many snapshots were taken, failed or were superseded, keyed by that outcome."""
         return {"taken": self.taken, "failed": self.failed, "superseded": self.superseded}
 
 
@@ -222,9 +222,9 @@ class Compactor:
             self._start_snapshot()
 
     async def take_snapshot_now(self) -> SnapshotInfo | None:
-        """Take snapshots until one covers all entries now applied and durable; return None if none was needed or one failed.
+        """Snapshot all entries that are now applied and durable. Return None if there were no new entries or a snapshot failed.
 
-        A snapshot that is in progress counts as the first of them. Failures are logged.
+        This may take several snapshots, including one that is already in progress. Failures are logged.
         """
         wanted, info = self._durable_applied_index(), None
         self._awaited_index = max(self._awaited_index, wanted)
@@ -387,7 +387,7 @@ class Compactor:
         self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)
 
     def _has_mended_base(self) -> bool:
-        """Rewrite the previous snapshot's file if it is damaged, and return whether a retry may therefore succeed."""
+        """Rewrite the previous snapshot's file from memory if it is damaged. Return True only if damage was found and fixed."""
         try:
             if (reason := self._store.find_file_damage()) is None:
                 return False

@@ -3,7 +3,7 @@
 * It reads only committed entries and writes one temporary file, and a temporary directory for attachments. It changes no
   other file and holds no lock or socket, so its failure cannot damage the node's files (D1 and D23 in docs/internals/engine.md).
 * It exits when its standard input closes, and therefore with its parent.
-* It takes one bounded step, at the priority that the job names (steps.py), so its snapshot may end before the job's last entry.
+* It replays a bounded amount of log, at the job's CPU priority (steps.py), so its snapshot may end before the job's last entry.
 * It is the OOM killer's first choice. The node keeps it within the memory limit of their
   container (memory_limits.py); without such a limit, it bounds its own address space.
 
@@ -108,7 +108,7 @@ class AttachingReplayer(Protocol):
 
     @property
     def unstored_bytes(self) -> int:
-        """The memory that `write_attachments` would free."""
+        """The bytes of memory that `write_attachments` would free by moving state to disk."""
 
     def write_attachments(self, directory: Path, index: int) -> None:
         """Bring the attachments up to date and close them; called after the replay and before `snapshot`."""
@@ -191,7 +191,7 @@ def build_snapshot(
 def _replay_step(
     job: SnapshotJob, state: Replayer, entries: list[Entry], members: Configuration | None
 ) -> tuple[int, int, Configuration | None]:
-    """Apply and free entries up to the job's `bytes_max`; return the index, term and membership as of the last applied entry."""
+    """Apply and remove `entries` until the job's memory budget is used. Return the resulting log index, term and membership."""
     room = job.parameters.get(STEP_PARAMETER, {}).get("bytes_max", math.inf)
     attaching = state if isinstance(state, AttachingReplayer) else None
     index, term = job.index, job.term
@@ -234,7 +234,7 @@ def _load_base(
 
 
 def main(new_replayer: Callable[[dict[str, Any], bytes | None], Replayer]) -> int:
-    """Run one snapshot job from standard input and exit; after a failure, return the exit code."""
+    """Run the snapshot job given on standard input. On success, exit the process directly; on failure, return the exit code."""
     _limit_own_resources()
     job = SnapshotJob.from_json(_read_job_line())
     os.nice(job.parameters.get(STEP_PARAMETER, {}).get("niceness", IDLE_NICENESS))

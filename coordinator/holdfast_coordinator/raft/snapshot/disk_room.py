@@ -1,11 +1,11 @@
 """What a follower does when the leader's snapshot does not fit on its disk.
 
-The follower stops the transfer and answers no offer, so the leader sends nothing. Once the free space has stopped growing (files
-are removed in the background), it decides:
+The follower stops the transfer and ignores snapshot offers, so the leader sends no data. It waits for background file deletions to
+finish, and then takes one of two actions:
 
-* If the snapshot would fit without the node's own record store, the record store is deleted. It is outdated or damaged, and no
-  quorum depends on it: the node goes into repair (repair.py), where it keeps its journal and its vote. It also starts in repair
-  after a crash.
+* If deleting the node's own RocksDB files (the record store) would make enough room, the node deletes them. They are outdated or
+  damaged, and no quorum depends on them. The node keeps its journal and its vote, and waits for the snapshot as a damaged node does
+  (repair.py), even after a crash.
 * Otherwise the record store stays, and the node says how much space it needs. It continues once that space is free.
 """
 
@@ -79,7 +79,7 @@ class DiskRoom:
         self._shortage = _Shortage(length, unusable, now + LOOK_SECONDS, retry_at, free - unusable)
 
     def reset(self) -> None:
-        """Forget any shortage, because the node needs no snapshot any more."""
+        """Stop waiting for disk space, because the node no longer needs a snapshot."""
         self._shortage, self.problem, self._retry_seconds = None, None, RETRY_SECONDS
 
     def may_receive(self) -> bool:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class SnapshotDownload:
-    """The follower's component that receives the leader's snapshots. `peer`, `term` and `stamp` come from the last message."""
+    """A follower's download of snapshots from the leader. `peer`, `term` and `stamp` are copied from the leader's last message."""
 
     def __init__(self, replica: Replica, repair: StoreRepair, store: SnapshotStore) -> None:
         self.peer, self.term, self.stamp = "", 0, 0
@@ -43,12 +43,12 @@ class SnapshotDownload:
 
     @property
     def is_checking(self) -> bool:
-        """Whether `check_reused_files` has work to do."""
+        """Whether any local file that the download reuses still awaits its checksum check in `check_reused_files`."""
         return self._receiver.parts.is_checking
 
     @property
     def status(self) -> str | None:
-        """The progress of the snapshot transfer, or the lack of space that prevents it; None if there is no transfer."""
+        """A message that gives the download's progress or the disk space that it lacks; None if there is no download."""
         if (log := self._log) is None:
             return self._room.problem
         text = f"{COPYING}: {log.done_bytes / 2**20:.1f} of {log.info.length / 2**20:.1f} MiB"
@@ -60,7 +60,7 @@ class SnapshotDownload:
     def on_message(
         self, peer: str, message: SnapshotOffer | SnapshotChunk
     ) -> SnapshotWriter | None:
-        """Handle and answer a message about a needed snapshot, and return that snapshot if it is complete and verified."""
+        """Process and answer the leader's snapshot offer or chunk. Return the snapshot once it is complete and verified."""
         replica = self._replica
         self._stuck_at = replica.raft.commit_index
         self._notice_damage()
@@ -94,7 +94,7 @@ class SnapshotDownload:
             return None
 
     def abandon(self, reason: str) -> None:
-        """End the transfer in progress, if any, and keep its attachments for the next one."""
+        """Abort the snapshot download in progress, if any, and keep the received files for the next download."""
         log, self._log = self._log, None
         if log is not None:
             log.record_interruption(reason)
@@ -106,13 +106,13 @@ class SnapshotDownload:
         self._receiver.parts.distrust()
 
     def on_installed(self) -> None:
-        """Remove the files kept for reuse, which are now in the installed record store, unless another transfer has begun."""
+        """Clear the cache of downloaded files after their snapshot is installed, unless another download has begun."""
         self._stuck_at = self._replica.raft.commit_index
         if self._log is None:
             self._clean_up()
 
     def run_housekeeping(self) -> None:
-        """Drop the download if this node has caught up from the log, and keep a damaged node's journal from filling the disk."""
+        """Cancel the download if this node has caught up from the log. On a damaged node, check whether the disk is nearly full."""
         damage, commit_index = self._replica.damage, self._replica.raft.commit_index
         if self._is_starting:
             self._is_starting, self._stuck_at = False, commit_index

@@ -1,9 +1,9 @@
 """The follower's side of Raft's InstallSnapshot: replaces the log and state with the leader's snapshot.
 
-The old state stays intact until the new one is complete, unless the disk has no room for both (disk_room.py).
-In order: the snapshot is received and verified (download.py), the state
-machine (the host) loads it, it becomes durable, the log is reset to it, and it is acknowledged (D10 and D11 in
-docs/internals/engine.md). A damaged node also installs a snapshot that its log covers, and then keeps the log (repair.py).
+The old state stays intact until the new one is complete, unless the disk has no room for both (disk_room.py). The follower
+downloads and verifies the snapshot (download.py), loads it into the state machine, makes it durable, resets the log, and only then
+acknowledges (D10 and D11 in docs/internals/engine.md). A damaged node installs a snapshot even if its log is up to date, and then
+keeps the log (repair.py).
 
 The leader's side is in core/replication.py. storage/recovery.py finishes an interrupted installation.
 """
@@ -143,29 +143,29 @@ class SnapshotInstaller:
 
     @property
     def is_busy(self) -> bool:
-        """Whether `load_next_part` has work to do."""
+        """Whether a received snapshot is still being verified or loaded, so that `load_next_part` must be called again."""
         download = self._download
         return self.installation is not None or (download is not None and download.is_checking)
 
     @property
     def transfer_status(self) -> str | None:
-        """The progress of the snapshot transfer to this node, or the reason why it cannot start; None if there is no transfer."""
+        """A message that gives the progress of this node's snapshot download, or why it cannot start; None without a download."""
         return None if self._download is None else self._download.status
 
     def run_housekeeping(self) -> None:
-        """Do the periodic work of snapshot transfers to this node; call this once a second."""
+        """Drop a snapshot download that is no longer needed, and check the free disk space; call this once a second."""
         if self._download is not None and self.installation is None:
             self._download.run_housekeeping()
 
     def _needs(self, index: int, term: int) -> bool:
-        """Return whether this node needs the snapshot at `index` and `term`. A healthy node with a matching log does not (D10)."""
+        """Return whether this node needs the snapshot at `index` and `term`. A healthy node whose log has that entry does not."""
         replica = self._replica
         if replica.damage is not None:
             return index >= replica.damage.index_min
         return not replica.log_matches_up_to(index, term)
 
     def _is_loading(self, peer: str, offer: SnapshotOffer) -> bool:
-        """Return whether the offered snapshot is being loaded, in which case this offer will get the acknowledgement."""
+        """Return whether the snapshot in `offer` is already being loaded. If so, arrange to acknowledge `offer` afterwards."""
         info = SnapshotInfo(offer.index, offer.last_term, offer.length, offer.digest)
         installation = self.installation
         if installation is None or installation.snapshot.info != info:
@@ -235,8 +235,8 @@ class SnapshotInstaller:
     def _install(self, installation: PendingInstallation) -> None:
         """Make a loaded snapshot durable, and reset the log to the snapshot unless the log already has the snapshot's last entry.
 
-        The state machine loads the snapshot first, because it may be unable to read it. A crash in between leaves
-        either the old state or an installation that `recovery` finishes.
+        Loading comes first, so that an unreadable snapshot never replaces the old one. A crash during the installation leaves
+        either the old state or an installation that `recovery` finishes at the next start.
         """
         replica, store, snapshot = self._replica, self._store, installation.snapshot
         info = snapshot.info

@@ -1,8 +1,8 @@
 """The file `members`: a second copy of the membership in the newest snapshot, which survives the loss of that snapshot.
 
-A node that starts in repair needs the membership to accept its peers and to count a quorum. The file names its snapshot's last
-entry, and is valid only while the journal has that entry, and so every later change. A file that an older version left behind is
-thus ignored.
+A node that starts with a damaged snapshot needs the membership to accept its peers and to count a quorum. The file records the
+snapshot's last log entry. It is valid only while the journal has that entry, because the journal then has all later membership
+changes too. This rule also rejects a stale file that an older release failed to update.
 
     CRC-32C of the rest, index and term of the snapshot                             20 bytes, little-endian
     the membership as in a snapshot's payload; nothing if it has never changed
@@ -28,7 +28,7 @@ _POSITION: Final = struct.Struct("<QQ")
 
 
 def read_members(payload: bytes) -> Configuration | None:
-    """Return the membership in a snapshot's payload, or None for the initial members, without copying the state."""
+    """Return the cluster membership stored in the snapshot `payload`, or None if the cluster still has its initial members."""
     _, start = attachments.read_manifest(lambda at, length: payload[at : at + length])
     beginning = payload[start : start + 2 * configuration.PACKED_BYTES_MAX]
     return configuration.split_snapshot_payload(beginning)[0]
@@ -42,7 +42,7 @@ def encode(index: int, term: int, payload: bytes) -> bytes:
 
 
 def decode(data: bytes, journal: message_filter.Log) -> bytes | None:
-    """Decode the `members` file for `read_members`; return None if the file is damaged or names an entry not in the journal."""
+    """Return the encoded membership from a `members` file, or None if `data` is corrupt or its log position is not in `journal`."""
     body = data[_CHECKSUM.size :]
     if len(body) < _POSITION.size or data[: _CHECKSUM.size] != _CHECKSUM.pack(crc32c(body)):
         return None

@@ -1,11 +1,11 @@
-"""The attached files that a follower already has, so that a snapshot transfer copies only the rest.
+"""A follower's cache of the snapshot files that it already has, so that a snapshot transfer copies only the missing files.
 
-The directory `received` has a hard link to every file of the snapshot in transfer that this node has, whole or in part, named after
-its path and SHA-256. The files come from earlier transfers and from the node's own record store. The directory outlives a transfer
-and the process, and is removed once the node has caught up.
+The cache is the directory `received`. It holds hard links to complete and partial files, each named after the file's path and
+SHA-256. The files come from earlier transfers and from the node's own RocksDB databases. The directory survives failed transfers
+and restarts, and is removed once the node has caught up.
 
-The transfer skips each such file, and hashes it in the background unless this process already has. The snapshot is complete only
-when every reused file has matched its SHA-256. A mismatching file is dropped, and the transfer starts over without that file.
+A transfer skips each cached file, and hashes it in the background unless it is already verified. The snapshot is complete only when
+every reused file has matched its SHA-256. A mismatching file is dropped from the cache, and the transfer starts over.
 
 The links are safe: a record store's files never change, only an incomplete file is appended to, and a removal shrinks a file only
 after its last link is gone. On a file system without hard links every transfer copies everything.
@@ -34,7 +34,7 @@ CHECK_STEP_BYTES: Final = 1 << 20
 
 
 class ReceivedParts:
-    """The files in the directory `received`, which snapshot transfers reuse. It is the `FileSource` of one transfer at a time."""
+    """A follower's cache of snapshot files that need not be downloaded again. It serves one snapshot transfer at a time."""
 
     def __init__(self, store: snapshots.SnapshotStore) -> None:
         self.checked_bytes = 0
@@ -52,11 +52,11 @@ class ReceivedParts:
 
     @property
     def is_checking(self) -> bool:
-        """Whether reused files remain to be hashed."""
+        """Whether any local file that the snapshot transfer reuses still awaits its checksum check."""
         return bool(self._unchecked)
 
     def prepare(self, manifest: Manifest) -> None:
-        """Refill `received` with the local files that `manifest` lists; raise `NoRoomError` if the missing files would not fit."""
+        """Collect the files in `manifest` that are already on disk. Raise `NoRoomError` if the missing files would not fit."""
         self.end_transfer()
         store = self._store
         earlier = store.set_aside(snapshots.PARTS_NAME)
@@ -89,7 +89,7 @@ class ReceivedParts:
             raise NoRoomError("the leader's snapshot does not fit into the free disk space")
 
     def reuse(self, file: AttachedFile, target: Path) -> int:
-        """Create `target` with the leading bytes of `file` that exist locally, and return their number; 0 creates nothing."""
+        """Create `target` from the part of `file` that is already on disk, and return its size. Return 0 if there is no part."""
         if file not in self._linked:
             return 0
         size = _size(self._path(file))
@@ -101,25 +101,25 @@ class ReceivedParts:
         return 0
 
     def keep(self, file: AttachedFile, path: Path) -> None:
-        """Keep whatever is written to the new file at `path` for later transfers."""
+        """Hard-link the file being downloaded to `path` into the cache, so that a later snapshot transfer can reuse it."""
         self._verified.discard(file)
         if _link(path, self._path(file)):
             self._linked.add(file)
 
     def on_received(self, file: AttachedFile, *, is_intact: bool) -> None:
-        """Note that all of a file has arrived and is synced, and whether it matched its SHA-256."""
+        """Mark the downloaded and synced `file` as verified, or drop it from the cache if it did not match its SHA-256."""
         if not is_intact:
             self._drop(file)
         elif file in self._linked:
             self._verified.add(file)
 
     def on_reused(self, file: AttachedFile) -> None:
-        """Queue a complete file for hashing because it was wholly or partly reused, unless the file is already verified."""
+        """Schedule a checksum check of `file`, which came wholly or partly from a local copy, unless it is already verified."""
         if file not in self._verified:
             self._unchecked.append(file)
 
     def check_next_piece(self) -> None:
-        """Hash the next piece of the reused files, and add a file that turns out wrong to `wrong_paths`."""
+        """Hash the next chunk of the local files that the transfer reuses. Add any file with a wrong SHA-256 to `wrong_paths`."""
         if self._check is None:
             self._check = self._check_in_steps(self._unchecked[0])
         try:
@@ -154,7 +154,7 @@ class ReceivedParts:
         self.wrong_paths.append(file.path)
 
     def end_transfer(self) -> None:
-        """Stop hashing for a transfer that has ended, and keep its files."""
+        """Cancel the checksum checks of the current snapshot transfer, and keep the received files for the next transfer."""
         if self._check is not None:
             self._check.close()
         self._check, self.checked_bytes, self.wrong_paths = None, 0, []
@@ -173,11 +173,11 @@ class ReceivedParts:
             attachments.remove_directory(directory, in_background=True)
 
     def measure_kept_bytes(self) -> int:
-        """Return how many bytes of the latest transfer's attached files are already on this node's disk."""
+        """Return how many bytes of the incoming snapshot's files are already on this node's disk."""
         return sum(_size(self._path(file)) for file in self._linked)
 
     def measure_outdated_bytes(self) -> int:
-        """Return the disk space that deleting the node's record store would free, excluding files also linked in `received`."""
+        """Return the bytes freed by deleting this node's old RocksDB files, except files that the incoming snapshot reuses."""
         shared = {(file.path, file.size) for file in self._linked}
         found = {
             (f"{folder.name}/{path.name}", _size(path))

@@ -1,18 +1,18 @@
-"""Repair of a node whose snapshot or attachments are damaged, from the leader's snapshot or from its own files.
+"""Repair of a node whose snapshot files are damaged, using the leader's snapshot or the node's own intact files.
 
 The journal and the vote are intact, so the node stays a full member of the quorum ("Protocol-Aware Recovery for
 Consensus-Based Storage", FAST 2018). Only its state machine is suspended:
 
-    time 0  a read, the scrub, a snapshot or the start finds damage; the host stops serving
+    time 0  a read, the scrub (background checksum scan), a snapshot or startup finds damage; the state machine stops serving
     time 1  if the node leads, it proposes nothing more and hands its leadership to a node that is not damaged
     time 2  it asks the leader for a snapshot that is later than its own state, and keeps acknowledging entries
     time 3  the snapshot arrives as any other does (install_snapshot.py), but the journal is kept and replayed onto it
 
-A damaged node stands for election only long after the others could have. It may have to lead, because a healthy node with a
-shorter log cannot get its vote; as the leader, it replicates its log and then hands over.
+A damaged node waits much longer than healthy nodes before it starts an election. It may have to lead, because a healthy node with a
+shorter log cannot get its vote. As the leader, it replicates its log and then transfers leadership.
 
-The fault may be transient, and may have struck every node. So meanwhile the scrub verifies the node's own files again and again. If
-they are intact, or if the journal still begins at the first entry, the host rebuilds the state that it had, and needs no peer.
+The fault may be transient, and may have struck every node. So the scrub keeps verifying the node's own files during the repair. If
+they are intact, or if the journal still begins at the first entry, the node rebuilds its state without a peer.
 
 Damage is not recorded on disk. After a restart the node finds it again, and until then checksums guard every read.
 """
@@ -83,7 +83,7 @@ class StoreRepair:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether this node is damaged, and no peer is sending it a snapshot."""
+        """Whether this node needs a snapshot to replace its damaged one, and no peer is sending one."""
         replica = self._replica
         silence = replica.clock() - self._progress_at
         return replica.damage is not None and silence >= WAITING_AFTER_SECONDS
@@ -96,16 +96,16 @@ class StoreRepair:
         knows_members: bool = True,
         is_voluntary: bool = False,
     ) -> None:
-        """Suspend the host and start a repair, unless one is in progress.
+        """Suspend the state machine and start repairing its damaged snapshot, unless a repair is in progress.
 
         Args:
             reason: What is damaged, for the log and for operators.
-            after_index: An entry that the peer's snapshot must be later than, besides all applied entries.
+            after_index: The replacement snapshot must be later than this log index, and later than the last applied entry.
             knows_members: False if the membership was lost with the snapshot file, so that this node must not lead.
-            is_voluntary: True if the node removes an intact record store to make room, which is not logged or counted as damage.
+            is_voluntary: True if the node is deleting intact files to free disk space. This is not logged or counted as damage.
 
         Raises:
-            SnapshotError: The host cannot be repaired, so the node must stop.
+            SnapshotError: The state machine does not support repair, so the node must stop.
         """
         replica, host = self._replica, self._replica.host
         if replica.damage is not None:
@@ -143,11 +143,11 @@ class StoreRepair:
         self._progress_at = self._replica.clock()
 
     def on_peer_disconnected(self, peer: str) -> None:
-        """Forget the repair request sent to a peer. The peer forgets the request too, and may reconnect with an older version."""
+        """Forget that `peer` was asked for a snapshot. A disconnected peer drops the request, and may return downgraded."""
         self._asked.discard(peer)
 
     def finish(self, peer: str, index: int) -> None:
-        """End the repair, now that the state machine has the state as of log `index` from `peer`, which may be this node itself."""
+        """End the repair after the state was restored up to log `index`. `peer` is the source node, possibly this node itself."""
         replica = self._replica
         damage, replica.damage = replica.damage, None
         for name in sorted(self._asked):
@@ -163,19 +163,19 @@ class StoreRepair:
 
     @property
     def damage_to_recheck(self) -> Damage | None:
-        """The current damage if a verification of the node's own files is due, and otherwise None."""
+        """The node's `Damage` record if it is time to check again whether the local files are really corrupt; otherwise None."""
         damage = self._replica.damage
         is_due = damage and not damage.is_voluntary and self._replica.clock() >= self._recheck_at
         return damage if is_due else None
 
     def postpone_recheck(self, seconds: float = 0.0) -> None:
-        """Pause the verification of the node's own files for `seconds`, or for `RECHECK_SECONDS` if that is longer."""
+        """Delay the next check of this damaged node's files by `seconds`, but by at least `RECHECK_SECONDS`."""
         self._recheck_at = self._replica.clock() + max(seconds, RECHECK_SECONDS)
 
     def can_resume_from(self, info: SnapshotInfo | None) -> bool:
         """Return whether the state can be rebuilt from the snapshot `info` and the local journal.
 
-        With no snapshot, the journal must begin at index 1, and the node must have waited in vain for a peer's copy.
+        If `info` is None, the journal must begin at index 1, and the node must have waited in vain for a peer's snapshot.
         """
         journal = self._replica.journal
         if info is None:
@@ -183,9 +183,9 @@ class StoreRepair:
         return message_filter.has_entry(journal, info.index, info.term)
 
     def resume(self, snapshot: tuple[SnapshotHeader, bytes] | None) -> Generator[None, None, None]:
-        """Rebuild the state machine in steps from the journal and a verified local snapshot, if any, and end the repair.
+        """Rebuild the state machine from the verified local `snapshot`, if any, and the journal. Then end the repair.
 
-        The caller must not take another step once a peer's snapshot has ended this repair.
+        The caller must stop iterating this generator if a peer's snapshot ends the repair first.
 
         Raises:
             SnapshotError: The snapshot cannot be used after all.

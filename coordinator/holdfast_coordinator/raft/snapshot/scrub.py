@@ -1,10 +1,10 @@
-"""The scrub: a paced background pass that verifies the files of a data directory.
+"""The scrub: a rate-limited background scan that verifies the checksums of the files in a data directory.
 
-Without it, damage in data that nobody reads would be found only when another node needs a copy, or at the next start. Large files
-are read in a thread, and all come from the disk rather than the page cache.
+Without the scrub, damage in unread data would be found only when another node needs a copy, or at the next start. Reads bypass the
+page cache, and large files are read in a thread.
 
-* The newest snapshot's attachments are compared with their SHA-256. Damage starts a repair (repair.py). A pass follows each file
-  into later snapshots, which share it; a file written during a pass has just been hashed, and is skipped.
+* The newest snapshot's RocksDB files (attachments) are checked against their SHA-256. Damage starts a repair (repair.py). If a new
+  snapshot is taken during a scan, the scan continues with the files that both share. New files were just hashed, and are skipped.
 * During a repair the attachments are verified repeatedly at full speed, and the node resumes if they are intact.
 * The snapshot file, the journal and the small files are compared with what the node has written. It still has their contents in
   memory, so it rewrites a damaged one by itself. This part also runs during a repair, and after each failed snapshot, because
@@ -63,7 +63,7 @@ class RewritableState:
     Attributes:
         path: The data directory.
         journal: The log.
-        owners: The owners of the small files.
+        owners: The components that can rewrite the metadata files, such as the vote file.
         count_failed_snapshots: Returns how many snapshots have failed since the start.
     """
 
@@ -75,7 +75,7 @@ class RewritableState:
 
 @dataclass(slots=True)
 class ScrubStats:
-    """The scrub's counters since the node started."""
+    """The counters of the background checksum scan (scrub) since the node started."""
 
     finished_at: float
     """The time at which the last scrub pass ended or, before the first pass, at which the node started."""
@@ -84,9 +84,9 @@ class ScrubStats:
 
 
 class Scrubber:
-    """The scheduler of a node's scrub. A pass begins every `interval_seconds`, or at once and unthrottled if damage is suspected.
+    """A background checksum scan of a node's files. It runs every `interval_seconds`, and at once if damage is suspected.
 
-    Without `rewritable`, only the snapshot and its attachments are verified.
+    If `rewritable` is None, the scan verifies only the snapshot's files, and skips the journal and the metadata files.
     """
 
     def __init__(
@@ -117,7 +117,7 @@ class Scrubber:
         self._task: asyncio.Task[None] | None = None
 
     def start_if_due(self) -> None:
-        """Start a pass if one is due; called about once a second."""
+        """Start a background checksum scan of the node's files if one is due; called about once a second."""
         if self._task is not None:
             return
         if self._is_store_due() or self._is_rewritable_due():
@@ -130,7 +130,7 @@ class Scrubber:
         self._task.add_done_callback(self._on_task_done)
 
     async def stop(self) -> None:
-        """End the pass in progress."""
+        """Cancel the checksum scan in progress, if any, and wait for it to end."""
         if (task := self._task) is not None:
             task.cancel()
             await asyncio.wait([task])
@@ -169,14 +169,14 @@ class Scrubber:
             self.stats.passes += 1
 
     def _log_failure(self, error: Exception) -> float:
-        """Log an error that is not damage, such as a lack of descriptors or space, and return the time of the retry."""
+        """Log that the scan failed for a reason other than corruption, such as a full disk, and return the time to retry."""
         log.warning("scrub_failed", extra={"reason": str(error)})
         return self._clock() + FIRST_PASS_SECONDS
 
     # The snapshot and its attachments.
 
     async def _scrub_store(self, pace: float) -> bool:
-        """Verify the snapshot and its attachments at `pace` bytes a second; return False if a repair interrupts the scrub."""
+        """Verify the snapshot's files at `pace` bytes a second. Return False if a repair of the node interrupts the scan."""
         store, kernel = self._store, self._kernel
         manifest, suspicions, repairs = store.manifest, store.suspicions, kernel.stats.repairs
         await self._scrub_snapshot_file()
@@ -242,7 +242,7 @@ class Scrubber:
     # The node's own files, during a repair.
 
     async def _recheck_own_files(self, damage: Damage) -> None:
-        """Try to end a repair without a peer, from the journal and the newest intact local snapshot, or from the journal alone."""
+        """Try to repair this node without a peer, by replaying the journal onto an intact local snapshot or an empty state."""
         repair, began_at, snapshot = self._kernel.repair, self._clock(), None
         try:
             await self._scrub_snapshot_file()
@@ -260,7 +260,7 @@ class Scrubber:
     async def _load_if_intact(
         self, index: int, damage: Damage
     ) -> tuple[snapshots.SnapshotHeader, bytes] | None:
-        """Return a snapshot's header and payload, or None if anything but its history is damaged or the repair ends meanwhile."""
+        """Verify and load the snapshot at `index`. Return None if an essential file is corrupt or the repair ends meanwhile."""
         store, repair = self._store, self._kernel.repair
         directory = store.attachments_path(snapshots.file_name(index))
         try:
@@ -303,7 +303,7 @@ class Scrubber:
             self._has_rewritable_failed = False
 
     def _scrub_small_files(self, state: RewritableState) -> None:
-        """Verify the small files and rewrite the damaged ones, without yielding, so that none changes meanwhile."""
+        """Verify the metadata files and rewrite the damaged ones. This blocks the event loop, so no file changes meanwhile."""
         for file in [each for owner in state.owners for each in owner.list_rewritable_files()]:
             path = state.path / file.name
             try:

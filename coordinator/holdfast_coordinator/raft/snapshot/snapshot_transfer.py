@@ -10,12 +10,13 @@ The messages:
 * The peer writes a temporary file strictly in order and drops out-of-order chunks. Its response to the next offer says
   where to resume: fewer bytes than were sent before that offer means loss. The partial file survives a broken
   connection (D11 in docs/internals/engine.md).
-* The peer skips the attached files that it has, by reporting more bytes than were sent (received_parts.py). So a transfer that
-  follows another one copies only the difference, and a join ends even if the leader cannot keep its journal for the first copy.
+* The peer skips files that it already has, by reporting more bytes than were sent (received_parts.py). A second transfer therefore
+  copies only the difference, so a new node catches up even if the leader trims its log during the first transfer.
 * The leader keeps the files of a replaced snapshot open only while the peer makes progress.
 * Nothing is replaced until the whole snapshot has arrived with the offered length and SHA-256.
-* After a refusal the leader verifies its own files, and prefers a later snapshot, whose history is salvaged. A later snapshot may
-  need the peer for a quorum, so after a while the leader offers the same state again, without the damaged files of its history.
+* If the peer rejects the data, the leader verifies its own files and waits for its next snapshot, which rebuilds damaged event
+  history. That snapshot may be impossible without the peer in the quorum. So after a while the leader offers the old snapshot
+  again, without the damaged history files.
 * At most `WINDOW_CHUNKS` chunks are in flight to a peer, and a peer receives one snapshot at a time.
 
 The caller checks terms and passes in only the current leader's messages. install_snapshot.py installs the result.
@@ -176,7 +177,7 @@ class SnapshotSender:
     def on_refusal(
         self, peer: str, index: int, now: float, reason: str = "the peer found a wrong checksum"
     ) -> None:
-        """End a transfer whose data was corrupt, and have the scrub verify this node's files before the next transfer."""
+        """End a transfer that `peer` found corrupt, and have this node's snapshot files verified before the next transfer."""
         transfer = self.transfers.get(peer)
         if transfer is None or transfer.reader.info.index != index:
             return
@@ -210,11 +211,11 @@ class SnapshotSender:
         return True
 
     def is_joining(self, peer: str, now: float) -> bool:
-        """Return whether a transfer to `peer` has lately advanced or ended, even if its connection is lost for the moment."""
+        """Return whether a snapshot transfer to `peer` recently made progress or finished, even if `peer` is now disconnected."""
         return now < self._advanced_at.get(peer, float("-inf")) + STALL_SECONDS_MAX
 
     def cancel_stalled_transfers(self, now: float) -> None:
-        """Cancel stalled transfers of superseded snapshots, which frees the disk space of the deleted files that they hold open."""
+        """Cancel stalled transfers of outdated snapshots. Such a transfer keeps deleted files open, which wastes disk space."""
         newest = self.store.newest
         for peer, transfer in list(self.transfers.items()):
             is_replaced = newest is None or transfer.reader.info.index != newest.index
@@ -254,13 +255,13 @@ class SnapshotReceiver:
 
     @property
     def remaining_bytes(self) -> int:
-        """The bytes of the snapshot in transfer that are neither received nor skipped yet."""
+        """The number of bytes of the incoming snapshot that this node still lacks."""
         return 0 if self._writer is None else self._writer.info.length - self._writer.received
 
     def accept_offer(self, info: snapshots.SnapshotInfo) -> int:
         """Start or resume receiving a snapshot, and return the number of bytes already received.
 
-        A partly received different snapshot is discarded, but its attachments are kept for reuse.
+        If another snapshot was partly received, it is discarded, but its RocksDB files are kept for reuse.
         """
         writer = self._writer
         if writer is None or writer.info != info:
@@ -291,7 +292,7 @@ class SnapshotReceiver:
         return offset < writer.received > self.copied_bytes
 
     def check_reused_files(self) -> list[str]:
-        """Hash the next chunk of the reused files. At the end, return the paths of corrupt files, which invalidate the snapshot."""
+        """Hash the next chunk of the local files that the transfer reuses. At the end, return the paths of corrupt files."""
         self._wrap_disk_errors(self.parts.check_next_piece)
         return [] if self.parts.is_checking else self.parts.wrong_paths
 
@@ -318,7 +319,7 @@ class SnapshotReceiver:
         return writer
 
     def discard(self) -> None:
-        """Delete the partly received snapshot, but keep its attachments for reuse."""
+        """Delete the partly received snapshot, but keep its RocksDB files so that the next transfer can reuse them."""
         self.parts.end_transfer()
         writer, self._writer = self._writer, None
         if writer is not None:

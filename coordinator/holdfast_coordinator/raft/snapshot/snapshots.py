@@ -11,10 +11,10 @@ The file format:
 
     header   magic, format, flags, length of the cluster's name, last index, last term,
              payload length, SHA-256 of the payload, cluster, padding, crc32c        512 bytes
-    payload  bytes of the host                                                     (little-endian)
+    payload  the serialized state machine                                          (little-endian)
 
-A snapshot of format 2 has attachments (attachments.py), which the length in its header includes. Their directory `store-<index>`
-is renamed before the file, so the file's rename commits both.
+A snapshot of format 2 also has RocksDB files, called attachments (attachments.py), and the length in its header includes them.
+Their directory `store-<index>` is renamed before the snapshot file, so the file's rename commits both.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def attachments_name(name: str) -> str:
 
 
 def is_temporary(name: str) -> bool:
-    """Return whether `name` is that of an unfinished snapshot file, or of attachments that are unfinished or being removed."""
+    """Return whether `name` is a temporary snapshot file or directory, which is either unfinished or being deleted."""
     is_ours = name.startswith(PREFIX) or _ATTACHMENTS_PATTERN.fullmatch(name) is not None
     return is_ours and name.endswith(TEMPORARY_SUFFIX)
 
@@ -211,9 +211,9 @@ def verify_snapshot_file(file: ReadableFile, *, is_backup: bool = False) -> Snap
 def read_verified_snapshot(
     path: Path, on_progress: Callable[[int, int], None] | None = None, *, rescue: bool = False
 ) -> tuple[SnapshotHeader, bytes]:
-    """Verify the snapshot or backup at `path` with its attachments, and return its header and payload.
+    """Verify the snapshot or backup at `path`, including its RocksDB files, and return its header and payload.
 
-    `on_progress` receives the verified and the total bytes of the attachments. With `rescue`, the history may be damaged.
+    `on_progress` receives the bytes verified so far and the total. With `rescue`, damage in the event history is tolerated.
 
     Raises:
         SnapshotFileError: The file is not a valid snapshot.
@@ -228,7 +228,7 @@ def read_verified_snapshot(
 
 
 def read_manifest_beside(directory: Path) -> Manifest:
-    """Return the manifest of an attachment directory, read from the snapshot file beside it, which the caller has verified."""
+    """List the files that `directory` should hold, read from the adjacent snapshot file. The caller verifies that file."""
     name = PREFIX + directory.name.removeprefix(ATTACHMENTS_PREFIX)
     return _read_manifest(ReadOnlyFile(directory.with_name(name)))
 
@@ -260,7 +260,7 @@ def _read_verified_payload(file: ReadableFile, info: SnapshotInfo) -> bytes:
 
 
 def list_attachments(payload: bytes) -> Manifest:
-    """Return the manifest of a snapshot's payload, or raise `SnapshotFileError`."""
+    """Return the list of attached files that is stored in the snapshot `payload`, or raise `SnapshotFileError`."""
     return attachments.read_manifest(lambda at, length: payload[at : at + length])[0]
 
 
@@ -269,7 +269,7 @@ def _read_manifest(file: ReadableFile) -> Manifest:
 
 
 class SnapshotWriter:
-    """A writer that appends a snapshot's chunks to a temporary file, and its attachments to a temporary directory.
+    """A writer that stores a snapshot chunk by chunk: the payload in a temporary file, the RocksDB files in a temporary directory.
 
     Attached files that `source` already has are not written again, and count as `received`.
     """
@@ -448,11 +448,11 @@ class SnapshotStore:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether a transfer or a backup has met damage in the snapshot, and no scrub has verified its files since."""
+        """Whether a transfer or a backup saw corrupt data in the snapshot, and no checksum scan has verified the files since."""
         return self.suspicions > self.verified_suspicions
 
     def suspect(self) -> None:
-        """Mark the snapshot as possibly damaged, so that the scrub verifies its files at once."""
+        """Mark the snapshot as possibly damaged, which triggers an immediate checksum scan of its files."""
         self.suspicions += 1
 
     def path(self, index: int) -> Path:
@@ -465,7 +465,7 @@ class SnapshotStore:
 
     @property
     def parts_path(self) -> Path:
-        """The directory of the files that are kept from one transfer to the next."""
+        """The directory that caches downloaded snapshot files, so that a later snapshot transfer can reuse them."""
         return self._files.path / PARTS_NAME
 
     def free_bytes(self) -> int:
@@ -473,7 +473,7 @@ class SnapshotStore:
         return self._files.free_bytes()
 
     def list_attachment_directories(self) -> list[Path]:
-        """Return the directories of attachments that have their final names, oldest first."""
+        """Return the snapshots' RocksDB directories, oldest first, excluding temporary directories."""
         names = filter(_ATTACHMENTS_PATTERN.fullmatch, self._files.list_files())
         return [self._files.path / name for name in names if not is_temporary(name)]
 
@@ -497,7 +497,7 @@ class SnapshotStore:
         self.newest, self.attached_bytes, self._contents, self.manifest = None, 0, None, ()
 
     def list_rewritable_files(self) -> list[disk.RewritableFile]:
-        """Return the file `members`, for the scrub."""
+        """Return the `members` file, so that the background checksum scan can verify and rewrite it."""
         if self._contents is None:
             return []
         header, payload = self._contents
@@ -505,7 +505,7 @@ class SnapshotStore:
         return [disk.RewritableFile.with_contents(self._files, members_file.NAME, data)]
 
     def read_members_file(self) -> bytes:
-        """Return the contents of the file `members`, which count as empty if it is missing or unreadable."""
+        """Return the contents of the `members` file, or empty bytes if the file is missing or unreadable."""
         try:
             return disk.read_file(self._files, members_file.NAME)
         except OSError:
@@ -528,7 +528,7 @@ class SnapshotStore:
             log.info("file_rewritten", extra={"file": str(path)})
 
     def find_file_damage(self) -> str | None:
-        """Return what is wrong with the current snapshot's file, apart from its attachments, or None."""
+        """Describe the damage in the current snapshot's main file, or return None if intact. RocksDB files are not checked."""
         try:
             if self.newest is not None:
                 self.load(self.newest.index, checks_attachments=False)
@@ -545,7 +545,7 @@ class SnapshotStore:
     def load(self, index: int, *, checks_attachments: bool = True) -> tuple[SnapshotHeader, bytes]:
         """Read and verify the snapshot at `index`, returning its header and payload.
 
-        Of large attachments only the size is checked; the scrub reads them.
+        Large attached files are checked only by size; the background checksum scan verifies their contents.
 
         Raises:
             SnapshotFileError: The file or an attachment is missing or damaged, or the file is misnamed or from another cluster.
@@ -573,10 +573,10 @@ class SnapshotStore:
         return header, payload
 
     def open_reader(self, info: SnapshotInfo, *, skips_damage: bool = False) -> SnapshotReader:
-        """Open a snapshot for sending in chunks, leaving the verification of its attachments to the receiver.
+        """Open the snapshot `info` for sending in chunks. Its RocksDB files are not verified here, but by the receiver.
 
-        With `skips_damage`, the reader has a snapshot of the same state in which the files of `damaged_history` are empty. Its
-        receiver cannot open that history, and salvages it.
+        With `skips_damage`, the corrupt event history files in `damaged_history` are sent as empty files. The receiver then
+        rebuilds the history from the remaining files.
         """
         name, contents = file_name(info.index), self._contents
         try:
@@ -613,7 +613,7 @@ class SnapshotStore:
             raise SnapshotError(f"{self._files.path / name} cannot be read: {error}") from error
 
     def commit_temporary(self, name: str, info: SnapshotInfo, payload: bytes | None = None) -> None:
-        """Rename a finished temporary file durably, making it the current snapshot. Its payload is read unless it is given.
+        """Durably rename the temporary file `name`, making it the current snapshot. If `payload` is None, it is read from disk.
 
         Raises:
             SnapshotFileError: The file does not match `info`. Nothing was changed.
@@ -655,24 +655,24 @@ class SnapshotStore:
             self._remove_matching({*older, *map(attachments_name, older)}.__contains__)
 
     def remove_temporary_files(self) -> None:
-        """Remove unfinished snapshots and attachments; safe only at startup, before any writer exists."""
+        """Remove the files and directories of unfinished snapshots. This is safe only at startup, before any writer exists."""
         self._remove_matching(is_temporary, in_background=False)
 
     def remove_orphaned_attachments(self) -> None:
-        """Remove the attachments that have no snapshot file, once the node has found a state to start from.
+        """Remove the RocksDB directories that have no snapshot file. Call this only after startup has recovered a usable state.
 
-        Without such a state, the attachments may be the record store of a lost snapshot file, which an operator can still put back.
+        If recovery fails, such a directory may belong to a lost snapshot file that an operator can still put back.
         """
         self._remove_matching(self._take_orphans().__contains__, in_background=False)
 
     def _take_orphans(self) -> list[str]:
-        """Return the names of the attachment directories that have no snapshot file. The caller removes them."""
+        """Return the names of the RocksDB directories that have no snapshot file. The caller must remove these directories."""
         self._may_have_orphans = False
         needed = {attachments_name(file_name(index)) for index in self.snapshot_indices()}
         return [path.name for path in self.list_attachment_directories() if path.name not in needed]
 
     def set_aside(self, name: str) -> Path | None:
-        """Give the directory `name` a temporary name, which the next start deletes; return the new path, or None if missing."""
+        """Move the directory `name` to a temporary path, which startup deletes. Return that path, or None if `name` is missing."""
         if name not in self._files.list_files():
             return None
         temporary = attachments_name(self.new_temporary_name(0))
@@ -681,7 +681,7 @@ class SnapshotStore:
         return self._files.path / temporary
 
     def remove_all_attachments(self) -> None:
-        """Remove the attachments of every snapshot, after which only a peer's snapshot can restore the state."""
+        """Delete the RocksDB files of every snapshot. Afterwards, only a peer's snapshot can restore this node's state."""
         self._remove_directories([path.name for path in self.list_attachment_directories()])
 
     def _remove_directories(self, names: list[str]) -> None:

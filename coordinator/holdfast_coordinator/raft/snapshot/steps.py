@@ -3,8 +3,8 @@
 The *backlog* is the memory that the next snapshots will free: the log entries applied since the newest snapshot, and the state that
 they created. A snapshot is one *step*: it covers a bounded part of the backlog, so its memory and time are bounded too.
 
-A step begins at the lowest priority, and so uses only idle cores. An unprivileged process cannot raise a priority again, so a
-step that gets no CPU while it is needed is restarted at the node's own priority. Little work is lost.
+The subprocess starts at the lowest priority, and so uses only idle cores. An unprivileged process cannot raise its priority, so a
+starved subprocess is restarted at the node's own priority. It has hardly run, so little work is lost.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def count_step_entries(entries: Sequence[Entry], bytes_max: int) -> int:
 
 
 def read_cpu_seconds(pid: int) -> float:
-    """Return the CPU time of a process, or 0 where it is unknown, so that the process counts as starved."""
+    """Return the CPU seconds that process `pid` has used, or 0 if unknown. The process then counts as starved of CPU."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     except OSError:

@@ -15,7 +15,7 @@ PROGRESS_SECONDS: Final = 10.0
 
 
 class TransferLog:
-    """The progress logger of one snapshot transfer, created at its start. `done_bytes` includes bytes that the follower reuses."""
+    """A logger for the progress of one snapshot transfer. `done_bytes` includes the bytes that the follower already had."""
 
     def __init__(
         self,

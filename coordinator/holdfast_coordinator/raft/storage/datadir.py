@@ -5,8 +5,8 @@ is rejected before anything in it changes. The journal keeps its files beside th
 
 * `lock`: the running node's flock; contains its process id.
 * `identity.json`: format, cluster, node and a random directory id; written once, and again if it is lost (lost_identity.py).
-* `boot`: how often the directory was opened, and that number's CRC-32C in hexadecimal. Durable before `open` returns,
-  so two starts never share a number. A file without a checksum was written by an operator. A lost counter continues from `runs`.
+* `boot`: how often the directory was opened, and that number's CRC-32C in hexadecimal. It is durable before `open` returns, so two
+  starts never share a number. An operator may write the file without a checksum. A lost counter is recovered from `runs`.
 * `initial-limits` and `limits`: the limits with which the log is replayed, and their digest (membership/limits_agreement.py).
 """
 
@@ -110,7 +110,7 @@ class DataDirectory:
             raise
 
     def list_rewritable_files(self) -> list[RewritableFile]:
-        """Return the identity file and the boot counter, for the scrub."""
+        """Return the identity and boot counter files, so that the background checksum scan can verify and rewrite them."""
         contents = {
             IDENTITY_FILE: _encode_identity(self.cluster, self.node, self.id),
             BOOT_COUNTER_FILE: _encode_boot_counter(self.boot),
@@ -274,10 +274,10 @@ def parse_boot_counter(text: bytes) -> int | None:
 
 
 def make_room(files: disk.Directory, cluster: str, *, has_write_failed: bool = False) -> None:
-    """Remove unneeded snapshot files from a locked data directory until the disk has room, or all of them if `has_write_failed`.
+    """Free space on a nearly full disk by deleting unneeded snapshot files. The data directory `files` must be locked.
 
-    With enough space, these files are left to recovery.py, which removes them only once it has found a state to start from. Here,
-    the least useful files go first, and only until there is room. Their space is freed at once, not in the background.
+    The least useful files go first, and deletion stops once there is room, unless `has_write_failed` is set. The space is free when
+    this returns. Remaining files are left to recovery.py, which deletes them only after it has recovered a usable state.
     """
     if files.free_bytes() >= disk.SPARE_BYTES and not has_write_failed:
         return
@@ -295,7 +295,7 @@ def make_room(files: disk.Directory, cluster: str, *, has_write_failed: bool = F
 
 
 def _find_leftovers(files: disk.Directory, cluster: str) -> Iterator[list[str]]:
-    """Yield unneeded snapshot files in groups, least useful first: temporary, superseded, kept for a transfer, never committed."""
+    """Yield the names of snapshot files that can be deleted to free space, in groups, with the least useful group first."""
     store = snapshots.SnapshotStore(files, cluster=cluster, life=0)
     names, indices = files.list_files(), store.snapshot_indices()
     yield [name for name in names if snapshots.is_temporary(name)]

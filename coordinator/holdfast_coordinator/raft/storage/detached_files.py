@@ -4,7 +4,7 @@
     time 1  the node acknowledges entries, which reach only the files that it has open
     time 2  the node stops, and those files vanish
 
-The node does not stop when it notices, because its memory may be the only copy. It writes the files again.
+A node that detects this rewrites the files instead of stopping, because its memory may hold the only copy of the data.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ log = logging.getLogger("holdfast_coordinator.raft.scrub")
 
 @dataclass(slots=True)
 class DetachedFileWatch:
-    """The component that rewrites the journal and the vote when their paths no longer lead to the open files."""
+    """A watcher that rewrites the journal and vote files from memory if they are deleted or replaced while open."""
 
     _directory: datadir.DataDirectory
     _journal: Journal
     _logged_failure: str | None = None
 
     def check(self) -> None:
-        """Rewrite the journal and the vote if their paths no longer lead to the open files; called about once a second."""
+        """Rewrite the journal and vote files if they were deleted or replaced while open; called about once a second."""
         path, files = self._directory.path, self._directory.files
         is_locked = not isinstance(files, OsDirectory) or files.is_still_at_path()
         opened = [each for each in self._journal.open_files if isinstance(each, OsFile)]
@@ -58,7 +58,7 @@ class DetachedFileWatch:
             log.info("file_rewritten", extra={"file": str(path)})
 
     def _lock_replaced_directory(self) -> None:
-        """Lock the directory that is now at the data directory's path, or raise `OSError` if it has another directory id."""
+        """Lock the data directory again after a copy has replaced it. Raise `OSError` if the replacement has a different id."""
         files = self._directory.files
         if self._directory.id.encode() not in read_file(files, datadir.IDENTITY_FILE):
             raise OSError("another data directory is there")

@@ -121,7 +121,7 @@ class Disk(Protocol):
 
 
 class RewritableFile(NamedTuple):
-    """A small file of a data directory that its running node can write again from memory, if the scrub finds it damaged."""
+    """A metadata file whose contents the node keeps in memory, so that the file can be verified and rewritten if corrupt."""
 
     name: str
     is_intact: Callable[[bytes], bool]
@@ -131,7 +131,7 @@ class RewritableFile(NamedTuple):
 
     @classmethod
     def with_contents(cls, directory: Directory, name: str, data: bytes) -> RewritableFile:
-        """Describe a file that must contain exactly `data`."""
+        """Create a `RewritableFile` for the file `name`, which is intact only if it contains exactly `data`."""
         return cls(name, data.__eq__, partial(replace_file, directory, name, data))
 
 
@@ -236,7 +236,7 @@ class OsDirectory:
     def lock(self, name: str, holder: str) -> None:
         """Take an flock on the file `name` and write `holder` into it, or raise `DirectoryLocked`.
 
-        The directory itself is locked too, so that the removal of that file lets no second process in.
+        The directory itself is locked too, so a second process stays locked out even if the lock file is deleted.
         """
         path = self.path / name
         try:

@@ -17,7 +17,7 @@ A deletion is also an append (segments.py), so it is never partial and a deleted
 Startup discards a torn tail: a group whose sync never returned. To distinguish that from corruption, an idle or
 stopping node seals the last group by appending an empty one. Damage before a complete group is never a torn tail.
 
-A running node has the whole log in memory. If its scrub finds a segment damaged, `rewrite` replaces all segments by one copy.
+A running node has the whole log in memory. If a checksum scan finds a segment damaged, `rewrite` replaces all segments by one copy.
 After a crash, startup uses that copy if it is complete, even under its temporary name, and never reads the segments before it.
 """
 
@@ -421,7 +421,7 @@ class Journal(list[Entry]):
         self._switch_to_segment(header, WrittenSegment(path, len(data), len(data), crc32c(data)))
 
     def _switch_to_segment(self, header: SegmentHeader, written: WrittenSegment) -> None:
-        """Direct writes to a new segment file, which is durable, and record its number in the vote file."""
+        """Send future writes to the new, synced segment file `written`, and record the segment's number in the vote file."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -455,11 +455,11 @@ class Journal(list[Entry]):
 
     @property
     def open_files(self) -> tuple[File, File]:
-        """The files that take writes: the newest segment, and the file with the term and the vote."""
+        """The two files that are open for writing: the newest log segment, and the file with the Raft term and vote."""
         return self._current_segment_file, self._opened_vote_file.file
 
     def list_rewritable_files(self) -> list[RewritableFile]:
-        """Return the file with the term and the vote."""
+        """Return the file with the Raft term and vote, so that the background checksum scan can verify and rewrite it."""
         return [RewritableFile(VOTE_FILE, self._opened_vote_file.is_intact, self._rewrite_vote)]
 
     def rewrite(self) -> None:
@@ -469,7 +469,7 @@ class Journal(list[Entry]):
 
         Raises:
             OSError: The copy could not be written. The journal is unchanged, and still usable.
-            JournalError: A later step failed, which is permanent.
+            JournalError: The switch to the copy failed. The journal refuses all further changes.
         """
         self.sync()
         size = sum(len(entry[0]) for entry in self) + len(self) * segments.RECORD_HEADER_BYTES
@@ -501,7 +501,7 @@ class Journal(list[Entry]):
             raise
 
     def _write_copy(self, file: File, header: SegmentHeader) -> tuple[WrittenSegment, int, int]:
-        """Write and sync the whole log as one segment; return its description, and the next group's number and chained checksum."""
+        """Write and sync the whole log to `file`. Return the segment, and the next write's sequence number and CRC seed."""
         data = segments.encode_segment_header(header, self._directory_id)
         file.write(0, data)
         end, checksum = len(data), crc32c(data)
@@ -634,7 +634,7 @@ class Journal(list[Entry]):
         return 0
 
     def _read_independent_segment(self, name: str) -> segments.Segment | None:
-        """Decode a segment whose first group is intact and deletes all earlier entries; return None for any other."""
+        """Decode the segment file `name` if it begins by resetting the log, and so needs no earlier segment; else return None."""
         with closing(self._files.open(name)) as file:
             start = file.read(0, segments.GROUPS_OFFSET + segments.GROUP_HEADER_BYTES)
         if not segments.begins_with_reset(start, self._directory_id):

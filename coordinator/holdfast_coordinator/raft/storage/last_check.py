@@ -28,7 +28,7 @@ def rewrite_damaged_files(
     small_files: Iterable[RewritableFile],
     clock: Callable[[], float],
 ) -> None:
-    """Verify the small files, among them the vote, and then the open journal, and rewrite the damaged ones.
+    """Verify the metadata files `small_files` and then the journal at shutdown, and rewrite any damaged file from memory.
 
     This blocks. Failures are logged and not raised, so that the shutdown continues.
     """

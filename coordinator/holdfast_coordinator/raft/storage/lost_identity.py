@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class DerivedIdentity(NamedTuple):
-    """A data directory's recovered identity: the cluster from a snapshot, if any, the node from `peers`, and the journal's id."""
+    """The cluster name, node name and directory id, as recovered without `identity.json`. `cluster` is None without a snapshot."""
 
     cluster: str | None
     node: str
@@ -30,7 +30,7 @@ class _KnownDirectories(msgspec.Struct):
 
 
 def derive_identity(files: Directory) -> DerivedIdentity | None:
-    """Derive a data directory's identity from its checksummed files. Return None if they do not suffice, or raise `OSError`."""
+    """Recover a data directory's cluster, node and id without `identity.json`. Return None if impossible; may raise `OSError`."""
     names = files.list_files()
     newest = max(filter(segments.parse_segment_number, names), default=None)
     if newest is None or not {RUNS_FILE, PEERS_FILE_NAME} <= set(names):

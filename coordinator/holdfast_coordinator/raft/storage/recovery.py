@@ -15,8 +15,8 @@ Each point at which a crash can occur, and how startup handles it (D1, D8 and D1
 The last entry of a locally taken snapshot is therefore always in the journal. That of a leader's snapshot may be
 missing, in which case the snapshot determines what is committed. Any other state means data loss, and stops startup.
 
-If only the snapshot is damaged or missing, the journal and the vote are still this node's whole Raft state, and the node may
-start in repair (snapshot/repair.py).
+If only the snapshot is damaged or missing, the journal and the vote are still this node's whole Raft state. The node may then
+start, and fetch a snapshot from a peer (snapshot/repair.py).
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class RestoredSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class DamagedSnapshot:
-    """The damaged or missing snapshot from which an intact journal continues."""
+    """A description of a snapshot that startup found damaged or missing, while the log after the snapshot is intact."""
 
     index: int
     """The index of the snapshot's last entry or, if the snapshot file is missing, of the journal's first entry."""
@@ -68,7 +68,7 @@ class DamagedSnapshot:
 
 
 def find_repairable_damage(journal: Any, store: SnapshotStore) -> DamagedSnapshot | None:
-    """Return what is wrong with the snapshot from which the journal continues; change no file.
+    """Check the snapshot that precedes `journal`, and describe any damage that a peer's snapshot could repair. Change no file.
 
     Returns:
         None if that snapshot is intact, or if the journal has lost entries, which no peer's snapshot can make up for.

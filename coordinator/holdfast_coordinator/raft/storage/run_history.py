@@ -1,7 +1,7 @@
-"""The `runs` file, which records the starts of a data directory.
+"""The `runs` file, which records each start of a node, so that peers can detect a data directory rolled back to an old copy.
 
-Each start adds its boot counter, a random id and the position from which the node started, before any peer hears of the run. A
-copy of the directory lacks the later runs. Restarting the copy adds runs with other ids, so it never regains the lost ones.
+Before it contacts any peer, a starting node appends its boot counter, a random id and its log position. An old copy of the
+directory lacks the later starts. Restarting from the copy cannot hide this, because the new starts get different ids.
 
 The file is msgpack and its CRC-32C, replaced atomically. A damaged or lost file proves nothing, so the history starts over.
 Versions that predate the file leave it unchanged.
@@ -85,7 +85,7 @@ def record_run(files: Directory, current: Run) -> RunHistory:
 
 
 def read_last_boot(files: Directory) -> int | None:
-    """Return the boot counter of the last recorded run, or None if `runs` is missing or damaged; or raise `OSError`."""
+    """Return the boot counter of the node's last start, or None if the `runs` file is missing or damaged. May raise `OSError`."""
     return max((run.boot for run in _load(files, 0).runs), default=None)
 
 

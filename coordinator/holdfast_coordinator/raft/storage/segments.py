@@ -193,7 +193,7 @@ def encode_group(
 def encode_log_copy(
     header: SegmentHeader, entries: Sequence[Entry], commit_index: int, directory_id: bytes
 ) -> Iterator[tuple[bytes, int]]:
-    """Encode a whole log, which begins at `header.first_index`, as groups; yield what `encode_group` returns for each.
+    """Encode the whole log `entries` as groups (atomic batches of entries), and yield the bytes and the checksum of each group.
 
     The first group deletes all earlier entries, so the segment must get its final name only after the last group is durable. Only
     the last group is smaller than `COPY_GROUP_BYTES`, which is how `is_complete_copy` recognizes the end.
@@ -214,13 +214,13 @@ def encode_log_copy(
 
 
 def begins_with_reset(start: bytes, directory_id: bytes) -> bool:
-    """Return whether the header of a segment's first group says to delete all earlier entries. The group's body is not verified."""
+    """Return whether the segment that begins with the bytes `start` discards all earlier entries. Only a header is checked."""
     fields = _parse_group_header(start, GROUPS_OFFSET, directory_id)
     return fields is not None and fields[1] == _FLAG_RESET
 
 
 def is_complete_copy(segment: Segment) -> bool:
-    """Return whether a segment that `encode_log_copy` began has all groups of the copy."""
+    """Return whether `segment`, a copy of the log from `encode_log_copy`, was written to its end."""
     return any(
         sum(RECORD_HEADER_BYTES + len(command) for command, _, _ in entries) < COPY_GROUP_BYTES
         for _, entries in segment.groups

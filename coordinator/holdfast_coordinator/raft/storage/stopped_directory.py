@@ -30,7 +30,7 @@ class StoppedDirectory:
 
     Attributes:
         files: The directory.
-        cluster: The cluster's name, with its incarnation.
+        cluster: The cluster's name, including its incarnation (a number that rises with each restore from a backup).
         node: The node's name.
         snapshot: The snapshot from which the node would start, if any.
         entries: All log entries after the snapshot.

@@ -52,7 +52,7 @@ class JournalContents:
 def read_verified_journal(path: Path, *, rescue: bool = False) -> JournalContents:
     """Verify and read the journal in the data directory `path`, raising `JournalError` as startup would.
 
-    With `rescue`, the boot counter and the vote may be lost, and their fields in the result are then meaningless.
+    With `rescue`, a missing or damaged boot counter or vote file is tolerated. Their fields in the result are then meaningless.
     """
     try:
         cluster, node, directory_id = _read_identity(path)
@@ -95,7 +95,7 @@ def read_verified_journal(path: Path, *, rescue: bool = False) -> JournalContent
 
 
 def _read_identity(path: Path) -> tuple[str, str, str]:
-    """Return the cluster, the node and the directory id, preferring the files that have a checksum."""
+    """Return the cluster name, node name and id of the data directory `path`. Checksummed files outrank `identity.json`."""
     with suppress(OSError):  # then the identity file decides
         derived = lost_identity.derive_identity(ReadOnlyDirectory(path))
         if derived is not None and derived.cluster is not None:
@@ -105,7 +105,7 @@ def _read_identity(path: Path) -> tuple[str, str, str]:
 
 
 def _replace_lost_vote(files: _InMemoryDirectoryCopy, directory_id: bytes) -> bool:
-    """Replace an unusable vote file in the in-memory copy by a stand-in that fits any journal; return whether it was replaced."""
+    """Put a dummy vote file into `files` if the real one is unusable, so that the journal can be read. Return True if replaced."""
     try:
         VoteFile.open(files, directory_id)
     except (JournalError, OSError):

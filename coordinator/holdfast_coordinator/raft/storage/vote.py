@@ -110,7 +110,7 @@ class VoteFile:
         return self._file
 
     def is_intact(self, data: bytes) -> bool:
-        """Return whether the file's contents, `data`, have the current term and vote in both slots."""
+        """Return whether `data`, read from the vote file, holds both redundant copies of the current term and vote."""
         slot = _encode_slot(self._state, self._directory_id)
         return all(data.startswith(slot, offset) for offset in SLOT_OFFSETS)
 

@@ -49,7 +49,7 @@ def check_lock_owner(view: KeyspaceView, arguments: list[bytes]) -> Reply:
 
 
 def publish_release(view: KeyspaceView, arguments: list[bytes]) -> Reply:
-    """Handle PUBLISH of Redisson's unlock message, which subscribers get when the lock is free."""
+    """Handle PUBLISH, which is allowed only for Redisson's unlock messages. Subscribers are notified once the lock is free."""
     locks = list_channel_locks(arguments[0])
     if not locks:
         raise RequestRefused(

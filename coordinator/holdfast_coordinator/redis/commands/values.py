@@ -1,6 +1,6 @@
 """The commands that read, write and delete the value of a key.
 
-The signal keys of python-redis-lock are not stored; `signals` explains why.
+The `lock-signal:` keys, which python-redis-lock uses to wake waiters, are not stored; the module `signals` emulates them.
 """
 
 from __future__ import annotations
