@@ -65,7 +65,7 @@ class PortableDoubt(
 class PortableRecord(
     msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """What a store knows of the work of one key: `result` and `retain_ms`, or `doubt`, or only `generation`."""
+    """The exported state of one key: a result (`result` and `retain_ms`), an unknown outcome (`doubt`), or only a `generation`."""
 
     key: wire.Key
     digest: Annotated[str, document(minLength=1, maxLength=wire.DIGEST_BYTES_MAX)] | None = None

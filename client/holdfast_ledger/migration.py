@@ -93,7 +93,7 @@ def prepare_tables(connection: Connection, placement: namespaces.Placement | Non
 
 
 def _choose_fences_schema(connection: Connection, placement: namespaces.Placement) -> str:
-    """Return the schema of the `fences` table. The ledger may share the application's `fences` table in another schema."""
+    """Return the PostgreSQL schema that holds the `fences` table, which the ledger may share with the application."""
     found = namespaces.find_schemas(connection, {fences.name: fences.c.keys()})
     if placement.schema in found:
         return placement.schema

@@ -97,7 +97,10 @@ class Acquirer:
         self._requester.bind_loop()
 
     def check_request(self, keys: tuple[str, ...], options: LockOptions, holder: object) -> str:
-        """Raise if a key is invalid or `holder` would deadlock with itself. Return the task or thread name. Thread-safe."""
+        """Raise if a key is invalid or `holder` would deadlock with itself. Return the name of the calling task or thread.
+
+        This method is thread-safe.
+        """
         for key in keys:
             if (reason := invalid_key_reason(key)) is not None:
                 raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")

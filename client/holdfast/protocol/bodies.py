@@ -52,7 +52,7 @@ class SessionBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 # Defaults are omitted, because older nodes reject the fields that they do not know.
 class OnceAttemptBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaults=True):
-    """The part of an acquire request that makes the request an attempt at work that must happen once."""
+    """The part of an acquire request that starts an attempt at work which must run at most once, such as a charge."""
 
     digest: Annotated[wire.Printable, document(maxLength=wire.DIGEST_BYTES_MAX)]
     """Identifies the arguments of the work, for example by their SHA-256. Compared as text; at most 128 bytes of UTF-8."""
@@ -146,7 +146,7 @@ class ReleaseBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class MarkBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The request body for reporting the progress of an attempt."""
+    """The request body for recording the progress of a `once` attempt, for example that the provider's decision is pending."""
 
     session: wire.SessionId
     token: wire.Token
@@ -210,7 +210,7 @@ class ResolveClosedKeyBody(msgspec.Struct, forbid_unknown_fields=True, frozen=Tr
 
 
 class SetVerificationBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The request body for starting a verification period, or for ending one now or after `duration_ms`."""
+    """The request body to start or end a verification period, in which `once` can recheck work after possible record loss."""
 
     action: Literal["start", "end"]
     reason: wire.Reason
@@ -328,7 +328,7 @@ class StaleWriteReportBody(msgspec.Struct, forbid_unknown_fields=True, frozen=Tr
 
 
 class ListClosedKeysBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The request body for listing closed keys, with the parameters of GET /v1/closed."""
+    """The request body for listing done, in-doubt, pending and delayed keys, with the parameters of GET /v1/closed."""
 
     prefix: wire.Prefix | None = None
     by: Literal["delay", "in_doubt", "pending", "done"] | None = None

@@ -72,7 +72,7 @@ class CheckpointView(msgspec.Struct, frozen=True):
 
 
 class ClosedKeyView(msgspec.Struct, frozen=True):
-    """A closed key and the hold that closed the key."""
+    """A key that cannot be acquired because it is done, in doubt, pending or delayed, and the holder that left it so."""
 
     key: wire.Key
     by: wire.ClosedBy
@@ -191,7 +191,7 @@ class ReleasedView(msgspec.Struct, frozen=True):
 
 
 class CompletedView(msgspec.Struct, frozen=True):
-    """The response to completing a hold."""
+    """The response to storing a result and releasing the lock."""
 
     completed: wire.OnlyTrue
     remaining_ms: wire.Milliseconds
@@ -205,7 +205,7 @@ class CheckpointWritten(msgspec.Struct, frozen=True):
 
 
 class MarkedView(msgspec.Struct, frozen=True):
-    """The response to marking an attempt."""
+    """The response to recording the progress of a `once` attempt."""
 
     marked: wire.OnlyTrue
 
@@ -346,7 +346,7 @@ class VerificationChangedView(msgspec.Struct, frozen=True):
 
 
 class PeriodView(msgspec.Struct, frozen=True):
-    """A verification period."""
+    """A period after possible record loss, in which `once` can ask the provider before running work for a key under `prefix`."""
 
     prefix: wire.Prefix
     number: wire.Token

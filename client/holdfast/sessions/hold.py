@@ -315,7 +315,7 @@ class ClientHold(Handover):
         return left if limit is None else max(0.0, min(left, limit.ends_at() - now))
 
     def measure_seconds_since_request(self) -> float:
-        """Return an upper bound on the time that has passed since the grant."""
+        """Return the seconds since the lock was requested, which are an upper bound on the grant's age."""
         return self._clock.now() - self.response.sent_at
 
     def record_progress(self) -> None:

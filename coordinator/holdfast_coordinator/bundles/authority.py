@@ -145,7 +145,7 @@ def _start_certificate(
 
 
 def _build_name(owner: str, role: str) -> x509.Name:
-    """Return an X.509 subject with `role` as its common name. `role` has a space, so clients cannot take it for a host name."""
+    """Return an X.509 subject with the common name `role`, which must contain a space so that it never matches a host name."""
     unit = x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, owner)
     return x509.Name([unit, x509.NameAttribute(NameOID.COMMON_NAME, role)])
 

@@ -1706,7 +1706,7 @@ components:
         - {properties: {error: {type: 'null'}}}
         - {required: [outcome], properties: {outcome: {type: string}}}
     MarkRequest:
-      description: The request body for reporting the progress of an attempt.
+      description: The request body for recording the progress of a `once` attempt, for example that the provider's decision is pending.
       type: object
       additionalProperties: false
       required: [session, token, mark]
@@ -1777,7 +1777,7 @@ components:
       - {properties: {result: {type: 'null'}, retain_ms: {type: 'null'}}}
       - {required: [result], properties: {result: {type: string}, new_idempotency_key: {enum: [false, null]}}}
     SetVerificationRequest:
-      description: The request body for starting a verification period, or for ending one now or after `duration_ms`.
+      description: The request body to start or end a verification period, in which `once` can recheck work after possible record loss.
       type: object
       additionalProperties: false
       required: [action, reason, operator]
@@ -1824,7 +1824,7 @@ components:
       required: [key]
       properties: {key: {$ref: '#/components/schemas/Key'}}
     ReadClosedRequest:
-      description: The request body for listing closed keys, with the parameters of GET /v1/closed.
+      description: The request body for listing done, in-doubt, pending and delayed keys, with the parameters of GET /v1/closed.
       type: object
       additionalProperties: false
       properties:
@@ -1931,7 +1931,7 @@ components:
         limits: {$ref: '#/components/schemas/LimitValues'}
         quotas: {$ref: '#/components/schemas/Quotas'}
     Attempt:
-      description: The part of an acquire request that makes the request an attempt at work that must happen once.
+      description: The part of an acquire request that starts an attempt at work which must run at most once, such as a charge.
       type: object
       additionalProperties: false
       required: [digest]
@@ -1968,7 +1968,7 @@ components:
             `no_effect`, restores the result unless the hold was marked `pending`.
       not: {required: [reopen], properties: {reopen: {const: true}, payment: {enum: [false, null]}}}
     PortableRecord:
-      description: 'What a store knows of the work of one key: `result` and `retain_ms`, or `doubt`, or only `generation`.'
+      description: 'The exported state of one key: a result (`result` and `retain_ms`), an unknown outcome (`doubt`), or only a `generation`.'
       type: object
       additionalProperties: false
       required: [key]
@@ -2034,7 +2034,7 @@ components:
         token: {$ref: '#/components/schemas/Token', description: The token of the hold that stored the checkpoint.}
         value: {$ref: '#/components/schemas/Value'}
     Closure:
-      description: A closed key and the hold that closed the key.
+      description: A key that cannot be acquired because it is done, in doubt, pending or delayed, and the holder that left it so.
       type: object
       additionalProperties: false
       required: [key, by, token, ended, remaining_ms, result]
@@ -2077,7 +2077,7 @@ components:
         key: {$ref: '#/components/schemas/Key'}
         token: {$ref: '#/components/schemas/OptionalToken', description: The token of the next task's hold. Null if that task is ahead in the queue of `key` instead of holding the key.}
     Completed:
-      description: The response to completing a hold.
+      description: The response to storing a result and releasing the lock.
       type: object
       additionalProperties: false
       required: [completed, remaining_ms]
@@ -2091,7 +2091,7 @@ components:
       required: [written]
       properties: {written: {type: boolean, const: true}}
     Marked:
-      description: The response to marking an attempt.
+      description: The response to recording the progress of a `once` attempt.
       type: object
       additionalProperties: false
       required: [marked]
@@ -2125,7 +2125,7 @@ components:
         periods:
           type: array
           items:
-            description: A verification period.
+            description: A period after possible record loss, in which `once` can ask the provider before running work for a key under `prefix`.
             type: object
             additionalProperties: false
             required: [prefix, number, age_ms, remaining_ms, cause, reason, operator]
@@ -2672,7 +2672,7 @@ components:
         first_revision: {$ref: '#/components/schemas/Count', description: 'With `no_longer_kept`: the oldest retained revision.'}
         retry_after_ms: {$ref: '#/components/schemas/Milliseconds', description: 'The time to wait before a retry. With `no_leader`, `overloaded`, and rate quotas.'}
     Founding:
-      description: A node's view of the cluster that the node would found.
+      description: A node's identity and configured members, which are compared across nodes before a new cluster is bootstrapped.
       type: object
       required: [cluster, node, directory, nodes, ready, obstacle]
       properties:
@@ -2789,7 +2789,7 @@ components:
             due_bytes: {$ref: '#/components/schemas/Count', description: 'The size at which a snapshot is due at the latest, or 0 if the node takes no snapshots.'}
             failure: {type: [string, 'null'], description: 'Why the last snapshot failed, or that the current one has stalled.'}
         throttle:
-          description: How the node treats new work because of a backlog.
+          description: Whether the node is delaying or refusing new requests because snapshots have fallen behind.
           type: object
           required: [state, delay_ms, cause]
           properties:
@@ -2870,7 +2870,7 @@ components:
             heartbeats:
               type: array
               items:
-                description: The time since a pass of `reconcile` last covered a key template.
+                description: The time since `reconcile` last ran for the keys of one key template.
                 type: object
                 required: [template, age_ms]
                 properties:
@@ -2880,7 +2880,7 @@ components:
             uncovered_keys: {$ref: '#/components/schemas/Count', description: The keys of `once` that are in doubt or pending and match no template.}
         backups: {$ref: '#/components/schemas/BackupSummary'}
         limits:
-          description: Four of the replicated limits, which older commands read. `usage` has all limits that can fill up.
+          description: The four replicated limits that older command-line clients read. The report's `usage` field has all capacity limits.
           type: object
           required: [done_max, done_bytes_max, redis_keys_max, redis_bytes_max, changeable]
           properties:
@@ -2890,7 +2890,7 @@ components:
             redis_bytes_max: {$ref: '#/components/schemas/Count'}
             changeable: {type: boolean, description: Whether the format level allows changing the limits.}
         redis_databases:
-          description: Whether the database numbers of the Redis port have their own locks.
+          description: Whether each database number on the Redis-compatible port has a separate lock namespace.
           type: object
           required: [mode, in_use]
           properties:
@@ -2933,7 +2933,7 @@ components:
                 The names of up to 32 settings for each kind of problem: `placeholder_secret`, `placeholder_token`, `literal_pattern`,
                 `plaintext_raft` and `needs_restart`. Absent on older nodes.
         incarnation:
-          description: The two incarnations that a node knows. A restore needs an `incarnation` above both. Absent on older nodes.
+          description: The configured and the actual fencing token epoch. A restore needs an `incarnation` above both. Absent on older nodes.
           type: object
           required: [configured, of_tokens]
           properties:

@@ -81,8 +81,8 @@ class Decision:
     Attributes:
         row: The number of the row.
         key: The key.
-        token: The token that the key had at the export.
-        state: The key's state at the export, or an empty string if the column was removed.
+        token: The token that the key had when `holdfast closed` wrote the file.
+        state: The key's state at that time, or an empty string if the column was removed.
         action: `done`, `declined`, `reopen` or `reopen-new-key`.
         result: The result to store, or None to reopen the key.
         reason: The reason to record in the key's history.

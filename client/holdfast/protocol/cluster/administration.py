@@ -11,7 +11,7 @@ from holdfast.wire import document
 
 
 class FoundingStatus(msgspec.Struct, frozen=True):
-    """A node's view of the cluster that the node would found."""
+    """A node's identity and configured members, which are compared across nodes before a new cluster is bootstrapped."""
 
     cluster: str
     node: str

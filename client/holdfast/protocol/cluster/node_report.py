@@ -41,7 +41,7 @@ class DiskSyncTimes(msgspec.Struct, frozen=True):
 
 
 class ThrottleStatus(msgspec.Struct, frozen=True):
-    """How the node treats new work because of a backlog."""
+    """Whether the node is delaying or refusing new requests because snapshots have fallen behind."""
 
     state: _ThrottleState = "none"
     delay_ms: wire.Count = 0
@@ -117,7 +117,7 @@ class BacklogStatus(msgspec.Struct, frozen=True):
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
-    """The time since a pass of `reconcile` last covered a key template."""
+    """The time since `reconcile` last ran for the keys of one key template."""
 
     template: str | None
     """A key template such as `payments/{}/collect`. Null if the caller may read none of its keys."""
@@ -214,7 +214,7 @@ class LockCountsView(msgspec.Struct, frozen=True):
 
 
 class LimitsView(msgspec.Struct, frozen=True):
-    """Four of the replicated limits, which older commands read. `usage` has all limits that can fill up."""
+    """The four replicated limits that older command-line clients read. The report's `usage` field has all capacity limits."""
 
     done_max: wire.Count
     done_bytes_max: wire.Count
@@ -240,7 +240,7 @@ class ConfigView(msgspec.Struct, frozen=True):
 
 
 class IncarnationView(msgspec.Struct, frozen=True):
-    """The two incarnations that a node knows. A restore needs an `incarnation` above both. Absent on older nodes."""
+    """The configured and the actual fencing token epoch. A restore needs an `incarnation` above both. Absent on older nodes."""
 
     configured: wire.Count
     """The value in this node's cluster.yml."""
@@ -249,7 +249,7 @@ class IncarnationView(msgspec.Struct, frozen=True):
 
 
 class RedisDatabasesView(msgspec.Struct, frozen=True):
-    """Whether the database numbers of the Redis port have their own locks."""
+    """Whether each database number on the Redis-compatible port has a separate lock namespace."""
 
     mode: Annotated[str, document(enum="holdfast_coordinator.config.types:RedisDatabases")]
     in_use: list[wire.Count]

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgpack
 
 from holdfast.protocol import stream_wire as numbers
+from holdfast.protocol.stream_entries import GrantEntry
 from holdfast.wire import Code
 from holdfast_coordinator.http.stream import connection, endpoint
 from holdfast_coordinator.http.stream import frames as stream_frames
@@ -77,6 +78,12 @@ def test_protocol_docs_list_every_message_type_and_field():
     answers = re.findall(r"^\| (\d+) \| `\[\1, (?:call|0)", PAGE, re.MULTILINE)
     told = {value for name, value in vars(numbers).items() if name in KINDS}
     assert {int(each) for each in answers} == told
+
+
+def test_protocol_docs_list_every_field_of_a_grant_in_order():
+    (row,) = re.findall(r"`\[4, (.*?)\]` \| granted", PAGE)
+    names = tuple(each.partition("=")[0] for each in row.split(", "))
+    assert names == GrantEntry.__struct_fields__
 
 
 KINDS = {

@@ -296,7 +296,7 @@ class Database:
         read_only: bool = False,
         keeps: bool = False,
     ) -> T:
-        """Run `work` in one transaction, without retries. If `prepared` is given, verify that this table check still holds."""
+        """Run `work` in one transaction, without retries. `prepared` is the last check of the tables, which must still hold."""
         connection = self._take_kept_connection(prepared if keeps else None)
         connection = connection or self._connect(prepared, read_only=read_only)
         is_kept = False

@@ -91,7 +91,7 @@ def identify_records_table(connection: Connection) -> tuple[int | None, int | No
 
 
 def tag_records_table(connection: Connection) -> None:
-    """Create an empty index on SQLite's `holdfast_records`. If the index is missing later, the table was dropped in between."""
+    """Mark SQLite's `holdfast_records` table with a dummy index. A table without this index has been dropped and created again."""
     connection.exec_driver_sql(
         f"CREATE INDEX IF NOT EXISTS {TAG} ON {records.name} (token) WHERE 0"
     )
