@@ -410,7 +410,7 @@ class AsyncClient(ClusterCalls):
                 there is no trace of the payment. Pass None if the provider has no lookup; an operator then resolves in-doubt keys.
             book: Called under the lock with the same arguments and the outcome, at least once for each outcome but
                 `Processing`. It must be idempotent.
-            resend_for: How long after the first send a payment is resent if `find` returns None. It must fit the provider's
+            resend_for: The window after the first send in which a payment that `find` misses is resent. It must fit the provider's
                 idempotency window, and 0 means never. Later the payment ends as `Declined("not_found")`.
             **keywords: `processing_max`, after which a processing payment is reported as in doubt; the default is 21 days.
                 Also `lock`, `payload`, `renamed` and `transaction` of `once`.

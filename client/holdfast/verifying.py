@@ -192,7 +192,7 @@ def _read_gap(reader: _ExportReader, line: dict[str, Any], revision: int) -> tup
 
 
 def _is_restore(expected: int, first: int) -> bool:
-    """Return whether a restore from backup explains why a block starts at revision `first` instead of `expected`."""
+    """Return whether a restore explains a jump from revision `expected` to `first`. The hash chain must still span the jump."""
     return first > expected and first % REVISIONS_PER_INCARNATION == 1
 
 

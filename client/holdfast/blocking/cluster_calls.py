@@ -199,10 +199,7 @@ class BlockingClusterCalls(ABC):
     def start_verification(
         self, prefix: str = "", *, reason: str, operator: str, duration: Duration | None = None
     ) -> None:
-        """Declare that records under `prefix` may be lost, so that `once` functions with `verify=True` call `recover` first.
-
-        This starts a verification period, and never shortens a running one. Use it for a loss that the store cannot detect.
-        """
+        """Declare that records under `prefix` may be lost, so that `once` functions with `verify=True` call `recover` first."""
         thread = self._ensure_loop_thread()
         duration = confirm_seconds("duration", duration)  # here, to name the caller's line
         thread.run_coroutine(
@@ -215,7 +212,7 @@ class BlockingClusterCalls(ABC):
     def end_verification(
         self, prefix: str = "", *, reason: str, operator: str, after: Duration = 0
     ) -> None:
-        """End or shorten the period after possible record loss in which `once` calls `recover` first for keys under `prefix`."""
+        """End or shorten the period in which `once` functions with `verify=True` call `recover` first for keys under `prefix`."""
         thread = self._ensure_loop_thread()
         after = confirm_seconds("after", after)  # here, to name the caller's line
         thread.run_coroutine(

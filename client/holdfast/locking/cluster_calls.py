@@ -206,7 +206,7 @@ class ClusterCalls:
         )
 
     async def explain(self, key: str) -> Explanation:
-        """Explain what blocks a key.
+        """Explain why `key` cannot be acquired, for example who holds it and who is waiting.
 
         Args:
             key: The key to explain.
@@ -230,7 +230,9 @@ class ClusterCalls:
         limit: int = 100,
         after: str | None = None,
     ) -> ClosedPage:
-        """List the closed keys, which cannot be acquired, sorted by key. A key in doubt stays listed while `recover` runs.
+        """List one page of the keys that are done, declined, pending, in doubt or delayed, sorted by key.
+
+        Such keys are closed: they cannot be acquired. A key in doubt stays listed while `recover` runs.
 
         Args:
             prefix: The prefix of the keys to list.
@@ -254,7 +256,7 @@ class ClusterCalls:
     async def all_closures(
         self, prefix: str = "", *, by: ClosedBy | None = None
     ) -> AsyncIterator[Closure]:
-        """Iterate over all closed keys, sorted by key. Each page is read when it is needed.
+        """Iterate in key order over all done, declined, pending, in-doubt and delayed keys, fetching pages as needed.
 
         Args:
             prefix: The prefix of the keys to list.
@@ -406,7 +408,7 @@ class ClusterCalls:
     async def force_release(
         self, key: str, *, reason: str, operator: str, token: int | None = None
     ) -> Forced:
-        """End a hold without its holder's cooperation.
+        """Release the lock on `key` without its holder's cooperation.
 
         The holder finds out by its next renewal at the latest. Each request names a token, so a retry returns the same
         floor and never ends a later hold. All readers of a shared lock end together.
@@ -517,7 +519,7 @@ class ClusterCalls:
     # -- records that may be missing
 
     async def verification_periods(self) -> list[VerificationPeriod]:
-        """List the periods in which a `once` function with `verify=True` runs `recover` before a first attempt.
+        """List the verification periods: times after possible record loss, when `verify=True` makes `once` call `recover` first.
 
         Returns:
             The periods, sorted by prefix. The list is empty unless the store may lack records.
@@ -532,7 +534,9 @@ class ClusterCalls:
     async def start_verification(
         self, prefix: str = "", *, reason: str, operator: str, duration: Duration | None = None
     ) -> None:
-        """Start a verification period, after a loss of records that the store cannot detect. No running period is shortened.
+        """Declare that records under `prefix` may be lost, so that `once` functions with `verify=True` call `recover` first.
+
+        This starts a verification period, and never shortens a running one. Use it for a loss that the store cannot detect.
 
         Args:
             prefix: The prefix of the keys whose records may be missing.
@@ -554,7 +558,9 @@ class ClusterCalls:
     async def end_verification(
         self, prefix: str = "", *, reason: str, operator: str, after: Duration = 0
     ) -> None:
-        """End or shorten the verification period of some or all keys. No period is lengthened.
+        """End or shorten the period in which `once` functions with `verify=True` call `recover` first for keys under `prefix`.
+
+        This never lengthens a verification period.
 
         Args:
             prefix: The prefix of the keys for which no duplicate from before the loss will arrive any more.
@@ -599,7 +605,7 @@ class ClusterCalls:
     async def import_records(
         self, records: Iterable[PortableRecord], *, floor: int, operator: str, prefix: str = ""
     ) -> ImportResult:
-        """Import a batch of records from another store, and start a verification period. A conflict overwrites nothing.
+        """Import `once` records from another store, and start a verification period. A conflict never overwrites a record.
 
         Args:
             records: At most 500 records, and 60 KiB as JSON.

@@ -167,7 +167,7 @@ class OnceCall:
         return self._read_stored_result(done)
 
     def settle(self, report: Callable[[Outcome], object]) -> Flow:
-        """Return the key's stored result, or else ask `recover`. Never run the decorated function, even after `NOT_DONE`."""
+        """Return the key's stored result, or else ask `recover`. The decorated function never runs; `NOT_DONE` changes nothing."""
         if (text := commits.find_uncommitted_result(self)) is not None:
             report("already_done")
             return self._read_uncommitted_result(text)

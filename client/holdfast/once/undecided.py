@@ -4,7 +4,7 @@
     time 1  the SDK raises `APIConnectionError`, a subclass of the `StripeError` that `final` lists
     time 2  the key is stored as declined, although the customer has paid
 
-No library is imported. An unclear error counts as an unknown outcome, which costs only an extra call of `recover`.
+No library is imported. An unclear error counts as an unknown outcome: a false alarm costs a `recover` call, a miss costs money.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The I/O-free logic of the three operations on a payment: calling its handler, `settle` and `reconcile`.
 
 Each operation locks the key, asks the provider with `find`, records the outcome, calls `book`, and stores the result.
+The operations differ in whether they may send the payment.
 
 Invariants:
 * A payment is sent only after the attempt is durably recorded and `find` has found nothing. It is never sent for a pending key,
@@ -131,7 +132,7 @@ class PaymentCall(OnceCall):
         return outcome
 
     def _confirm_uncommitted(self, progress: Progress) -> Flow:
-        """Ask the provider again about a payment booked in a still open transaction. Raise `InDoubt` if the outcome has changed."""
+        """Ask the provider again about a payment booked in a still open transaction. Raise `InDoubt` if the outcome advanced."""
         kept = yield from commits.enter_kept_attempt(self)
         found = yield from self._find()
         if found is None or isinstance(found, Processing):

@@ -136,7 +136,10 @@ class SessionPool:
         return session
 
     async def _open_at_older_cluster(self, ttl: float, known: KnownCluster) -> Session:
-        """Open a session at a cluster too old to check cluster ids, and decide locally whether it is the `known` cluster."""
+        """Open a session at a cluster too old to check cluster ids, and decide locally whether it is the `known` cluster.
+
+        A cluster without an id is trusted if a verification period, other than the one from its founding, covers all keys.
+        """
         listing = (await self._send(ListPeriodsBody())).response
         periods = [] if listing.code else decode_response(listing.body, PeriodsView).periods
         session, final = await self._request_session(ttl, None)

@@ -468,7 +468,7 @@ def check_options_allow_grant(state: State, keys: tuple[str, ...], terms: Terms)
 
 
 def _check_room_to_close_keys(state: State, keys: tuple[str, ...], terms: Terms) -> Refused | None:
-    """Refuse an acquire that could add an in-doubt or delayed key, if there are already `in_doubt_max` such keys."""
+    """Refuse an acquire that could add an in-doubt or delayed key beyond `in_doubt_max`. Recovering such a key stays allowed."""
     can_close = terms.on_unclean != "grant" or terms.attempt is not None
     count_max = state.limits.in_doubt_max
     is_full = state.records.is_enabled and len(state.closures) >= count_max

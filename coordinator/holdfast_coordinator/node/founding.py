@@ -7,7 +7,8 @@ Empty nodes cannot tell a first deployment from one that has lost all its data:
     time 2  a restarted worker receives P again, finds no record, and charges it again
 
 So a new cluster's first log entry starts a verification period, in which workers can ask the provider before they trust a missing
-record. Each new leader appends that entry first, unless it has applied the entry already. The lock table ignores duplicates.
+record. Each new leader appends that entry first, unless it has applied the entry already. All copies have the same origin,
+so the lock table ignores the duplicates.
 """
 
 from __future__ import annotations

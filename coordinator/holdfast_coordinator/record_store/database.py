@@ -232,7 +232,10 @@ def _open_database(
 
 
 def _restore_pointer(path: Path) -> None:
-    """Point RocksDB's CURRENT file at the newest MANIFEST file. No checksum protects CURRENT, so its contents are not trusted."""
+    """Point RocksDB's CURRENT file, which no checksum protects, at the only MANIFEST file.
+
+    If there are several MANIFEST files, raise `StoreDamaged` unless CURRENT already names the newest.
+    """
     names = [each.name for each in path.glob("MANIFEST-*") if each.name.partition("-")[2].isdigit()]
     if not names:
         return  # the library reports that

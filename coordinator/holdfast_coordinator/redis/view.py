@@ -265,7 +265,7 @@ class KeyspaceView:
         return True
 
     def check_announced_releases(self) -> None:
-        """Raise `RequestRefused` if the last command sent an unlock notification (LPUSH or PUBLISH) for a lock that stays held."""
+        """Raise `RequestRefused` if the last command sent an unlock notification for a lock still held: no waiter would wake."""
         for names in self.announced_releases:
             readable = [n.encode() for n in select_readable_names(self._caller.identity, names)]
             keys = [self._resolved.get((self.database, name), "") for name in readable]

@@ -1,4 +1,4 @@
-"""The `holdfast verification` commands, which manage the periods after possible record loss when `once` calls `recover` first."""
+"""The `holdfast verification` commands, for the periods after possible record loss when `verify=True` runs `recover` first."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""CLI helpers for verification periods: the times after possible record loss in which `once` calls `recover` before running."""
+"""CLI helpers for verification periods: the times after possible record loss in which `verify=True` runs `recover` first."""
 
 from __future__ import annotations
 

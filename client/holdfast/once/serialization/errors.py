@@ -1,7 +1,9 @@
 """JSON encoding and decoding of the exceptions that `once` stores in place of a result, as listed in its `final=` option.
 
-The JSON is `{"$holdfast":["$error",name,content]}`. A successful result has two items in that array, so no release can confuse the
-two. Decoding imports nothing: it selects only among the `final=` classes and their loaded subclasses. An exception's constructor
+The JSON is `{"$holdfast":["$error",name,content]}`. Invariant: no successful result has this form, because a tagged result has
+two items in that array. So no release reads an error as a success.
+
+Decoding imports nothing: it selects only among the `final=` classes and their loaded subclasses. An exception's constructor
 runs only if the error was stored by name alone, for example by an operator.
 """
 

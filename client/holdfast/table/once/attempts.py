@@ -29,7 +29,7 @@ KEPT_BYTES_MIN: Final = 1 << 20
 def may_take_over_in_doubt_key(closure: Closure, terms: Terms) -> bool:
     """Return whether a request with `terms` may acquire the in-doubt or done key that `closure` describes.
 
-    If a payment outcome awaits booking, only a payment may acquire the key. Other work would finish the key without booking.
+    Only a payment may acquire an in-doubt key with a recorded outcome. Other work would finish the key without booking.
     """
     attempt = terms.attempt
     if attempt is None or closure.key != attempt.key or not attempt.matches(closure.digest):

@@ -39,7 +39,7 @@ from holdfast.table.table import (
 
 
 def acquire_retry_fingerprint(operation: Acquire) -> Fingerprint:
-    """Return the fields that must be equal when an acquire is retried. `wait_ms`, `settled` and `once` arguments may differ."""
+    """Return the fields that a retried acquire must repeat: all but `wait_ms`, `settled` and the arguments that `keep=` stores."""
     terms = operation.terms
     if terms.attempt is not None:
         terms = without_kept_arguments(terms)

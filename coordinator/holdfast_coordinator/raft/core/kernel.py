@@ -2,7 +2,7 @@
 
 The caller drives the kernel from one thread, in this order: `receive` the messages that arrived, `tick`,
 `sync_and_send`, then wait for a message or for `next_deadline`. The order matters. Entries are appended in `tick` and
-sent before the leader's own sync. The leader counts its own copy towards a quorum only in a later `tick`, after that sync.
+sent before the leader's own sync. The leader counts its own copy towards a quorum only in a later `tick`, after that sync (D5).
 
 Messages reach pysyncobj only through `receive` and leave only through `sync_and_send`. An `EngineFailure` is final: the
 caller must stop the node.

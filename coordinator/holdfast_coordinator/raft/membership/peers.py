@@ -1,6 +1,6 @@
 """A persistent registry of each node's data directory id, which keeps a node with a lost disk from voting.
 
-Without the registry, one lost disk can lose a committed entry:
+Without the registry, one lost disk can lose a committed entry (D37 in docs/internals/engine.md):
 
     time 0  L and F acknowledge entry E, which commits it; G is partitioned
     time 1  F loses its disk and returns empty under the same name

@@ -292,7 +292,7 @@ class SnapshotReceiver:
         return offset < writer.received > self.copied_bytes
 
     def check_reused_files(self) -> list[str]:
-        """Hash the next chunk of the local files that the transfer reuses. At the end, return the paths of corrupt files."""
+        """Hash the next chunk of the reused local files. At the end, return any corrupt paths, which invalidate the snapshot."""
         self._wrap_disk_errors(self.parts.check_next_piece)
         return [] if self.parts.is_checking else self.parts.wrong_paths
 

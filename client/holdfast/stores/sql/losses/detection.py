@@ -158,7 +158,7 @@ class LossDetector:
         created: frozenset[str] = frozenset(),
         is_displaced: bool = False,
     ) -> Callable[[], None]:
-        """Check for lost data. After a loss, start a verification period and skip fencing tokens. Return a post-commit callback.
+        """Check for lost data, and start a verification period and skip fencing tokens as needed. Return a post-commit callback.
 
         Args:
             connection: The transaction that sets up the tables. Only one client at a time runs such a transaction.

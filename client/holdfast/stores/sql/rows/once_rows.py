@@ -158,7 +158,7 @@ def _scan_prefix(
 def acquire_refusal_from_record(
     request: StoreAcquireRequest, found: Mapping[str, KeyRecord], *, is_waiting: bool
 ) -> Refusal | None:
-    """Return a refusal if a requested key is done, in doubt, or in use by a `once` call with other arguments; otherwise None."""
+    """Return a refusal if a key is done or in doubt, or if a new `once` attempt has other arguments than the running one."""
     attempt = request.attempt
     for key in request.keys:
         if (record := found.get(key)) is None:
