@@ -49,6 +49,12 @@ QUICK_ROUNDS, QUICK_SECONDS = 2, 0.4
 FAST_PATHS: Final = {
     "client": {"holdfast.connection.requester.Requester.send_on_fast_path": "lambda *_: None"},
     "direct-stream": {"holdfast.blocking.thread_streams.STREAMS_MAX": "0"},
+    "short-frames": {
+        "holdfast.blocking.direct_stream.SHORT_PAYLOAD_BYTES_MAX": "0",
+        "holdfast.blocking.direct_stream.encode_frame": (
+            "lambda data, ws=import_module('websockets.frames'): ws.Frame(ws.BINARY, data).serialize(mask=True)"
+        ),
+    },
     "sql-pipeline": {"holdfast.stores.sql.connections.pipeline.enable_pipelines": "lambda _: None"},
     "sql-direct": {"holdfast.stores.threads.StoreThreadPool.is_ready": "False"},
     "http": {"holdfast_coordinator.http.server.connections.can_use_fast_path": "lambda: False"},
@@ -214,6 +220,7 @@ async def measure_fast_paths(run: Run) -> None:
     for name, client, server, shape in (
         ("client", "holdfast", fast, SHAPES["tasks"]),
         ("direct-stream", "holdfast", fast, SHAPES["processes"]),
+        ("short-frames", "holdfast", fast, SHAPES["processes"]),
         ("sql-pipeline", "holdfast-once", postgres, PROCESSES_16),
         ("sql-direct", "holdfast-once", postgres, PROCESSES_16),
     ):

@@ -37,6 +37,7 @@ PAYMENTS: Final = {
 FAST_PATH_LOADS: Final = {
     "client": "256 tasks",
     "direct-stream": "32 processes",
+    "short-frames": "32 processes",
     "sql-pipeline": "`once` on PostgreSQL, 16 processes",
     "sql-direct": "`once` on PostgreSQL, 16 processes",
     "http": "wrk, 64 connections",

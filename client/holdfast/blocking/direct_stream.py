@@ -3,7 +3,8 @@
 This saves two thread switches per call. The connection never reconnects or retries: after any error it closes, and the event loop
 takes the request over.
 
-The `websockets` library makes and parses the handshake and the frames.
+The `websockets` library makes and parses the handshake and the frames. One fast path bypasses it for the two or four header
+bytes of a short binary frame, because the library would take almost a third of a lock cycle's CPU time.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import functools
 import logging
 import os
+import random
 import socket
 import ssl
 import weakref
@@ -28,6 +30,11 @@ from holdfast.protocol import stream_wire
 from holdfast.runtime.posix import HAS_POSIX
 from holdfast.runtime.signals import is_from_signal_handler
 
+try:
+    from websockets.speedups import apply_mask
+except ImportError:  # installed without its C extension
+    from websockets.utils import apply_mask
+
 if TYPE_CHECKING:
     from holdfast.connection.stream.stream_connection import StreamConnection
     from holdfast.connection.stream.stream_frames import Entry
@@ -41,12 +48,19 @@ RECEIVE_BYTES: Final = 16 * 1024
 RESPONSE_BYTES_MAX: Final = 1024 * 1024
 """The largest frame that is accepted: twice a grant of 64 keys that all have a checkpoint."""
 
+FINAL_BINARY_FRAME: Final = 0x82
+"""The first byte of an unfragmented binary frame (RFC 6455, 5.2)."""
+SHORT_PAYLOAD_BYTES_MAX: Final = 125
+"""The longest payload whose length fits the second byte of a frame."""
+
 STREAM_ERRORS: Final = (OSError, WebSocketException, ValueError, LookupError, TypeError)
 """The errors of a broken connection or a malformed frame."""
 
 _SILENT_LOGGER: Final = logging.Logger("holdfast.websocket", logging.CRITICAL)
 """A muted logger for `websockets`, whose debug messages would show the credential."""
 
+# A frame mask is sent in the clear and protects no secret; aiohttp also draws it from `random`.
+_random_bits: Final = random.Random().getrandbits  # noqa: S311 - frame masks  # nosec B311
 _pack: Final = msgspec.msgpack.encode
 
 
@@ -66,6 +80,8 @@ class DirectStream:
         self._now = clock.now
         self._seconds = seconds
         self._number = 0
+        self._is_between_frames = False
+        """Whether the library has parsed all bytes so far, so that the next read begins with a frame."""
         uri = parse_uri("ws" + parent.endpoint.removeprefix("http") + stream_wire.STREAM_PATH)
         self._protocol = ClientProtocol(uri, max_size=RESPONSE_BYTES_MAX, logger=_SILENT_LOGGER)
         tls = (settings.tls or _default_tls_context()) if uri.secure else None
@@ -84,7 +100,7 @@ class DirectStream:
     def exchange(self, entry: Entry) -> Entry | None:
         """Send a request and return its response, or None if none arrives in time. The stream is unusable after None."""
         entry.call = self._number = number = self._number + 1
-        frame = Frame(Opcode.BINARY, _pack([entry])).serialize(mask=True)
+        frame = encode_frame(_pack([entry]))
         self.sent_at = self._now()
         try:
             # A socket with a timeout would poll first, although its buffer is empty after the last response.
@@ -92,7 +108,17 @@ class DirectStream:
             if written < len(frame):
                 self._socket.sendall(frame[written:])
             while True:
-                entries = self._parse_frames(self._socket.recv(RECEIVE_BYTES))
+                data = self._socket.recv(RECEIVE_BYTES)
+                size = len(data) - 2
+                if (
+                    0 < size <= SHORT_PAYLOAD_BYTES_MAX
+                    and data[1] == size
+                    and data[0] == FINAL_BINARY_FRAME
+                    and self._is_between_frames
+                ):
+                    entries = decode_frame(data[2:])
+                else:
+                    entries = self._parse_frames(data)
                 # The event loop's connection gets the same notifications, so they are skipped here.
                 for each in entries:
                     if each.call == number:
@@ -108,9 +134,13 @@ class DirectStream:
         """Parse `data` as WebSocket frames, reply to any ping, and return the messages in all complete frames."""
         self._feed(data)
         entries: list[Entry] = []
+        self._is_between_frames = False
         for event in self._protocol.events_received():
             if isinstance(event, Frame) and event.opcode is Opcode.BINARY:
                 entries += decode_frame(event.data)
+                # A response is unique by its call number, so nothing can follow it if it ends the bytes.
+                is_response = bool(entries) and entries[-1].call == self._number
+                self._is_between_frames = is_response and data.endswith(event.data)
         self._send_pending()
         return entries
 
@@ -141,6 +171,17 @@ class DirectStream:
             raise ConnectionError("the node closed the stream")
         if self._now() >= self.sent_at + self._seconds:
             raise TimeoutError("timed out")
+
+
+def encode_frame(payload: bytes) -> bytes:
+    """Encode a client's binary frame, with a new random mask."""
+    size = len(payload)
+    if size >= 1 << 16:
+        return Frame(Opcode.BINARY, payload).serialize(mask=True)
+    mask = _random_bits(32).to_bytes(4)
+    if size <= SHORT_PAYLOAD_BYTES_MAX:
+        return b"\x82%c%b%b" % (0x80 | size, mask, apply_mask(payload, mask))
+    return b"\x82\xfe%b%b%b" % (size.to_bytes(2), mask, apply_mask(payload, mask))
 
 
 def _connect(

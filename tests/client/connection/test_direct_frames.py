@@ -1,4 +1,4 @@
-"""The frames of a direct stream: each call gets its response, however the bytes are cut."""
+"""The frames of a direct stream: its fast path agrees with the `websockets` library, however the bytes are cut."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from websockets.frames import Frame, Opcode
+from websockets.protocol import Protocol, Side
 from websockets.server import ServerProtocol
 
 from holdfast.blocking import direct_stream
@@ -70,6 +71,13 @@ def test_handshake_sends_path_and_bearer_token_and_client_does_not_log_it(caplog
     assert {each.name for each in caplog.records} == {"websockets.server"}
 
 
+@pytest.mark.parametrize("size", [1, 124, 125, 126, 127, 255, 256, 65_535, 65_536])
+def test_websockets_library_decodes_fast_path_frames(size):
+    payload, server = bytes(range(256)) * 256, Protocol(Side.SERVER)
+    server.receive_data(direct_stream.encode_frame(payload[:size]))
+    assert server.events_received() == [Frame(Opcode.BINARY, payload[:size])]
+
+
 @given(
     st.lists(
         st.tuples(
@@ -94,6 +102,14 @@ def test_each_call_gets_its_response_however_the_bytes_are_split_across_reads(ca
         assert stream.exchange(release_entry("s", 1)) == SessionEndedEntry(number, "x" * size)
     pongs = [each for each in socket.received[1:] if each.opcode is Opcode.PONG]
     assert len(pongs) == sum(call[0].count(PING) for call in calls)
+
+
+def test_single_frame_response_bypasses_the_general_frame_parser(monkeypatch):
+    stream, socket = open_stream()
+    socket.reads = [response(number).serialize(mask=False) for number in (1, 2)]
+    assert stream.exchange(release_entry("s", 1))
+    monkeypatch.delattr(direct_stream.DirectStream, "_parse_frames")
+    assert stream.exchange(release_entry("s", 1))
 
 
 @pytest.mark.parametrize(
