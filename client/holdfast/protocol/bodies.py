@@ -3,7 +3,7 @@
 Decoding is strict: a numeric string, a float for an integer or an unknown field gives a 400 that names the field. A null
 optional field counts as absent. Only types are checked here; `operations.py` checks values.
 
-Every client imports this module, so it imports `problems` (which loads the lock table) only on an error.
+Every client imports this module, so it imports `problems` (which loads parts of the lock table) only on an error.
 """
 
 from __future__ import annotations

@@ -110,7 +110,7 @@ class GrantBody(Mapping[str, Any]):
 
     @cached_property
     def _http_body(self) -> dict[str, Any]:
-        from holdfast.table.outcomes import Granted  # loads the lock table
+        from holdfast.table.outcomes import Granted  # most clients never need it
 
         grant: Any = self.grant  # the items of an entry have the attributes of the table's records
         granted = Granted(

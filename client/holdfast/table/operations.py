@@ -270,7 +270,10 @@ class ResolveWithNewIdempotencyKey(Resolve, tag=27, frozen=True):
 
 
 class SetVerification(_ArrayEncodedStruct, tag=28, frozen=True):
-    """An operator's request to start or end the period in which missing `once` records under `prefix` are not trusted."""
+    """An operator's request to start or end the period in which missing `once` records under `prefix` are not trusted.
+
+    `duration_ms` is the minimum remaining time for `start`, and the maximum remaining time for `end`.
+    """
 
     action: Literal["start", "end"]
     prefix: str

@@ -7,8 +7,8 @@ import pytest
 from holdfast.table.limits.definitions import Limits, Quota
 from holdfast.table.machine import Machine
 from holdfast.table.operations import Barrier
-from holdfast_coordinator.redis.lease_renewal import renew_locks_without_ttl
 from holdfast_coordinator.redis.protocol import OK
+from holdfast_coordinator.redis.server import renew_locks_without_ttl
 
 from .commands.test_scripts import EXTEND, RELEASE, TAKE_ALL
 from .conftest import OneNode, said
