@@ -158,7 +158,7 @@ class _SectionReader:
         return self._stream.unpack()
 
     def read_batches(self) -> Iterator[tuple[bool, list[Any]]]:
-        """Yield `(should_pause, items)` for each batch of the next snapshot section. A pause lets other tasks run first."""
+        """Yield each batch of the next snapshot section, preceded by a flag that says whether to let other tasks run first."""
         unpack, left = self._stream.unpack, self._stream.read_array_header()
         while left:
             in_step = self._read % STEP_ITEMS
