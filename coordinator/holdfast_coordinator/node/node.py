@@ -419,6 +419,11 @@ class Node:
 
     # -- the engine's host -----------------------------------------------------------------------------
 
+    @property
+    def has_waiting_callers(self) -> bool:
+        """Whether an operation of this node waits for its log entry or for a lock."""
+        return bool(self._submissions.outstanding or self._submissions.waiting)
+
     def next_entry_payload(self, term: int) -> bytes | None:
         """Return the next log entry for this leader to append, or None if none is due."""
         pending, batcher = self._submissions, self._batcher

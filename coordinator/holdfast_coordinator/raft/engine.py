@@ -242,7 +242,7 @@ class Engine:
             self._resources, self._host, self._scheduler.schedule_round, self._fail
         )
         self.stats = await self._resources.recover_and_listen(
-            self._host, dispatcher, self._new_nonce
+            self._host, dispatcher, self._new_nonce, self._scheduler.on_write_ended
         )
         self._scheduler.start(loop, self.stats)
 

@@ -83,6 +83,10 @@ UNFINISHED: Final = PartlyAppliedMarker.UNFINISHED
 class Host(Protocol):
     """The application that proposes and applies log entries: a node, or a test."""
 
+    @property
+    def has_waiting_callers(self) -> bool:
+        """Whether a caller at this node waits for a log entry. If not, a follower may apply entries a few milliseconds later."""
+
     def next_entry_payload(self, term: int) -> bytes | None:
         """Return the payload of the next entry to append in `term`, or None if there is none.
 

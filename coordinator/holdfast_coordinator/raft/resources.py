@@ -26,6 +26,7 @@ from holdfast_coordinator.raft.storage.detached_files import DetachedFileWatch
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.storage.last_check import rewrite_damaged_files
 from holdfast_coordinator.raft.storage.run_history import RUN_ID_BYTES
+from holdfast_coordinator.raft.storage.writer import WriterThread
 from holdfast_coordinator.raft.transport.peer_connection import TransportConfig
 from holdfast_coordinator.raft.transport.peer_network import PeerNetwork
 
@@ -55,6 +56,7 @@ class EngineResources:
     def __post_init__(self) -> None:
         self.directory: DataDirectory | None = None
         self.book: peers.PeerRegistry | None = None
+        self._writer: WriterThread | None = None
         self.journal: Journal | None = None
         self.snapshots: SnapshotStore | None = None
         self.limits: LimitsAgreement | None = None
@@ -94,7 +96,11 @@ class EngineResources:
         return rolled_back | dict.fromkeys(unregistered, peers.DIRECTORY_MISMATCH)
 
     async def recover_and_listen(
-        self, host: Host, receiver: NetworkListener, new_nonce: Callable[[int], bytes]
+        self,
+        host: Host,
+        receiver: NetworkListener,
+        new_nonce: Callable[[int], bytes],
+        on_write_ended: Callable[[], None],
     ) -> EngineStats:
         """Recover the node from its data directory, listen for peers, and return the engine's counters.
 
@@ -107,7 +113,8 @@ class EngineResources:
         )
         try:
             self.book = self._open_peer_registry(directory)
-            self.journal = Journal(directory)
+            self._writer = WriterThread(on_write_ended)
+            self.journal = Journal(directory, writer=self._writer, clock=self._clock)
             self._check_entry_formats_supported(self.journal)
             self.snapshots = SnapshotStore(
                 directory.files, cluster=config.cluster, life=directory.boot
@@ -192,6 +199,9 @@ class EngineResources:
             # A failed journal raises again on close; `Engine.failed` already reports that error.
             with contextlib.suppress(EngineFailure):
                 journal._destroy()
+        writer, self._writer = self._writer, None
+        if writer is not None:
+            writer.close()
         directory, self.directory = self.directory, None
         if directory is not None:
             directory.close()
@@ -201,6 +211,11 @@ class EngineResources:
         owners, self._file_owners = self._file_owners, []
         directory, journal = self.directory, self.journal
         if not owners or directory is None or journal is None or self.healthy_kernel is None:
+            return
+        try:
+            journal.finish_write(waits=True)
+        except EngineFailure as error:
+            self._fail(error)
             return
         small_files = [file for owner in owners for file in owner.list_rewritable_files()]
         small_files += self.snapshots.list_newest_file() if self.snapshots else []

@@ -1,7 +1,7 @@
 """Scheduling of the Raft kernel on the event loop.
 
-A round ticks the kernel, syncs the journal and sends messages, always in that order. A round runs in the loop iteration after a
-message or a `wake`, and at the kernel's next deadline.
+A round ticks the kernel, sends messages and starts the journal's next write. A round runs in the loop iteration after a message or
+a `schedule_round`, at the end of a write, and at the kernel's next deadline.
 """
 
 from __future__ import annotations
@@ -92,6 +92,12 @@ class RoundScheduler:
         if not self._is_round_scheduled and self._is_running:
             self._is_round_scheduled = True
             self._loop.call_soon(self._run_round)
+
+    def on_write_ended(self) -> None:
+        """Run a round now, because acknowledgements wait for it, unless one is scheduled."""
+        if not self._is_round_scheduled and self._is_running:
+            self._is_round_scheduled = True
+            self._run_round()
 
     async def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Return whether `condition` becomes true within `seconds`, checking after every round."""

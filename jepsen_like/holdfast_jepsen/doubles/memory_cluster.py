@@ -8,77 +8,124 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, overload
+
+from holdfast_coordinator.raft.storage.writer import JournalWrite
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from holdfast_coordinator.raft.storage.writer import Writer
+
 Entry = tuple[bytes, int, int]
+State = tuple[list[Entry], tuple[int, str | None], int]
+"""A journal's entries, its term and vote, and its commit index."""
 
 
 class MemoryJournal:
-    """An in-memory Raft journal of (command, index, term) that loses unsynced changes in a crash."""
+    """An in-memory Raft journal of (command, index, term) that loses unsynced changes in a crash.
+
+    Its writes run in place, unless the caller sets `writer`, and `clock` to the clock of the kernel.
+    """
+
+    is_failed_or_closed = False
+    unwritten_bytes = 0
 
     def __init__(self) -> None:
         self._entries: list[Entry] = []
         self._vote: tuple[int, str | None] = (0, None)
         self._commit_index = 1
-        self._durable: tuple[list[Entry], tuple[int, str | None], int] = ([], (0, None), 1)
-        self._dirty = False
+        self._durable: State = ([], (0, None), 1)
+        """What a crash would leave."""
+        self._counted = self._durable
+        """The state after the last finished write."""
+        self.is_changed = False
+        self.write_in_flight: JournalWrite | None = None
+        self.writer: Writer | None = None
+        self.clock: Callable[[], float] = float
         self.sync_count = 0
         self.sync_observer: Callable[[float], None] | None = None
 
     def copy_after_crash(self) -> MemoryJournal:
         """Return the journal that a restart would find after a power loss now."""
         after = MemoryJournal()
-        entries, after._vote, commit_index = self._durable
+        entries, after._vote, after._commit_index = after._durable = after._counted = self._durable
         after._entries = list(entries)
-        after._commit_index = commit_index
-        after._durable = (list(entries), after._vote, commit_index)
         return after
 
     @property
     def durable_index(self) -> int:
-        """Return the index of the last current log entry that would survive a crash."""
-        durable = self._durable[0]
-        if not self._dirty:
-            return durable[-1][1] if durable else 0
-        common = 0
-        for mine, kept in zip(self._entries, durable, strict=False):
-            if mine != kept:
-                break
-            common = mine[1]
-        return common
+        """Return the index of the last current log entry that a finished write has stored."""
+        stored, entries = self._counted[0], self._entries
+        if not (stored and entries):
+            return 0
+        index, first = min(stored[-1][1], entries[-1][1]), max(stored[0][1], entries[0][1])
+        while index >= first and stored[index - stored[0][1]] != entries[index - entries[0][1]]:
+            index -= 1
+        return index if index >= first else 0
+
+    @property
+    def is_vote_durable(self) -> bool:
+        """Return whether a finished write has stored the current term and vote."""
+        return self._vote == self._counted[1]
+
+    def start_write(self, *, in_place: bool) -> None:
+        """Start writing all changes, unless a write is in flight."""
+        if not self.is_changed or self.write_in_flight is not None:
+            return
+        store = partial(self._store, (list(self._entries), self._vote, self._commit_index))
+        self.is_changed = False
+        self.write_in_flight = write = JournalWrite(store, 0, not self.is_vote_durable, self.clock)
+        if in_place or self.writer is None:
+            write.run()
+        else:
+            self.writer.start(write)
+
+    def finish_write(self, *, waits: bool = False) -> JournalWrite | None:
+        """Count the write in flight as durable and return it, if it has ended. With `waits`, block until it has."""
+        write = self.write_in_flight
+        if write is not None and waits and self.writer is not None and not write.has_ended:
+            self.writer.wait()
+        if write is None or not write.has_ended:
+            return None
+        self.write_in_flight = None
+        if write.error is not None:
+            raise write.error
+        self._counted = self._durable
+        self.sync_count += 1
+        if self.sync_observer is not None:
+            self.sync_observer(write.seconds)
+        return write
 
     def sync(self) -> None:
         """Make all journal changes durable."""
-        if not self._dirty:
-            return
-        self._durable = (list(self._entries), self._vote, self._commit_index)
-        self._dirty = False
-        self.sync_count += 1
-        if self.sync_observer is not None:
-            self.sync_observer(0.0)
+        self.finish_write(waits=True)
+        self.start_write(in_place=True)
+        self.finish_write()
+
+    def _store(self, state: State) -> None:
+        self._durable = state
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Append an entry to the log."""
         self._entries.append((command, idx, term))
-        self._dirty = True
+        self.is_changed = True
 
     def clear(self) -> None:
         """Delete all log entries."""
         self._entries.clear()
-        self._dirty = True
+        self.is_changed = True
 
     def deleteEntriesFrom(self, entry_from: int) -> None:
         """Delete the log entries from position `entry_from` onwards."""
         del self._entries[entry_from:]
-        self._dirty = True
+        self.is_changed = True
 
     def deleteEntriesTo(self, entry_to: int) -> None:
         """Delete the log entries before position `entry_to`."""
         del self._entries[:entry_to]
-        self._dirty = True
+        self.is_changed = True
 
     @overload
     def __getitem__(self, item: int) -> Entry: ...
@@ -103,7 +150,7 @@ class MemoryJournal:
     def setCurrentTerm(self, term: int, voted_for: str | None) -> None:
         """Set the term and the vote, which become durable with the next sync."""
         self._vote = (term, voted_for)
-        self._dirty = True
+        self.is_changed = True
 
     def getCurrentTerm(self) -> int:
         """Return the current Raft term."""

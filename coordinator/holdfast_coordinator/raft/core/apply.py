@@ -36,15 +36,12 @@ class EntryApplier:
     _membership: Membership
     _replication: Replication
 
-    def apply_committed(self, *, before_acks: bool = False) -> None:
-        """Apply up to `APPLY_PER_TICK_MAX` committed entries; a follower first sends its acknowledgements by default."""
+    def apply_committed(self) -> None:
+        """Apply up to `APPLY_PER_TICK_MAX` committed entries, which need not be on this node's disk yet."""
         replica, raft = self._replica, self._replica.raft
         if replica.damage is not None:
             self._skip_committed(replica.damage)
             return
-        is_leader = raft.state == LEADER
-        if replica.outbox and not (is_leader or before_acks):
-            return  # send the acknowledgements first; the kernel applies right afterwards
         applied = raft.last_applied
         end = min(raft.commit_index, applied + APPLY_PER_TICK_MAX)
         if end <= applied:
@@ -69,7 +66,7 @@ class EntryApplier:
             else:
                 self._apply_internal_entry(index, command)
             replica.bytes_since_snapshot += len(command)
-        if end > applied and is_leader:
+        if end > applied and raft.state == LEADER:
             self._replication.schedule_commit_notice(awaited_at)
 
     def _skip_committed(self, damage: Damage) -> None:

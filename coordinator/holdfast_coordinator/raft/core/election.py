@@ -126,10 +126,10 @@ class Election:
             raft.election_deadline, self._replica.clock() + self.random_timeout()
         )
 
-    def on_long_sync(self, blocked_seconds: float, sync_seconds: float) -> None:
-        """Keep a sync that blocked this node from causing or prolonging an election.
+    def on_long_write(self, blocked_seconds: float, sync_seconds: float) -> None:
+        """Keep a long write, for which this node's messages have waited, from causing or prolonging an election.
 
-        The blocked time does not count as silence of the leader, whose disk may have been just as slow.
+        Any time for which it blocked the node does not count as silence of the leader, whose disk may have been just as slow.
         """
         raft, now = self._replica.raft, self._replica.clock()
         self._leader_heard_at = min(self._leader_heard_at + blocked_seconds, now)
@@ -238,6 +238,7 @@ class Election:
         can_campaign = (
             (is_alone or replica.connected)
             and replica.voter_set.is_voter
+            and replica.journal.is_vote_durable  # or else no peer has seen the last vote yet
             and self._admission.may_vote(raft.term + 1)
             and (replica.damage is None or replica.damage.knows_members)
         )

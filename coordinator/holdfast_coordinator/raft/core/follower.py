@@ -36,7 +36,7 @@ class Follower:
         self._append_stamp = 0
         """Timestamp of the append that is being acknowledged."""
         self._last_ack: tuple[str, Ack, float] = ("", Ack(-1, 1, True, False, 0), 0.0)
-        """Recipient, content and send time of the last successful acknowledgement."""
+        """Recipient, content and time of the last successful acknowledgement that was queued."""
         self._leader_commit: tuple[int, str, int] = (-1, "", 0)
         """Term, leader and commit index of the last append on the current connection."""
 
@@ -94,7 +94,7 @@ class Follower:
                 replica.port.deliver(peer, message)
                 if append.entries or not self._is_recently_acknowledged(peer, plan.verified):
                     ack = Ack(replica.raft.term, plan.verified + 1, True, False, append.stamp)
-                    replica.send(peer, ack)
+                    self._send_ack(peer, ack)
             case message_filter.LogMismatch():
                 message["commit_index"] = commit_index
                 replica.port.deliver(peer, message)
@@ -105,15 +105,20 @@ class Follower:
         """Queue pysyncobj's acknowledgement of an append, adding the term and the append's timestamp."""
         term, next_index = self._replica.raft.term, message["next_node_idx"]
         success, reset = bool(message["success"]), bool(message["reset"])
-        self._replica.send(peer, Ack(term, next_index, success, reset, self._append_stamp))
+        self._send_ack(peer, Ack(term, next_index, success, reset, self._append_stamp))
+
+    def _send_ack(self, peer: str, ack: Ack) -> None:
+        self._replica.send(peer, ack)
+        if ack.success:
+            self._last_ack = peer, ack, self._replica.clock()
 
     def is_valid_to_send(self, peer: str, message: Message) -> bool:
-        """Return whether a queued message is still valid to send after the journal sync.
+        """Return whether a queued message is still valid to send after the journal's write.
 
         Only an acknowledgement can become invalid (D3):
 
             time 0  entry E of leader L (term 1) is appended, and its acknowledgement is queued
-            time 1  in the same tick, a message of term 2 truncates E
+            time 1  before the write ends, a message of term 2 truncates E
             time 2  the queue is sent, and L would count an entry that this node no longer has
         """
         if not isinstance(message, Ack):
@@ -125,8 +130,6 @@ class Follower:
         if message.success and message.next_index > replica.journal.durable_index + 1:
             replica.count_dropped_message("ack beyond what is durable")
             return False
-        if message.success:
-            self._last_ack = peer, message, replica.clock()
         return True
 
     def on_peer_disconnected(self, peer: str) -> None:

@@ -1,8 +1,8 @@
 """The Raft kernel: pysyncobj and Holdfast's safety checks, without sockets, files or a clock of its own.
 
 The caller drives the kernel from one thread, in this order: `receive` the messages that arrived, `tick`,
-`sync_and_send`, then wait for a message or for `next_deadline`. The order matters. Entries are appended in `tick` and
-sent before the leader's own sync. The leader counts its own copy towards a quorum only in a later `tick`, after that sync (D5).
+`sync_and_send`, then wait for a message, for the end of a journal write or for `next_deadline`. The kernel goes on working while a
+write is in flight. Its own copy of an entry counts, and its votes and acknowledgements leave, only once they are durable (D5).
 
 Messages reach pysyncobj only through `receive` and leave only through `sync_and_send`. An `EngineFailure` is final: the
 caller must stop the node.
@@ -11,11 +11,11 @@ The kernel's components share one `Replica`:
 
     election             pre-votes, votes, the leader lease check, election timing
     timeouts             backing off while disks or the network are slow
+    write_pipeline       writing the journal, and the messages that wait for it
     sync_history         judging this node's disk
     leadership_transfer  handing leadership to another node
     slow_leader          handing leadership to a node with a faster disk
     replication          the leader's side: proposals, appends, acknowledgements, snapshot offers
-    proposal_pause       the leader's pause between long syncs
     follower             the follower's side: appends and acknowledgements
     install_snapshot     replacing the local log with a leader's snapshot
     repair               replacing a damaged snapshot with the leader's, or resuming from the node's own files
@@ -35,11 +35,11 @@ from holdfast_coordinator.raft.core.apply import EntryApplier
 from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.core.follower import Follower
 from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
-from holdfast_coordinator.raft.core.proposal_pause import ProposalPause
 from holdfast_coordinator.raft.core.replica import KernelConfig, KernelStats, Replica
 from holdfast_coordinator.raft.core.replication import Replication
 from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
 from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
+from holdfast_coordinator.raft.core.write_pipeline import WritePipeline
 from holdfast_coordinator.raft.errors import AttachmentsDamaged, EngineFailure, SnapshotError
 from holdfast_coordinator.raft.membership.admission import DirectoryAdmission
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.membership.peers import PeerRegistry
     from holdfast_coordinator.raft.ports import Host
     from holdfast_coordinator.raft.snapshot.snapshots import SnapshotStore
+    from holdfast_coordinator.raft.storage.writer import JournalWrite
 
 __all__ = ["Kernel", "KernelConfig", "KernelStats"]
 
@@ -68,7 +69,7 @@ PAUSED_HANDOVER_SECONDS = 5.0
 class Kernel:
     """One Raft node, driven entirely by its caller's messages, ticks and clock.
 
-    `clock` returns seconds and must keep running during suspend (D30).
+    `clock` returns seconds and must keep running during suspend (D30). A journal with a writer must use the same clock.
     """
 
     def __init__(
@@ -94,10 +95,12 @@ class Kernel:
         self._syncs = sync_history.SyncHistory(clock)
         self._timeouts = AdaptiveTimeouts(replica, self._syncs)
         self._transfer = LeadershipTransfer(replica, self._timeouts)
-        self._slow_leader = SlowLeaderTransfer(replica, self._syncs, self._transfer)
-        self._was_tick_deferred = False
+        self._slow_leader = SlowLeaderTransfer(replica, self._syncs, self._timeouts, self._transfer)
+        self._writes = WritePipeline(replica, self._syncs, self._timeouts, self._on_written)
+        self._is_apply_deferred = False
+        self._counted_index = 0
+        """The journal's durable index in pysyncobj's last tick."""
         self._paused_handover_at = 0.0
-        self._pause = ProposalPause()
         self._membership = Membership(replica, self._admission, self._transfer, book)
         self._election = Election(
             replica, self._admission, self._timeouts, self._notify_host_of_leader_change
@@ -171,7 +174,7 @@ class Kernel:
                 may_start_election=lambda: self._election.may_start,
                 became_leader=self._on_became_leader,
                 propose=self._propose_entries_if_leader,
-                apply_committed=self._applier.apply_committed,
+                apply_committed=self._apply_unless_acks_are_queued,
             ),
             node=config.node,
             peers=config.peers,
@@ -365,7 +368,7 @@ class Kernel:
         replica.port.mark_disconnected(peer)
         self._follower.on_peer_disconnected(peer)
         self._repair.on_peer_disconnected(peer)
-        replica.outbox = [item for item in replica.outbox if item[0] != peer]
+        self._writes.discard_messages(peer)
         if peer == self.leader:
             self._election.on_leader_disconnected()
 
@@ -397,7 +400,7 @@ class Kernel:
                     self._on_late_ack(peer, message, age)
                     is_accepted = False
                 self._replication.on_ack(peer, message)
-                if self._slow_leader.probe_deadline is not None:
+                if self._slow_leader.probe is not None:
                     self._slow_leader.on_ack(peer)
                 if is_accepted and message.next_index - 1 <= self._raft.commit_index:
                     return False  # a quorum has already acknowledged these entries
@@ -438,17 +441,19 @@ class Kernel:
         return True
 
     def tick(self) -> None:
-        """Run the election, commit, apply, proposal and replication work that is due.
+        """Count a journal write that has ended, and run the election, commit, apply, proposal and replication work that is due.
 
-        A follower that has only received entries since its last tick has no such work, and skips the tick so that its
+        A follower that has only received or stored entries since its last tick has no such work, and skips it so that its
         acknowledgement leaves sooner. `sync_and_send` then applies the committed entries.
+
+        Raises:
+            EngineFailure: The write has failed. No message that waited for it is sent.
         """
-        if self._slow_leader.probe_deadline is not None:
-            self._was_tick_deferred = True
-            return  # the leader's newest entries are not durable yet
-        self._was_tick_deferred = False
+        if self._journal.write_in_flight is not None:
+            self._writes.finish_write()
         now, raft = self._clock(), self._raft
-        has_only_acks_to_send = self._replica.outbox and not (self._is_tick_due or raft.is_leader)
+        has_messages = self._replica.outbox or self._writes.waiting
+        has_only_acks_to_send = has_messages and not (self._is_tick_due or raft.is_leader)
         if has_only_acks_to_send and now < min(self._library_ticks_at, raft.election_deadline):
             return
         self._library_ticks_at = now + self.config.heartbeat_s
@@ -460,67 +465,74 @@ class Kernel:
         self._installer.load_next_part()
         self._election.pre_vote_if_due()
         self._replication.update_commit_notice_due()
+        self._counted_index = self._journal.durable_index
         raft.doTick(0)
         self._notify_host_of_leader_change()
         if self._replica.damage is not None:
             self._repair.advance()
+        if raft.is_leader:
+            self._slow_leader.advance()
         self._transfer.advance()
         self._admission.enable_voting_if_caught_up()
         self._membership.promote_learner_if_ready()
         self._is_tick_due = self._installer.is_busy
 
     def sync_and_send(self, deliver: Callable[[str, Sequence[messages.Message]], None]) -> None:
-        """Send queued appends, sync the journal, then send the messages that depend on durable state.
+        """Send the messages that depend on no unfinished write, and start writing the journal's changes.
 
-        A leader with a slow disk may defer the sync until `next_deadline` (`slow_leader`).
+        Appends leave before the leader's own write starts, so that all disks work in parallel.
 
         Raises:
-            EngineFailure: The sync failed. No vote or acknowledgement is sent.
+            EngineFailure: A write has failed. No message that waited for it is sent.
         """
-        _deliver_by_peer(self._replication.drain_queued_appends(), deliver)
-        self._replication.resume_paused_peers()
-        if self._syncs.has_slow_syncs and self._slow_leader.should_defer_sync():
-            if not self._raft.is_leader:
-                self._applier.apply_committed(before_acks=True)
-            return
-        self._write_and_measure(self._journal.sync)
-        replica = self._replica
-        if not replica.outbox:
-            return
-        waiting, replica.outbox = replica.outbox, []
-        _deliver_by_peer(
-            [item for item in waiting if self._follower.is_valid_to_send(*item)], deliver
-        )
-        if self._raft.commit_index > self._raft.last_applied:
+        has_queued, has_waiting = bool(self._replica.outbox), bool(self._writes.waiting)
+        self._send_ready_messages(deliver)
+        self._is_apply_deferred = False
+        if self._journal.is_changed:
+            self._writes.start_write()
+            self._send_ready_messages(deliver)
+            self._is_apply_deferred = not has_waiting and self._may_apply_after_write()
+        has_entries_to_apply = self._raft.commit_index > self._raft.last_applied
+        if has_entries_to_apply and (has_queued or has_waiting) and not self._is_apply_deferred:
             self._applier.apply_committed()
+
+    def _may_apply_after_write(self) -> bool:
+        """Return whether a follower can leave its committed entries until the short write that it has just started has ended.
+
+        Applying holds the interpreter lock, which the writer needs to reach its sync, and so delays the acknowledgement.
+        """
+        return (
+            bool(self._writes.waiting)
+            and not self._replica.host.has_waiting_callers
+            and not self._syncs.has_slow_syncs
+        )
 
     def next_deadline(self) -> float | None:
         """Return the clock time at which the next tick is due, or None if only a message can cause work."""
+        deadline = self._find_raft_deadline()
+        if self._journal.write_in_flight is None:
+            return deadline
+        return self._writes.hung_at if deadline is None else min(deadline, self._writes.hung_at)
+
+    def _find_raft_deadline(self) -> float | None:
         raft = self._raft
-        if self._slow_leader.probe_deadline is not None:
-            return self._slow_leader.probe_deadline
-        if self._was_tick_deferred:
-            return 0.0
         has_entries_to_apply = raft.commit_index > raft.last_applied and not self._replica.damage
-        if has_entries_to_apply or self._installer.is_busy:
+        if (has_entries_to_apply and not self._is_apply_deferred) or self._installer.is_busy:
             return 0.0
         if raft.state == pysyncobj_adapter.LEADER:
-            if not raft.voters and raft.commit_index < self.last_index:
-                return 0.0  # the only voter commits its durable entries in the next tick
-            deadline = min(self._replication.commit_notice_deadline, raft.heartbeat_at)
-            paused_until = self._pause.until
-            return deadline if paused_until is None else min(deadline, paused_until)
-        if self._slow_leader.handover_deadline is not None:
-            return self._slow_leader.handover_deadline
+            counted = self._counted_index
+            if self._journal.durable_index > counted and (
+                not raft.voters or max(raft.match_index.values()) > counted
+            ):
+                return 0.0  # the leader's own copy may complete a quorum
+            return min(self._replication.commit_notice_deadline, raft.heartbeat_at)
         if self._replica.connected or raft.leader_node or not self._replica.voter_set.other_voters:
             return raft.election_deadline
         return None
 
     def run_housekeeping(self) -> None:
         """Run the periodic maintenance of the journal, the timeout logging and the snapshot transfers; call this once a second."""
-        # Waiting for a slow peer is not being idle, and the seal would block this node for another sync.
-        if self._slow_leader.probe_deadline is None and not self._syncs.is_just_after_slow_sync:
-            self._write_and_measure(self._journal.onOneSecondTimer)
+        self._journal.onOneSecondTimer()
         self._timeouts.log_if_changed()
         self._replication.cancel_stalled_transfers()
         self._installer.run_housekeeping()
@@ -573,7 +585,7 @@ class Kernel:
         return self._replica.host
 
     def compact_log(self, first_index: int) -> None:
-        """Delete the log entries before `first_index`, which a snapshot must cover, and sync the journal.
+        """Delete the log entries before `first_index`, which a snapshot must cover. The next write stores that.
 
         Entry `first_index` stays: pysyncobj counts positions from it, and needs the term of the entry before any that
         it sends.
@@ -586,7 +598,6 @@ class Kernel:
         count = first_index - self._journal[0][1]
         if count > 0:
             self._journal.deleteEntriesTo(count)
-            self._journal.sync()
 
     def close(self) -> None:
         """Close the open snapshot files; the caller closes the journal."""
@@ -597,24 +608,19 @@ class Kernel:
 
     def _propose_entries_if_leader(self) -> None:
         self._notify_host_of_leader_change()
-        replication, pause = self._replication, self._pause
-        if not self._raft.is_leader:
-            replication.commit_notice_deadline = float("inf")
-        elif pause.until is None or not pause.is_active(
-            self._clock(), is_log_committed=self._raft.commit_index == self.last_index
-        ):
-            replication.append_pending_entries()
-        elif replication.commit_notice_deadline <= self._clock():
-            replication.commit_notice_deadline = float("inf")
-            self._raft.send_appends()
+        if self._raft.is_leader:
+            self._replication.append_pending_entries()
+        else:
+            self._replication.commit_notice_deadline = float("inf")
+
+    def _apply_unless_acks_are_queued(self) -> None:
+        if self._raft.is_leader or not (self._replica.outbox or self._writes.waiting):
+            self._applier.apply_committed()  # otherwise `sync_and_send` applies, after it has sent
 
     def _on_became_leader(self) -> None:
-        """Sync the new leader's first entry and its vote to disk before a later tick counts them."""
         self._replication.on_became_leader()
         self._election.on_became_leader()
-        self._pause.until = None  # a pause after a hung sync in an earlier term may not have ended
         self._quorum_check_update_at = 0.0
-        self._write_and_measure(self._journal.sync)
 
     def _queue_pysyncobj_message(self, peer: str, message: dict[str, Any]) -> None:
         """Convert an outgoing pysyncobj message to Holdfast's schema and queue it, or drop an unsupported one."""
@@ -635,16 +641,16 @@ class Kernel:
 
     # Helpers.
 
-    def _write_and_measure(self, write: Callable[[], None]) -> None:
-        """Call a journal method that may sync, and adapt the node's timing if the disk is or was slow."""
-        journal, clock = self._journal, self._clock
-        count, started_at = journal.sync_count, clock()
-        write()
-        if journal.sync_count == count:
-            return
-        seconds = clock() - started_at
-        if seconds >= sync_history.SLOW_SYNC_SECONDS or self._syncs.has_slow_syncs:
-            self._adapt_to_sync(seconds)
+    def _send_ready_messages(
+        self, deliver: Callable[[str, Sequence[messages.Message]], None]
+    ) -> None:
+        if self._journal.is_vote_durable:  # a sole voter leads before its term is on disk
+            _deliver_by_peer(self._replication.drain_queued_appends(), deliver)
+            self._replication.resume_paused_peers()
+        if self._replica.outbox or self._writes.waiting:
+            ready = self._writes.take_sendable_messages()
+            is_valid = self._follower.is_valid_to_send
+            _deliver_by_peer([item for item in ready if is_valid(*item)], deliver)
 
     def _on_late_ack(self, peer: str, ack: messages.Ack, age: float) -> None:
         self._timeouts.record_response_time(peer, age)
@@ -652,19 +658,19 @@ class Kernel:
         if not self._raft.is_leader:
             self._election.resume_leading_if_quorum_responds(peer, ack)
 
-    def _adapt_to_sync(self, blocked_seconds: float) -> None:
-        raft, seconds = self._raft, blocked_seconds
-        if raft.leader_node is None:
-            # Without a leader a node writes only its vote, which takes two syncs, or three with the journal's seal.
+    def _on_written(self, write: JournalWrite, blocked_seconds: float) -> None:
+        """Adapt the node's timing to a finished write, if the disk is or was slow."""
+        seconds = write.seconds
+        if seconds < sync_history.SLOW_SYNC_SECONDS and not self._syncs.has_slow_syncs:
+            return
+        if write.has_vote:
+            # A vote takes two syncs, or three with entries or the journal's seal.
             seconds = min(seconds / 2, max(seconds / 3, self._syncs.recurring_seconds))
         self._syncs.record(seconds)
         self._slow_leader.on_synced(seconds)
-        if blocked_seconds <= self.config.heartbeat_s:
-            return
-        self._quorum_check_update_at = 0.0
-        self._election.on_long_sync(blocked_seconds, seconds)
-        if raft.is_leader:
-            self._pause.begin(self._clock(), seconds)
+        if write.seconds > self.config.heartbeat_s:
+            self._quorum_check_update_at = 0.0
+            self._election.on_long_write(blocked_seconds, seconds)
 
     def _set_clock_and_mark_tick_due(self) -> None:
         pysyncobj_adapter.set_clock(self._clock)
@@ -677,7 +683,7 @@ class Kernel:
             return
         previous_leader, self._announced_leader = self._announced_leader[0], (name, term)
         self._replication.cancel_snapshot_transfers()
-        self._slow_leader.on_leader_change()
+        self._slow_leader.reset()
         self._timeouts.on_leader_change(name, term)
         if name not in (None, previous_leader):
             self.stats.leader_changes += 1

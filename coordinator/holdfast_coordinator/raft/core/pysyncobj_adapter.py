@@ -45,6 +45,7 @@ REQUIRED_METHODS = (
     "_SyncObj__doApplyCommand",
     "_SyncObj__generateRaftTimeout",
     "_SyncObj__getEntries",
+    "_SyncObj__getPrevLogIndexTerm",
     "_SyncObj__loadDumpFile",
     "_SyncObj__onBecomeLeader",
     "_SyncObj__sendAppendEntries",
@@ -291,8 +292,14 @@ class Raft(library.SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
     def _SyncObj__getEntries(
         self, fromIDx: int | None, count: int | None = None, maxSizeBytes: int | None = None
     ) -> list[tuple[bytes, int, int]]:
-        """Return a batch of log entries, bounded in count and size, without copying the rest of the log."""
+        """Return a batch of log entries, bounded in count and size, without copying the rest of the log.
+
+        Only the library's commit rule asks for a single entry. It has counted this leader's copy, durable or not, and does not
+        commit an entry that it cannot read. So an entry is hidden from it until a quorum really has it on disk (D5).
+        """
         if maxSizeBytes is None:
+            if count == 1 and fromIDx is not None and not self._is_durable_on_quorum(fromIDx):
+                return []
             entries: list[tuple[bytes, int, int]] = super()._SyncObj__getEntries(fromIDx, count)
             return entries
         batch: list[tuple[bytes, int, int]] = []
@@ -304,6 +311,18 @@ class Raft(library.SyncObj):  # type: ignore[misc]  # pysyncobj ships no types
             if size >= maxSizeBytes:
                 break
         return batch
+
+    def _is_durable_on_quorum(self, index: int) -> bool:
+        """Return whether entry `index`, which a quorum has if this leader's copy counts, is on the disks of a quorum."""
+        if index <= self._SyncObj__raftLog.durable_index:
+            return True
+        copies = sum(self.match_index[voter] >= index for voter in self.voters)
+        return 2 * copies > len(self.voters) + 1
+
+    def _SyncObj__getPrevLogIndexTerm(self, nextNodeIndex: int) -> tuple[int, int]:
+        """Return the index and term of the entry before an append, which `__getEntries` might hide."""
+        log = self._SyncObj__raftLog
+        return nextNodeIndex - 1, log[nextNodeIndex - 1 - log[0][1]][2]
 
     def set_voters_and_learners(self, voters: set[Peer], others: set[Peer]) -> None:
         """Set the other voters, and the learners (`others`), which pysyncobj calls readonly nodes.

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.messages import Message
     from holdfast_coordinator.raft.core.pysyncobj_adapter import KernelTransport, Raft
     from holdfast_coordinator.raft.ports import Host
+    from holdfast_coordinator.raft.storage.writer import JournalWrite
 
 
 class JournalPort(Protocol):
@@ -35,20 +36,36 @@ class JournalPort(Protocol):
 
     @property
     def durable_index(self) -> int:
-        """The index of the last entry that is synced to disk."""
+        """The index of the last entry that is on disk."""
 
     @property
-    def sync_count(self) -> int:
-        """The number of syncs that wrote to disk."""
+    def is_vote_durable(self) -> bool:
+        """Whether the current term and vote are on disk."""
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether the journal has changes that no write has taken yet."""
+
+    @property
+    def is_failed_or_closed(self) -> bool:
+        """Whether the journal will store nothing more."""
+
+    @property
+    def unwritten_bytes(self) -> int:
+        """The size of the entries that no write has taken yet."""
+
+    @property
+    def write_in_flight(self) -> JournalWrite | None:
+        """The write that has started and is not counted yet."""
 
     def getVotedForNodeId(self) -> str | None:
         """Return the node that received this node's vote in the current term, or None."""
 
-    def sync(self) -> None:
-        """Make all journal changes durable."""
+    def start_write(self, *, in_place: bool) -> None:
+        """Start writing all changes; with `in_place`, on the calling thread."""
 
-    def deleteEntriesTo(self, entryTo: int, /) -> None:
-        """Delete the first `entryTo` entries of the log."""
+    def finish_write(self, *, waits: bool = False) -> JournalWrite | None:
+        """Count the write in flight as durable and return it, if it has ended. With `waits`, block until it has."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +151,7 @@ class Replica:
         """The voters of the latest cluster membership."""
         self.connected: set[str] = set()
         self.outbox: list[tuple[str, Message]] = []
-        """Messages to send after the next journal sync; appends are queued separately."""
+        """Messages to send once the journal's present state is durable (`write_pipeline`); appends are queued separately."""
         self.stamp = 0
         """Timestamp of the latest append, snapshot offer or snapshot chunk that this node created."""
         self.bytes_since_snapshot = 0
@@ -151,7 +168,7 @@ class Replica:
             self.peers[name] = Peer(name, len(self.peers) + 1)
 
     def send(self, peer: str, message: Message) -> None:
-        """Queue a message to be sent after the next journal sync."""
+        """Queue a message to be sent once the journal's present state is durable."""
         self.outbox.append((peer, message))
 
     def count_dropped_message(self, reason: str) -> None:
@@ -159,12 +176,8 @@ class Replica:
         self.stats.dropped[reason] += 1
 
     def append_internal_entry(self, command: bytes) -> int:
-        """Append an internal entry to the leader's log, sync it to disk, and return its index.
-
-        Without the sync, a leader that is the only voter would commit the entry before it is durable (D5).
-        """
+        """Append an internal entry to the leader's log, and return its index."""
         index = self.raft.append_command(command)
-        self.journal.sync()
         self.raft.replicate_soon()
         return index
 

@@ -7,6 +7,8 @@ pysyncobj decides which entries each peer needs and which are committed. This mo
 * An acknowledgement counts only in its own term, only for entries that were sent, and only from an admitted data
   directory (D3, D20, D37).
 * A peer that lacks entries that it has acknowledged is refused, because its data directory was rolled back.
+* Followers are told of a commit only up to the leader's own durable index. They take that index as evidence of what the leader's
+  disk holds (`membership.rollback`), and a quorum of followers can commit an entry that it still lacks.
 * An entry is taken from the host in the same step that appends it (D35).
 """
 
@@ -82,6 +84,8 @@ class Replication:
         """Whether this tick must send the followers a commit index that advanced in an earlier tick."""
         self._peers_awaiting_commit: Collection[str] = ()
         """Peers at which clients wait for entries committed since the last append."""
+        self._partly_announced_index = float("inf")
+        """The commit index that the followers were told while the true one was higher."""
 
     # Appends.
 
@@ -95,7 +99,7 @@ class Replication:
             replica.port.mark_disconnected(peer)
         append = Append(
             message["term"],
-            message["commit_index"],
+            self._announce_commit_index(),
             message["prevLogIdx"],
             message["prevLogTerm"],
             replica.next_timestamp(),
@@ -322,11 +326,23 @@ class Replication:
             self._send_commit_notice()
         self._peers_awaiting_commit = ()
 
+    def _announce_commit_index(self) -> int:
+        """Return the commit index for an append, and remember if the followers must be told the rest after the leader's write."""
+        commit_index, durable_index = (
+            self._replica.raft.commit_index,
+            self._replica.journal.durable_index,
+        )
+        if commit_index <= durable_index:
+            return commit_index
+        self._partly_announced_index = durable_index
+        return durable_index
+
     def _send_commit_notice(self) -> None:
         """Send the commit index to the up-to-date peers at which clients are waiting."""
         replica, raft = self._replica, self._replica.raft
         _, last, last_term = replica.journal[-1]
-        append = Append(raft.term, raft.commit_index, last, last_term, replica.next_timestamp(), ())
+        commit_index = self._announce_commit_index()
+        append = Append(raft.term, commit_index, last, last_term, replica.next_timestamp(), ())
         for name in sorted(self._peers_awaiting_commit):
             peer = replica.peers.get(name)
             if peer is not None and peer in raft.connected and raft.next_index[peer] == last + 1:
@@ -347,3 +363,5 @@ class Replication:
     def update_commit_notice_due(self) -> None:
         """Decide whether this tick must send a delayed commit notification."""
         self._is_commit_notice_due = self.commit_notice_deadline <= self._replica.clock()
+        if self._partly_announced_index < self._replica.journal.durable_index:
+            self._partly_announced_index, self._is_commit_notice_due = float("inf"), True

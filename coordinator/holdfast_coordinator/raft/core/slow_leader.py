@@ -1,15 +1,14 @@
 """Transfer of leadership from a node with a slow disk to a voter with a faster one.
 
-A leader cannot time its followers during its own sync, which blocks the event loop. So a slow leader probes: it sends
-a new entry, and waits for a fraction of its usual sync time before it syncs. A follower that acknowledges the entry in
-that time is up to date and has a much faster disk, network delay included. This needs no new message, and so works
-with followers of any version.
-
-The kernel does not tick during a probe, because pysyncobj would count the leader's unsynced copy towards a quorum (D5).
+A slow leader times how long its followers take to acknowledge a new entry, which is called a probe. A follower that does so in a
+fraction of the leader's own sync is up to date and has a much faster disk, network delay included. This needs no new message, and
+so works with followers of any version.
 
 Three rules prevent flapping. The disk must be slow for a while (`sync_history`), or very slow for several syncs in a row.
 The target must win several probes, and a lost probe outweighs them. After a transfer, this node starts no other for a
 hold-down time that doubles.
+
+A write that seems to hang needs no probe, if a quorum of followers has committed entries without it.
 """
 
 from __future__ import annotations
@@ -25,6 +24,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
     from holdfast_coordinator.raft.core.replica import Replica
     from holdfast_coordinator.raft.core.sync_history import SyncHistory
+    from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
 
 log = logging.getLogger("holdfast_coordinator.raft.engine")
 
@@ -41,7 +41,7 @@ LONG_SYNC_SECONDS = 0.275
 """The duration above which three consecutive syncs suffice, because a lock cycle then takes well over a second."""
 
 PROBE_PAUSE_SECONDS = 1.0
-"""The least time for which a voter is not probed after a lost probe; each lost probe delays one entry."""
+"""The least time for which a voter is not probed after a lost probe, so that it cannot win by being asked often enough."""
 
 HOLD_DOWN_SECONDS = (10.0, 600.0)
 """The first and the longest time between two transfers that this node starts."""
@@ -49,7 +49,7 @@ HOLD_DOWN_SECONDS = (10.0, 600.0)
 
 @dataclass(slots=True)
 class _Probe:
-    """An entry that the leader has sent but not synced, and the voters that should acknowledge it."""
+    """An entry that the leader has just sent, and the voters that should acknowledge it before `until`."""
 
     index: int
     sent_at: float
@@ -57,69 +57,82 @@ class _Probe:
     awaited: set[str]
     previous_sync_seconds: float
     response_seconds: dict[str, float] = field(default_factory=dict)
+    sync_seconds: float | None = None
+    """The duration of the leader's own sync of the entry, once that has ended."""
 
 
 class SlowLeaderTransfer:
     """The leader's component that finds a voter with a much faster disk, and transfers leadership to it."""
 
-    def __init__(self, replica: Replica, syncs: SyncHistory, transfer: LeadershipTransfer) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        syncs: SyncHistory,
+        timeouts: AdaptiveTimeouts,
+        transfer: LeadershipTransfer,
+    ) -> None:
         self._replica = replica
         self._syncs = syncs
+        self._timeouts = timeouts
         self._transfer = transfer
-        self._probe: _Probe | None = None
+        self.probe: _Probe | None = None
+        self._sent_index = 0
+        """The end of the log after the last tick."""
         self._scores: dict[str, float] = {}
         self._next_probe_at: dict[str, float] = {}
         self._hold_down_seconds = 0.0
         self._held_down_until = float("-inf")
-        self.probe_deadline: float | None = None
-        """The time until which the leader defers its sync and its ticks, or None if it does not."""
 
-        self._has_started_transfer = False
-        self.handover_deadline: float | None = None
-        """The time until which the former leader defers storing the new term, or None.
-
-        That write takes up to three slow syncs. Before it, the node forwards its clients' requests to the new leader,
-        responds to them, and tells them who leads. It sends no vote or acknowledgement meanwhile.
-        """
-
-    def should_defer_sync(self) -> bool:
-        """Return whether the journal sync must wait for a handover or a probe, starting a probe if one is due."""
-        if self.handover_deadline is not None:
-            if self._replica.clock() < self.handover_deadline:
-                return True
-            self.handover_deadline = None
-        if self._probe is None:
-            self._start_probe_if_due()
-        if self.probe_deadline is not None and self._replica.clock() >= self.probe_deadline:
-            self.probe_deadline = None
-        return self.probe_deadline is not None
+    def advance(self) -> None:
+        """Judge a finished probe, start the next, or hand over because of a hanging write; called at the end of a leader's tick."""
+        replica = self._replica
+        if replica.raft.commit_index > replica.journal.durable_index:
+            self._transfer_if_write_hangs()
+        if not self._syncs.has_slow_syncs:
+            return
+        if (
+            (probe := self.probe)
+            and probe.sync_seconds is not None
+            and (not probe.awaited or replica.clock() > probe.until)
+        ):
+            self.probe = None
+            self._judge_probe(probe, probe.sync_seconds)
+        index, sent_index = message_filter.last_index(replica.journal), self._sent_index
+        self._sent_index = index
+        if self.probe is None and index > max(sent_index, replica.journal.durable_index):
+            self._start_probe_if_due(index)
 
     def on_ack(self, peer: str) -> None:
         """Record a voter's response to the probe, after its acknowledgement was validated and counted."""
-        probe, replica = self._probe, self._replica
+        probe, replica = self.probe, self._replica
         if probe is None or peer not in probe.awaited:
             return
         now = replica.clock()
         if now <= probe.until and replica.raft.match_index[replica.peers[peer]] >= probe.index:
             probe.awaited.remove(peer)
             probe.response_seconds[peer] = now - probe.sent_at
-            if not probe.awaited:
-                self.probe_deadline = now
 
     def on_synced(self, seconds: float) -> None:
-        """Compare the leader's sync of the probed entry with the responses, and transfer leadership to a clear winner."""
-        probe, self._probe = self._probe, None
-        self.probe_deadline = self.handover_deadline = None
+        """Record a sync of the leader, which may be that of the probed entry."""
         self._forget_outdated_scores()
-        if probe is None:
-            return
-        scores, now = self._scores, self._replica.clock()
+        probe, durable_index = self.probe, self._replica.journal.durable_index
+        if probe is not None and probe.sync_seconds is None and probe.index <= durable_index:
+            probe.sync_seconds = seconds
+
+    def reset(self) -> None:
+        """Discard the probe and the scores, after a change of leader or term."""
+        self.probe = None
+        self._scores.clear()
+        self._next_probe_at.clear()
+
+    def _judge_probe(self, probe: _Probe, seconds: float) -> None:
+        """Compare the leader's sync of the probed entry with the responses, and transfer leadership to a clear winner."""
+        replica, scores, now = self._replica, self._scores, self._replica.clock()
         for peer in probe.awaited:
             scores[peer] = max(scores.get(peer, 0) - SCORE_FOR_TRANSFER, SCORE_MIN)
             self._next_probe_at[peer] = now + max(PROBE_PAUSE_SECONDS, 5 * seconds)
         if not self._syncs.latest_seconds:
             return  # the leader was fast too
-        replica = self._replica
         is_quorum_fast = is_majority(probe.response_seconds, replica.voter_set.voters)
         if not is_quorum_fast and seconds > replica.config.election_s[1]:
             return  # the election would wait for a slow voter, and take so long that holders lose their locks
@@ -133,48 +146,44 @@ class SlowLeaderTransfer:
             if response_seconds * SPEEDUP_MIN <= seconds:
                 scores[peer] = scores.get(peer, 0) + points
                 if scores[peer] >= SCORE_FOR_TRANSFER and self._transfer.begin(peer):
-                    self._on_transfer_started(peer, response_seconds)
+                    response_ms = round(response_seconds * 1000, 1)
+                    self._on_transfer_started(seconds, target=peer, target_response_ms=response_ms)
                     return
 
-    def on_leader_change(self) -> None:
-        """Discard the probe and the scores of the previous term, and begin the handover after a transfer."""
-        replica = self._replica
-        self._reset()
-        if replica.raft.is_leader:
-            self.handover_deadline = None
-        elif self._has_started_transfer and self._syncs.has_slow_syncs:
-            self.handover_deadline = replica.clock() + replica.config.heartbeat_s
-        self._has_started_transfer = False
+    def _transfer_if_write_hangs(self) -> None:
+        """Hand over after the shortest election timeout, as soon as the followers could have replaced a silent leader."""
+        replica, now = self._replica, self._replica.clock()
+        if (write := replica.journal.write_in_flight) is None:
+            return
+        seconds = now - write.started_at
+        is_hanging = seconds > replica.config.election_s[0] * self._timeouts.election_factor
+        if is_hanging and self._may_transfer(now) and self._transfer.begin():
+            self._on_transfer_started(seconds)
 
-    def _reset(self) -> None:
-        self._probe = self.probe_deadline = None
-        self._scores.clear()
-        self._next_probe_at.clear()
+    def _may_transfer(self, now: float) -> bool:
+        return now >= self._held_down_until and not self._transfer.is_in_progress
 
     def _forget_outdated_scores(self) -> None:
         """Discard the wins after a fast sync unless the disk still counts as slow, and the losses once it has recovered."""
         syncs = self._syncs
         if not syncs.has_slow_syncs:
-            self._scores.clear()
+            self.reset()
         elif not (syncs.latest_seconds or syncs.slow_disk_seconds):
             self._scores = {peer: min(score, 0) for peer, score in self._scores.items()}
 
-    def _start_probe_if_due(self) -> None:
-        replica, latest = self._replica, self._syncs.latest_seconds
+    def _start_probe_if_due(self, index: int) -> None:
+        replica, latest, now = self._replica, self._syncs.latest_seconds, self._replica.clock()
         sync_seconds = self._syncs.slow_disk_seconds or (
             latest if latest > LONG_SYNC_SECONDS else 0.0
         )
-        if not sync_seconds or not replica.raft.is_leader or self._transfer.is_in_progress:
-            return
-        now, index = replica.clock(), message_filter.last_index(replica.journal)
-        if now < self._held_down_until or index <= replica.journal.durable_index:
+        if not sync_seconds or not self._may_transfer(now):
             return
         voters = replica.connected & replica.voter_set.other_voters
         if awaited := {peer for peer in voters if self._next_probe_at.get(peer, now) <= now}:
-            self.probe_deadline = now + min(sync_seconds / SPEEDUP_MIN, replica.config.heartbeat_s)
-            self._probe = _Probe(index, now, self.probe_deadline, awaited, latest)
+            until = now + min(sync_seconds / SPEEDUP_MIN, replica.config.heartbeat_s)
+            self.probe = _Probe(index, now, until, awaited, latest)
 
-    def _on_transfer_started(self, target: str, response_seconds: float) -> None:
+    def _on_transfer_started(self, sync_seconds: float, **fields: object) -> None:
         now, (first, longest) = self._replica.clock(), HOLD_DOWN_SECONDS
         is_repeated = now < self._held_down_until + 3 * self._hold_down_seconds
         self._hold_down_seconds = (
@@ -182,14 +191,9 @@ class SlowLeaderTransfer:
         )
         self._held_down_until = now + self._hold_down_seconds
         self._replica.stats.slow_disk_transfers += 1
-        self._reset()
-        self._has_started_transfer = True
+        self.reset()
+        action = f"transferring leadership to {fields.get('target', 'a follower')}"
         log.warning(
             "leader_disk_slow",
-            extra={
-                "sync_ms": round(self._syncs.latest_seconds * 1000),
-                "action": f"transferring leadership to {target}",
-                "target": target,
-                "target_response_ms": round(response_seconds * 1000, 1),
-            },
+            extra={"sync_ms": round(sync_seconds * 1000), "action": action, **fields},
         )

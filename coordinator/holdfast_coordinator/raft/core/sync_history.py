@@ -1,7 +1,6 @@
 """The record of a node's recent slow journal syncs, from which it judges its own disk.
 
-A sync blocks the event loop, so its duration is also a time during which the node sends nothing. On a healthy disk the
-record is empty.
+A sync's duration is also a time for which the node's votes and acknowledgements wait. On a healthy disk the record is empty.
 """
 
 from __future__ import annotations
@@ -77,11 +76,6 @@ class SyncHistory:
     def slow_fraction(self) -> float:
         """The fraction of the syncs since the oldest recorded one that were slow."""
         return len(self._slow) / (self._count - self._slow[0].number + 1) if self._slow else 0.0
-
-    @property
-    def is_just_after_slow_sync(self) -> bool:
-        """Whether the last sync was slow, and ended so recently that a peer with such a disk may not have responded."""
-        return self._latest > 0 and self._clock() < self._slow[-1].ended_at + 3 * self._latest
 
     def record(self, seconds: float) -> None:
         """Record a sync that has just ended, and log when the disk becomes slow or recovers."""

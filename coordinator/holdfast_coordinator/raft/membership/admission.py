@@ -128,10 +128,11 @@ class DirectoryAdmission:
                 registry.record_initial_member_directory(member.name, member.directory)
 
     def enable_voting_if_caught_up(self) -> None:
-        """Let this node vote from the next term on, once its log has committed the admission of its data directory."""
+        """Let this node vote from the next term on, once the admission of its data directory is committed and on its disk."""
         if self._registry is not None:
             raft = self._replica.raft
-            self._registry.enable_voting_if_caught_up(raft.commit_index, raft.term)
+            stored_index = min(raft.commit_index, self._replica.journal.durable_index)
+            self._registry.enable_voting_if_caught_up(stored_index, raft.term)
 
     def _reset_match_index_and_disconnect(self, name: str) -> None:
         """Discard the acknowledgements of a node's lost disk, and close its connection."""

@@ -18,7 +18,7 @@ from holdfast_coordinator.raft.snapshot.snapshot_transfer import (
 )
 from holdfast_coordinator.raft.snapshot.snapshots import SnapshotInfo
 from holdfast_coordinator.raft.snapshot.transfer_log import TransferLog
-from holdfast_coordinator.raft.storage import disk, journal
+from holdfast_coordinator.raft.storage import disk, journal_files
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.replica import Damage, Replica
@@ -117,7 +117,7 @@ class SnapshotDownload:
         if self._is_starting:
             self._is_starting, self._stuck_at = False, commit_index
         if damage is not None:
-            needed = self._receiver.remaining_bytes + disk.SPARE_BYTES + journal.RESERVE_BYTES
+            needed = self._receiver.remaining_bytes + disk.SPARE_BYTES + journal_files.RESERVE_BYTES
             damage.is_disk_full = self._store.free_bytes() < needed
         elif self._stuck_at is not None and commit_index > self._stuck_at:
             self.abandon("this node has caught up from the leader's journal")

@@ -35,7 +35,8 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.kernel import Kernel
     from holdfast_coordinator.raft.core.replica import Damage
     from holdfast_coordinator.raft.storage.disk import RewritableFile
-    from holdfast_coordinator.raft.storage.journal import Journal, WrittenSegment
+    from holdfast_coordinator.raft.storage.journal import Journal
+    from holdfast_coordinator.raft.storage.journal_files import WrittenSegment
 
 log = logging.getLogger("holdfast_coordinator.raft.scrub")
 

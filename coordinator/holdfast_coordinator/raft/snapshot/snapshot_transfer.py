@@ -38,7 +38,7 @@ from holdfast_coordinator.raft.errors import NoRoomError, SnapshotError
 from holdfast_coordinator.raft.snapshot import snapshots
 from holdfast_coordinator.raft.snapshot.received_parts import ReceivedParts
 from holdfast_coordinator.raft.snapshot.transfer_log import TransferLog
-from holdfast_coordinator.raft.storage import disk, journal
+from holdfast_coordinator.raft.storage import disk, journal_files
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -278,7 +278,7 @@ class SnapshotReceiver:
             return None
         if offset + len(data) > writer.info.length:
             return None
-        if self._wrap_disk_errors(self.store.free_bytes) < journal.RESERVE_BYTES + len(data):
+        if self._wrap_disk_errors(self.store.free_bytes) < journal_files.RESERVE_BYTES + len(data):
             raise NoRoomError("the disk has room only for the journal")
         self._wrap_disk_errors(lambda: writer.write(data))
         self.copied_bytes += len(data)

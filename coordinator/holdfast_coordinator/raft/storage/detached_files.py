@@ -32,17 +32,17 @@ class DetachedFileWatch:
 
     def check(self) -> None:
         """Rewrite the journal and vote files if they were deleted or replaced while open; called about once a second."""
-        path, files = self._directory.path, self._directory.files
-        is_locked = not isinstance(files, OsDirectory) or files.is_still_at_path()
-        opened = [each for each in self._journal.open_files if isinstance(each, OsFile)]
-        if is_locked and all(each.is_at_path(path / each.name) for each in opened):
+        if not (is_attached := self._is_attached()):
+            self._journal.finish_write(waits=True)  # the write may just be replacing a full segment
+        if is_attached or self._is_attached():
             self._logged_failure = None
             return
+        path = self._directory.path
         reason = f"the open journal or vote in {path} was removed or replaced"
         if self._logged_failure is None:
             log.error("file_damaged", extra={"reason": reason})
         try:
-            if not is_locked:
+            if not self._is_locked():
                 self._lock_replaced_directory()
             for file in self._journal.list_rewritable_files():
                 file.rewrite()
@@ -56,6 +56,15 @@ class DetachedFileWatch:
                 log.warning("scrub_failed", extra={"reason": f"{reason} ({error}); {advice}"})
         else:
             log.info("file_rewritten", extra={"file": str(path)})
+
+    def _is_locked(self) -> bool:
+        files = self._directory.files
+        return not isinstance(files, OsDirectory) or files.is_still_at_path()
+
+    def _is_attached(self) -> bool:
+        path = self._directory.path
+        opened = [each for each in self._journal.open_files if isinstance(each, OsFile)]
+        return self._is_locked() and all(each.is_at_path(path / each.name) for each in opened)
 
     def _lock_replaced_directory(self) -> None:
         """Lock the data directory again after a copy has replaced it. Raise `OSError` if the replacement has a different id."""

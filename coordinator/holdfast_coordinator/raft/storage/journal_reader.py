@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from holdfast_coordinator.raft.storage import segments
 from holdfast_coordinator.raft.storage.disk import read_file
-from holdfast_coordinator.raft.storage.journal import LogReplay
+from holdfast_coordinator.raft.storage.journal_files import LogReplay
 from holdfast_coordinator.raft.storage.segments import parse_segment_number
 
 if TYPE_CHECKING:

@@ -14,7 +14,8 @@ from holdfast_coordinator.raft.storage.disk import Directory, OsDirectory, Rewri
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from holdfast_coordinator.raft.storage.journal import Journal, WrittenSegment
+    from holdfast_coordinator.raft.storage.journal import Journal
+    from holdfast_coordinator.raft.storage.journal_files import WrittenSegment
 
 log = logging.getLogger("holdfast_coordinator.raft.scrub")
 

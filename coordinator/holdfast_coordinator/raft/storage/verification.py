@@ -88,7 +88,7 @@ def read_verified_journal(path: Path, *, rescue: bool = False) -> JournalContent
         first_index=entries[0][1] if entries else 0,
         last_index=entries[-1][1] if entries else 0,
         commit_index=journal.getRaftCommitIndex(),
-        torn_bytes=max(written[newest.path.name] - newest.end, 0) if journal._is_torn else 0,
+        torn_bytes=max(written[newest.path.name] - newest.end, 0) if journal.files.is_torn else 0,
         entries=entries,
         is_vote_lost=is_vote_lost,
     )

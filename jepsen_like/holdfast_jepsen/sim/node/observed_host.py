@@ -60,6 +60,11 @@ class ObservedHost:
         self.can_repair_from = node.can_repair_from
         self.on_attachment_damaged = node.on_attachment_damaged
 
+    @property
+    def has_waiting_callers(self) -> bool:
+        """Whether a caller at the node waits for a log entry."""
+        return self._node.has_waiting_callers
+
     def apply(self, index: int, term: int, payload: bytes) -> Collection[str] | PartlyAppliedMarker:
         """Apply a committed entry to the node, and check that it is not applied twice.
 
