@@ -20,6 +20,7 @@ class RecordingHost:
     leaders: list[tuple[str | None, int]] = field(default_factory=list)
     asked_in_terms: list[int] = field(default_factory=list)
     awaited_at: tuple[str, ...] = ()
+    has_waiting_callers: bool = False
 
     def next_entry_payload(self, term: int) -> bytes | None:
         self.asked_in_terms.append(term)

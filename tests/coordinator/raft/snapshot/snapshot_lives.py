@@ -35,6 +35,8 @@ def through_the_codec(message: Message) -> Message:
 class ListHost:
     """Its state is the list of everything applied."""
 
+    has_waiting_callers = False
+
     def __init__(self) -> None:
         self.queue: deque[bytes] = deque()
         self.state: list[list[Any]] = []
