@@ -58,7 +58,7 @@ class _Probe:
     previous_sync_seconds: float
     response_seconds: dict[str, float] = field(default_factory=dict)
     sync_seconds: float | None = None
-    """The duration of the leader's own sync of the entry, once that has ended."""
+    """The duration of the first of the leader's own syncs to end after `sent_at`."""
 
 
 class SlowLeaderTransfer:
@@ -88,6 +88,8 @@ class SlowLeaderTransfer:
         replica = self._replica
         if replica.raft.commit_index > replica.journal.durable_index:
             self._transfer_if_write_hangs()
+        index, sent_index = message_filter.last_index(replica.journal), self._sent_index
+        self._sent_index = index
         if not self._syncs.has_slow_syncs:
             return
         if (
@@ -97,8 +99,6 @@ class SlowLeaderTransfer:
         ):
             self.probe = None
             self._judge_probe(probe, probe.sync_seconds)
-        index, sent_index = message_filter.last_index(replica.journal), self._sent_index
-        self._sent_index = index
         if self.probe is None and index > max(sent_index, replica.journal.durable_index):
             self._start_probe_if_due(index)
 
@@ -113,10 +113,9 @@ class SlowLeaderTransfer:
             probe.response_seconds[peer] = now - probe.sent_at
 
     def on_synced(self, seconds: float) -> None:
-        """Record a sync of the leader, which may be that of the probed entry."""
+        """Record a sync of the leader for the probe. Waiting for the probed entry's own sync would halve the rate of probes."""
         self._forget_outdated_scores()
-        probe, durable_index = self.probe, self._replica.journal.durable_index
-        if probe is not None and probe.sync_seconds is None and probe.index <= durable_index:
+        if (probe := self.probe) is not None and probe.sync_seconds is None:
             probe.sync_seconds = seconds
 
     def reset(self) -> None:
@@ -126,7 +125,7 @@ class SlowLeaderTransfer:
         self._next_probe_at.clear()
 
     def _judge_probe(self, probe: _Probe, seconds: float) -> None:
-        """Compare the leader's sync of the probed entry with the responses, and transfer leadership to a clear winner."""
+        """Compare the leader's sync during the probe with the responses, and transfer leadership to a clear winner."""
         replica, scores, now = self._replica, self._scores, self._replica.clock()
         for peer in probe.awaited:
             scores[peer] = max(scores.get(peer, 0) - SCORE_FOR_TRANSFER, SCORE_MIN)
