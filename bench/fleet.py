@@ -5,11 +5,12 @@
     python bench/fleet.py --baseline CHECKOUT                this tree beside another checkout
 
 Parts:
-    shapes      Holdfast beside etcd and one fsyncing Redis
+    datacenter  latency and cycles with 1 ms between nodes and 2 ms more for each sync, beside etcd and Redis
+    shapes      cycles without added delays, beside etcd and one fsyncing Redis
     production  prefix rights, a quota and TLS, relative to the default settings
     once        `once` with a million records on disk, relative to a plain lock cycle
     payments    `payment` and `once` on a cluster and on PostgreSQL, beside a DBOS workflow
-    latency     percentiles at a fixed arrival rate, also with a slower network and slower disks
+    latency     percentiles at a fixed arrival rate, without added delays
     fast-paths  each fast path, relative to the same code without it
 """
 
@@ -132,6 +133,18 @@ def require_program(name: str) -> None:
         raise SystemExit(f"{name} is not installed; run: apt-get install {name}")
 
 
+async def measure_datacenter(run: Run) -> None:
+    require_program("strace")
+    servers = await run.start_systems(delayed=True)
+    for title, load in report.DATACENTER_LOADS.items():
+        shape = Shape(title, load.processes, 1)
+        contenders = {
+            client: connect(client, server, shape, rate=load.rate)
+            for client, server in servers.items()
+        }
+        await run.compare(title, contenders, 3, 2.5 if load.rate else 1.5)
+
+
 async def measure_shapes(run: Run) -> None:
     if importlib.util.find_spec("glide") is None:
         raise SystemExit(f"valkey-glide is not installed; {PACKAGES}")
@@ -185,17 +198,12 @@ async def measure_payments(run: Run) -> None:
 
 
 async def measure_latency(run: Run) -> None:
-    require_program("strace")
     run.result["rate"] = ARRIVALS_PER_SECOND
-    for title, delayed in (("local", False), ("delayed", True)):
-        servers = await run.start_systems(delayed=delayed)
-        contenders = {
-            client: connect(client, server, SHAPES["processes"], rate=ARRIVALS_PER_SECOND)
-            for client, server in servers.items()
-        }
-        await run.compare(title, contenders, 5, 5)
-        for server in servers.values():
-            await server.stop()
+    contenders = {
+        client: connect(client, server, SHAPES["processes"], rate=ARRIVALS_PER_SECOND)
+        for client, server in (await run.start_systems()).items()
+    }
+    await run.compare("local", contenders, 5, 5)
 
 
 def switch_off(fast_path: str, directory: Path) -> dict[str, str]:
@@ -249,6 +257,7 @@ async def measure_baseline(run: Run) -> None:
 
 
 PARTS: Final = {
+    "datacenter": measure_datacenter,
     "shapes": measure_shapes,
     "production": measure_production,
     "once": measure_once,

@@ -13,7 +13,7 @@ import textwrap
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from measuring import DISTURBED_CORES, FOLDER
 from rounds import STOLEN_CORES_MAX, compute_ratio
@@ -24,7 +24,6 @@ PUBLISHED = FOLDER / "results" / "published.json"
 BEGIN, END = "<!-- {}: written by bench/report.py -->", "<!-- end of {} -->"
 PAGE_COLUMNS: Final = 140
 SYSTEMS: Final = {"holdfast": "Holdfast", "etcd": "etcd", "redis": "one fsyncing Redis"}
-CONDITIONS: Final = {"local": "this machine", "delayed": "1 ms between nodes, 2 ms per sync"}
 SETTINGS: Final = {"restricted": "prefix rights and a quota", "tls": "the same with TLS"}
 PAYMENTS: Final = {
     "cluster-payment": "`payment` on three nodes",
@@ -46,6 +45,32 @@ FAST_PATH_LOADS: Final = {
 Part = dict[str, Any]
 
 
+class DatacenterLoad(NamedTuple):
+    """A row of the part `datacenter`: the median latency at `rate` arrivals a second, or without a rate, the cycles a second.
+
+    `target` is a ratio to etcd: an upper bound for a latency, and a lower bound for cycles.
+    """
+
+    processes: int
+    rate: int | None
+    target: float
+
+    def divide_by_etcd(self, row: Part) -> float:
+        """Return the quotient of Holdfast's figure and etcd's."""
+        figure = "p50_ms" if self.rate else "per_second"
+        return row["holdfast"][figure] / row["etcd"][figure]
+
+
+DATACENTER_LOADS: Final = {
+    "acquire, p50, at 50 a second": DatacenterLoad(8, 50, 0.9),
+    "acquire, p50, at 200 a second": DatacenterLoad(16, 200, 0.6),
+    "acquire, p50, at 400 a second": DatacenterLoad(32, 400, 0.6),
+    "lock cycles a second, 1 process": DatacenterLoad(1, None, 1.1),
+    "lock cycles a second, 4 processes": DatacenterLoad(4, None, 1.5),
+    "lock cycles a second, 32 processes": DatacenterLoad(32, None, 2.2),
+}
+
+
 def format_table(head: Sequence[str], rows: Iterable[Sequence[str]], labels: int = 1) -> str:
     """Format a table whose first `labels` columns are text, and whose others are figures."""
     rule = ["---"] * labels + ["---:"] * (len(head) - labels)
@@ -63,6 +88,18 @@ def format_rate_and_cpu(summary: Part) -> str:
 def format_ratio(ours: Part, theirs: Part) -> str:
     low, median, high = compute_ratio(ours, theirs)
     return f"{median:.2f} ({low:.2f} to {high:.2f})"
+
+
+def render_datacenter(part: Part, latency: str = "{p50_ms:.1f} ms (p99 {p99_ms:.1f})") -> str:
+    """Return the table of the part `datacenter`, with `latency` as the format of a latency's cell."""
+    rows = []
+    for title, row in part["comparisons"].items():
+        load = DATACENTER_LOADS[title]
+        format_cell = latency.format_map if load.rate else format_rate
+        cells = (format_cell(row[name]) for name in SYSTEMS)
+        rows.append([title, *cells, f"{load.divide_by_etcd(row):.2f}"])
+    head = ["1 ms between nodes, 2 ms more for each sync", *SYSTEMS.values(), "Holdfast to etcd"]
+    return format_table(head, rows)
 
 
 def list_shape_rows(part: Part) -> Iterator[tuple[str, Part, Part, Part]]:
@@ -144,22 +181,17 @@ def render_fast_paths(part: Part) -> str:
 
 
 def render_latency(part: Part) -> str:
-    rows = [
-        [
-            CONDITIONS[condition],
-            *(
-                " / ".join(f"{row[name][p]:.1f}" for p in ("p50_ms", "p99_ms", "p999_ms"))
-                for name in SYSTEMS
-            ),
-        ]
-        for condition, row in part["comparisons"].items()
-    ]
-    return format_table(
-        [f"p50 / p99 / p99.9 in ms, {part['rate']} cycles a second", *SYSTEMS.values()], rows
+    row = part["comparisons"]["local"]
+    cells = (
+        " / ".join(f"{row[name][p]:.1f}" for p in ("p50_ms", "p99_ms", "p999_ms"))
+        for name in SYSTEMS
     )
+    head = ["p50 / p99 / p99.9 in ms", *SYSTEMS.values()]
+    return format_table(head, [[f"acquire at {part['rate']} a second", *cells]])
 
 
 RENDERERS: Final[dict[str, Callable[[Part], str]]] = {
+    "datacenter": render_datacenter,
     "shapes": render_shapes,
     "production": render_production,
     "once": render_once,
@@ -179,11 +211,9 @@ def list_caveats(results: dict[str, Part]) -> Iterator[str]:
         rows = [each for row in part.get("comparisons", {}).values() for each in row.values()]
         if (cores := max((each["stolen_cores"] for each in rows), default=0)) > STOLEN_CORES_MAX:
             yield f"The hypervisor took up to {cores:.2f} cores during `{name}`."
-        # The delaying relay and strace count as other programs.
-        rows = [
-            each for each in rows if each not in part["comparisons"].get("delayed", {}).values()
-        ]
-        if (cores := max((each["other_cores"] for each in rows), default=0)) > DISTURBED_CORES:
+        cores = max((each["other_cores"] for each in rows), default=0)
+        # In `datacenter`, the delaying relays and strace count as other programs.
+        if cores > DISTURBED_CORES and name != "datacenter":
             yield f"Other programs used up to {cores:.2f} cores during `{name}`."
         for why in part.get("missing", {}).values():
             yield f"`{name}` ran without {why}."
@@ -194,16 +224,16 @@ def render_machine(results: dict[str, Part]) -> str:
     first = next(iter(results.values()))
     facts = first["machine"]
     versions = ", ".join(f"{name} {version}" for name, version in first["versions"].items())
+    other_runs: dict[str, list[str]] = {}
+    for name, part in results.items():
+        if (commit := part["machine"]["commit"]) != facts["commit"]:
+            other_runs.setdefault(f"{part['at'][:10]} at commit `{commit}`", []).append(f"`{name}`")
     sentences = [
         f"Measured on {first['at'][:10]} at commit `{facts['commit']}`: {facts['cores']} cores of {facts['cpu']}, "
         f"{facts['memory_gib']:.0f} GiB, Linux {facts['kernel']}, {facts['file_system']}. An `fdatasync` of 4 KiB took "
         f"{facts['fdatasync_us']:.0f} µs, and a loopback round trip {facts['round_trip_us']:.0f} µs. "
         f"Python {facts['python']} ({facts['python_build']}), {versions}.",
-        *(
-            f"`{name}` was measured on {part['at'][:10]} at commit `{part['machine']['commit']}`."
-            for name, part in results.items()
-            if part["machine"]["commit"] != facts["commit"]
-        ),
+        *(f"A run on {run} measured {', '.join(names)}." for run, names in other_runs.items()),
         *list_caveats(results),
     ]
     return wrap(" ".join(sentences))
@@ -211,6 +241,10 @@ def render_machine(results: dict[str, Part]) -> str:
 
 def list_targets(results: dict[str, Part]) -> Iterator[tuple[str, float, str, float]]:
     """Yield each measured target as its name, the figure, "at least" or "at most", and the bound."""
+    for title, row in results.get("datacenter", {}).get("comparisons", {}).items():
+        load = DATACENTER_LOADS[title]
+        side = "at most" if load.rate else "at least"
+        yield f"datacenter: {title}: holdfast to etcd", load.divide_by_etcd(row), side, load.target
     for part, shape, ours, theirs, bound in (
         ("shapes", "32 processes", "holdfast", "redis", 1.0),
         ("shapes", "32 processes", "holdfast", "etcd", 3.3),
@@ -261,27 +295,28 @@ def render_terminal(results: dict[str, Part]) -> str:
 
 
 def render_readme(results: dict[str, Part]) -> str:
-    """Return the README's headline and table: the process fleet first, and every row in which Holdfast is slower."""
-    shapes = list(list_shape_rows(results["shapes"]))
-    label, ours, etcd, redis = shapes[0]
-    headline = (
-        f"**With {label} as workers, three nodes do {compute_ratio(ours, etcd)[1]:.1f} times the lock cycles of etcd, "
-        f"and {compute_ratio(ours, redis)[1]:.1f} times those of one Redis that syncs every write.**"
-    )
+    """Return the README's tables: the part `datacenter` first, then all rows of `shapes`, whichever system wins them."""
+    blocks = []
+    if datacenter := results.get("datacenter"):
+        latency, cycles = (
+            DATACENTER_LOADS[title].divide_by_etcd(datacenter["comparisons"][title])
+            for title in ("acquire, p50, at 200 a second", "lock cycles a second, 32 processes")
+        )
+        headline = (
+            f"**With the delays of a data centre, an acquire takes {latency:.2f} times as long as on etcd at 200 a second, "
+            f"and 32 processes do {cycles:.1f} times as many lock cycles.**"
+        )
+        blocks += [wrap(headline), render_datacenter(datacenter, "{p50_ms:.1f} ms")]
     rows = [
         [f"lock cycles a second, {label}", *map(format_rate, summaries)]
-        for label, *summaries in shapes
+        for label, *summaries in list_shape_rows(results["shapes"])
     ]
-    if latency := results.get("latency"):
-        row = latency["comparisons"]["delayed"]
-        cells = (f"{row[name]['p50_ms']:.1f} ms" for name in SYSTEMS)
-        rows.append([f"acquire, p50, with {CONDITIONS['delayed']}", *cells])
     failovers = results.get("failover", {}).get("rows", [])
     if killed := {row["contender"]: row["p50_ms"] for row in failovers if row["kind"] == "killed"}:
         cells = (f"{killed[name]:,.0f} ms" if name in killed else "" for name in SYSTEMS)
         rows.append(["time without grants after the leader is killed, p50", *cells])
-    method = "Ratios are medians of paired rounds, so they differ a little from the quotients of the median rates below."
-    return f"{wrap(f'{headline} {method}')}\n\n{format_table(['', *SYSTEMS.values()], rows)}"
+    table = format_table(["", *SYSTEMS.values()], rows)
+    return "\n\n".join([*blocks, "On a fast disk, without added delays:", table])
 
 
 def wrap(text: str) -> str:

@@ -37,6 +37,15 @@ def shapes(**changed: Any) -> dict[str, Any]:
     return {"comparisons": {"32 processes": {**row, "redis-port": summary(500, 500), **changed}}}
 
 
+def datacenter(report: Any) -> dict[str, Any]:
+    """Return results in which Holdfast has 0.8 times etcd's latency and 1.2 times its rate."""
+    row = {
+        name: summary(rate, rate, other_cores=0.4) | {"p50_ms": p50, "p99_ms": 3 * p50}
+        for name, rate, p50 in (("holdfast", 120, 8), ("etcd", 100, 10), ("redis", 300, 2))
+    }
+    return {"versions": {}, "comparisons": dict.fromkeys(report.DATACENTER_LOADS, row)}
+
+
 def test_performance_page_and_readme_match_published_results(report: Any) -> None:
     before = report.PAGE.read_text(), report.README.read_text()
     report.publish(json.loads(report.PUBLISHED.read_text()))
@@ -49,8 +58,36 @@ def test_throughput_ratio_compares_measurements_from_the_same_benchmark_round(re
 
 def test_the_readme_shows_the_rows_in_which_holdfast_is_slower(report: Any) -> None:
     text = report.render_readme({"shapes": shapes()})
-    assert "4.5 times the lock cycles of etcd, and 0.9 times" in text
+    assert "| lock cycles a second, 32 processes | 900 | 200 | 1,000 |" in text
     assert "redis-py on the Redis port | 500 | 200 | 1,000 |" in text
+
+
+def test_publishing_datacenter_alone_leads_the_readme_and_names_the_commit_of_the_other_parts(
+    report: Any,
+) -> None:
+    earlier = json.loads(report.PUBLISHED.read_text())
+    machine = earlier["shapes"]["machine"]
+    facts = {"at": "2030-01-02", "machine": machine | {"commit": "new"}}
+    report.publish(earlier | {"datacenter": datacenter(report) | facts})
+    readme = report.README.read_text().partition(report.BEGIN.format("figures"))[2]
+    rows = [line for line in readme.splitlines() if line.startswith("|")][2:]
+    assert "takes 0.80 times as long as on etcd" in readme
+    assert rows[0] == "| acquire, p50, at 50 a second | 8.0 ms | 10.0 ms | 2.0 ms | 0.80 |"
+    assert rows[5] == "| lock cycles a second, 32 processes | 120 | 100 | 300 | 1.20 |"
+    assert rows[8].startswith("| lock cycles a second, 32 processes |")  # without delays
+    page = " ".join(report.PAGE.read_text().split())
+    assert "| acquire, p50, at 400 a second | 8.0 ms (p99 24.0) |" in page
+    assert "Measured on 2030-01-02 at commit `new`" in page
+    assert f"at commit `{machine['commit']}` measured `shapes`" in page
+
+
+def test_datacenter_targets_bound_latencies_from_above_and_rates_from_below(report: Any) -> None:
+    text = report.render_terminal({"datacenter": datacenter(report)})
+    assert "at 50 a second: holdfast to etcd | 0.80 | at most 0.9 | yes |" in text
+    assert "at 200 a second: holdfast to etcd | 0.80 | at most 0.6 | NO |" in text
+    assert "1 process: holdfast to etcd | 1.20 | at least 1.1 | yes |" in text
+    assert "4 processes: holdfast to etcd | 1.20 | at least 1.5 | NO |" in text
+    assert "Other programs" not in text
 
 
 def test_terminal_report_shows_missed_targets_and_cpu_used_by_other_programs(report: Any) -> None:
