@@ -133,6 +133,7 @@ class AdminCommands:
             return known is not None and known.directory == directory
 
         if not await self._wait_until(is_admitted, COMMIT_TIMEOUT_SECONDS):
+            self._raise_if_round_failed()
             raise AdminRefused(
                 "unknown",
                 f"{name} is not admitted yet: the other nodes must form a quorum; retry shortly",
@@ -167,6 +168,7 @@ class AdminCommands:
             return is_member == adds and configuration.index <= kernel.applied_index
 
         if not await self._wait_until(is_change_applied, COMMIT_TIMEOUT_SECONDS):
+            self._raise_if_round_failed()
             outcome = "added" if adds else "removed"
             raise AdminRefused(
                 "unknown",
@@ -242,9 +244,13 @@ class AdminCommands:
             raise AdminRefused("no_leader", f"leader {leader} cannot be reached; retry later")
         network.send_messages(leader, [message])
 
+    def _raise_if_round_failed(self) -> None:
+        if (failure := self._scheduler.failure) is not None:
+            raise AdminRefused("unknown", f"{self._node} has stopped: {failure}") from failure
+
     @contextlib.contextmanager
     def _stop_engine_on_failure(self) -> Iterator[None]:
-        """Stop the engine if a command's journal write fails; the leader writes outside a round."""
+        """Stop the engine if a command fails to change the journal or the peer registry, which it does outside a round."""
         try:
             yield
         except EngineFailure as failure:

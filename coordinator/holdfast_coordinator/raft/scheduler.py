@@ -65,7 +65,9 @@ class RoundScheduler:
         """Time after which the start of the next round counts as a stall."""
         self._contacts: Mapping[str, Member] = {}
         """The peers that were last passed to the network."""
-        self._waiters: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
+        self._waiters: list[tuple[Callable[[], bool], asyncio.Future[bool]]] = []
+        self.failure: Exception | None = None
+        """The error with which a round has stopped the engine."""
 
     @property
     def running_kernel(self) -> Kernel | None:
@@ -100,19 +102,19 @@ class RoundScheduler:
             self._run_round()
 
     async def wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
-        """Return whether `condition` becomes true within `seconds`, checking after every round."""
+        """Return whether `condition` becomes true within `seconds`, checking after every round until one fails."""
         if condition():
             return True
-        waiter = condition, asyncio.get_running_loop().create_future()
+        future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        waiter = condition, future
         self._waiters.append(waiter)
         try:
             async with asyncio.timeout(seconds):
-                await waiter[1]
+                return await future
         except TimeoutError:
             return False
         finally:
             self._waiters.remove(waiter)
-        return True
 
     def update_peer_addresses(self, kernel: Kernel) -> None:
         """Pass the kernel's current peers and their addresses to the network."""
@@ -135,7 +137,7 @@ class RoundScheduler:
             kernel.sync_and_send(network.send_messages)
             for condition, future in self._waiters:
                 if not future.done() and condition():
-                    future.set_result(None)
+                    future.set_result(True)
             if kernel.allowed_peers is not self._contacts:
                 self.update_peer_addresses(kernel)
             while kernel.to_disconnect:
@@ -144,7 +146,14 @@ class RoundScheduler:
                 self._run_housekeeping(kernel)
             self._schedule_next_round(kernel.next_deadline())
         except Exception as error:  # noqa: BLE001 - continuing after any error could violate safety
-            self._fail(error)
+            self._stop_after_failure(error)
+
+    def _stop_after_failure(self, error: Exception) -> None:
+        self.failure = error
+        self._fail(error)
+        for _, future in self._waiters:
+            if not future.done():
+                future.set_result(False)
 
     def _must_read_sockets_first(self, kernel: Kernel) -> bool:
         """Return whether to delay the round so that the event loop can read pending messages.
