@@ -46,11 +46,12 @@ class Node:
 
     def __init__(self, *peers: str, **config: int) -> None:
         self.clock, self.dice, self.host = Clock(), Dice(), RecordingHost()
+        self.journal = MemoryJournal()
         self.kernel = Kernel(
             KernelConfig(
                 "n1", peers, heartbeat_s=HEARTBEAT, election_s=(SHORTEST, LONGEST), **config
             ),
-            MemoryJournal(),
+            self.journal,
             self.host,
             clock=self.clock,
             rng=self.dice,

@@ -1,10 +1,11 @@
-"""A cluster of kernels in virtual time whose syncs block a node, as they block a real node's event loop."""
+"""A cluster of kernels in virtual time whose journal writes take time, beside the event loop or blocking it."""
 
 from __future__ import annotations
 
 import heapq
 import itertools
 import random
+import statistics
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -12,38 +13,56 @@ from recording_host import RecordingHost
 
 from holdfast_coordinator.raft.core.kernel import Kernel, KernelConfig
 from holdfast_coordinator.raft.core.messages import Message
-from holdfast_jepsen.doubles.memory_cluster import MemoryJournal
+from holdfast_coordinator.raft.storage.writer import JournalWrite
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, State
+
+FAST = 0.0005
+"""The seconds that a healthy disk takes for a sync; such a disk is written in place."""
 
 
 class SlowJournal(MemoryJournal):
-    """A journal that calls `spend` for each fdatasync of the real one: two for a vote, and one for entries or the seal."""
+    """A journal that is its own `Writer`. Like the real one, it takes two syncs for a vote, and one for entries or the seal."""
 
-    def __init__(self, spend: Callable[[], None]) -> None:
+    def __init__(self, node: SlowNode) -> None:
         super().__init__()
-        self._spend = spend
-        self._stored: tuple[object, object] = (self._vote, None)
+        self.writer, self.clock = self, node.clock
+        self._node = node
+        self._written: tuple[object, object] = (self._vote, None)
+        self._ends_at = 0.0
 
-    def sync(self) -> None:
-        vote, last = self._stored
-        self._stored = self._vote, self[-1]
-        for _ in range(3 if vote != self._vote else last != self[-1]):
-            self._spend()
-        super().sync()
+    def start_write(self, *, in_place: bool) -> None:
+        if self.is_changed and self.write_in_flight is None:
+            vote, last = self._written
+            self._written = self._vote, self[-1]
+            syncs = range(3 if vote != self._vote else last != self[-1])
+            self._ends_at = self.clock() + sum(self._node.sync_seconds() for _ in syncs)
+        super().start_write(in_place=in_place)
+
+    def start(self, write: JournalWrite) -> None:
+        self._node.end_write_at(self._ends_at, write)
+
+    def wait(self) -> None:
+        assert self.write_in_flight is not None
+        self.write_in_flight.run()
+
+    def _store(self, state: State) -> None:
+        self._node.busy_until = max(self.clock(), self._ends_at)
+        super()._store(state)
 
 
 class SlowNode:
-    """One kernel, whose clock runs ahead of the cluster's while a sync blocks it."""
+    """One kernel, whose clock runs ahead of the cluster's while it waits for a write."""
 
     def __init__(self, cluster: SlowCluster, name: str) -> None:
         self.name = name
-        self.sync_seconds: Callable[[], float] = lambda: 0.001
+        self.sync_seconds: Callable[[], float] = lambda: FAST
         self.is_running = True
         self.busy_until = 0.0
         self.round_at = float("inf")
         self.housekeeping_at = 0.0
         self.inbox: list[tuple[str, Message]] = []
-        self.host, self.journal = RecordingHost(), SlowJournal(self._spend)
         self._cluster = cluster
+        self.host, self.journal = RecordingHost(), SlowJournal(self)
         peers = tuple(each for each in cluster.names if each != name)
         rng = random.Random(cluster.random.random())  # noqa: S311 - a seeded run
         self.kernel = Kernel(
@@ -55,8 +74,15 @@ class SlowNode:
     def clock(self) -> float:
         return max(self._cluster.now, self.busy_until)
 
-    def _spend(self) -> None:
-        self.busy_until = self.clock() + self.sync_seconds()
+    def end_write_at(self, instant: float, write: JournalWrite) -> None:
+        """End `write` at `instant` and run a round, unless the node has waited for it."""
+
+        def end() -> None:
+            if not write.has_ended:
+                write.run()
+                self._cluster.wake(self, instant)
+
+        self._cluster.at(instant, end)
 
 
 class SlowCluster:
@@ -77,7 +103,7 @@ class SlowCluster:
         self._arrivals: dict[tuple[str, str], float] = {}
         self.nodes = {name: SlowNode(self, name) for name in self.names}
         for node in self.nodes.values():
-            self._wake(node, self.now)
+            self.wake(node, self.now)
         self._propose()
         self.run_for(2)
 
@@ -121,20 +147,20 @@ class SlowCluster:
         self.run_for(seconds)
         return max(latency for _, latency in self.commits[count:])
 
-    def _at(self, instant: float, action: Callable[[], None]) -> None:
+    def at(self, instant: float, action: Callable[[], None]) -> None:
         heapq.heappush(self._events, (instant, next(self._numbers), action))
 
     def _propose(self) -> None:
-        self._at(self.now + self.interval, self._propose)
+        self.at(self.now + self.interval, self._propose)
         if (leader := self.leader) is not None:
             leader.host.queue.append(repr(self.now).encode())
-            self._wake(leader, self.now)
+            self.wake(leader, self.now)
 
-    def _wake(self, node: SlowNode, instant: float) -> None:
+    def wake(self, node: SlowNode, instant: float) -> None:
         instant = max(instant, node.clock())
         if instant < node.round_at:
             node.round_at = instant
-            self._at(instant, partial(self._run_round, node))
+            self.at(instant, partial(self._run_round, node))
 
     def _run_round(self, node: SlowNode) -> None:
         if node.round_at != self.now or not node.is_running:
@@ -147,14 +173,14 @@ class SlowCluster:
         inbox, node.inbox = node.inbox, []
         for peer, message in inbox:
             kernel.receive(peer, message)
-        durable_index = node.journal.durable_index
         kernel.tick()
-        if kernel.is_leader:
-            assert kernel.commit_index <= max(commit_index, durable_index)
-        else:
+        if not kernel.is_leader:
             node.host.queue.clear()
+        elif kernel.commit_index > commit_index:
+            stored = [each.journal.durable_index for each in self.nodes.values()]
+            assert kernel.commit_index <= statistics.median_low(stored)
         kernel.sync_and_send(partial(self._send, node))
-        if kernel.is_leader:  # a response leaves only after the round's sync
+        if kernel.is_leader:  # a response leaves only after a write that blocks the round
             self.commits += [
                 (node.clock(), node.clock() - float(payload))
                 for _, _, payload in node.host.applied[applied:]
@@ -164,14 +190,14 @@ class SlowCluster:
             node.housekeeping_at = node.clock() + 1
         node.round_at = float("inf")
         deadline = kernel.next_deadline()
-        self._wake(node, self.now + 1 if deadline is None else max(deadline, node.clock()) + 1e-4)
+        self.wake(node, self.now + 1 if deadline is None else max(deadline, node.clock()) + 1e-4)
 
     def _send(self, sender: SlowNode, peer: str, messages: Sequence[Message]) -> None:
         link = sender.name, peer
         at = self._arrivals[link] = max(self._arrivals.get(link, 0), sender.clock() + self.latency)
-        self._at(at, partial(self._deliver, sender.name, self.nodes[peer], messages))
+        self.at(at, partial(self._deliver, sender.name, self.nodes[peer], messages))
 
     def _deliver(self, sender: str, node: SlowNode, messages: Sequence[Message]) -> None:
         if node.name not in self.held:
             node.inbox += [(sender, message) for message in messages]
-            self._wake(node, self.now)
+            self.wake(node, self.now)

@@ -7,6 +7,7 @@ import contextlib
 import math
 import random
 import socket
+import threading
 from collections.abc import AsyncIterator, Callable, Collection
 from pathlib import Path
 from typing import NoReturn
@@ -18,11 +19,11 @@ from raft_schedules import kernel
 from recording_host import RecordingHost
 
 from holdfast_coordinator.local_cluster import find_free_ports
-from holdfast_coordinator.raft.core import pysyncobj_adapter
+from holdfast_coordinator.raft.core import pysyncobj_adapter, write_pipeline
 from holdfast_coordinator.raft.core.messages import Append
 from holdfast_coordinator.raft.engine import Engine, boot_clock
 from holdfast_coordinator.raft.engine_config import EngineConfig
-from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure, JournalError
+from holdfast_coordinator.raft.errors import AdminRefused, EngineFailure
 from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.scheduler import RoundScheduler
 from holdfast_coordinator.raft.transport.peer_connection import SEND_BUFFER_HIGH_BYTES
@@ -243,24 +244,52 @@ async def test_d12_engine_stops_when_the_state_machine_raises_while_applying_an_
     await nodes.stop("n1")
 
 
+def fill_disk(engine: Engine) -> None:
+    """Make the next write fail in place, so that the followers cannot commit its entries first."""
+    journal = engine._resources.journal
+    assert journal is not None
+    journal.sync()
+    journal._writer = None
+    journal.files.write = Mock(side_effect=OSError(28, "No space left on device"))  # type: ignore[method-assign]
+
+
+async def test_sole_voter_commits_through_the_writer_thread_and_stops_when_it_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(write_pipeline, "LONG_WRITES_IN_PLACE_MAX", 0)
+    nodes, threads = Nodes(tmp_path, 1), []
+    engine, host = await nodes.start("n1"), nodes.hosts["n1"]
+    host.queue.append(b"stored")
+    await host.until(lambda: host.payloads == [b"stored"])
+
+    def fail(_change: object) -> NoReturn:
+        threads.append(threading.current_thread())
+        raise OSError(28, "No space left on device")
+
+    assert engine._resources.journal is not None
+    monkeypatch.setattr(engine._resources.journal.files, "write", fail)
+    host.queue.append(b"lost")
+    engine.request_round()
+    async with asyncio.timeout(50):
+        with pytest.raises(EngineFailure, match="No space left"):
+            await engine.failed
+    await nodes.stop("n1")
+    assert host.payloads == [b"stored"]
+    assert [thread.is_alive() for thread in threads] == [False]
+
+
 async def test_disk_error_stops_engine(three: Nodes) -> None:
     """What could not be synced is never acknowledged, and the others go on."""
     nodes = three
     leader = await nodes.leader()
     engine = nodes.engines[leader]
-
-    def fails() -> None:
-        raise OSError(28, "No space left on device")
-
-    assert engine._resources.journal is not None
-    engine._resources.journal._write_pending_changes = fails  # type: ignore[method-assign]
+    fill_disk(engine)
     nodes.hosts[leader].queue.append(b"x")
     engine.request_round()
     async with asyncio.timeout(50):
         with pytest.raises(EngineFailure, match="No space left"):
             await engine.failed
     assert nodes.hosts[leader].payloads == []
-    engine._resources.journal._failure = "as the journal notes it"
     await nodes.stop(leader)
     del nodes.hosts[leader]
     assert await nodes.leader() != leader
@@ -273,18 +302,12 @@ async def test_disk_error_during_add_member_stops_the_engine_and_reports_unknown
     nodes = three
     leader = await nodes.leader()
     engine = nodes.engines[leader]
-
-    def fails() -> None:
-        raise JournalError("No space left on device")
-
-    assert engine._resources.journal is not None
-    engine._resources.journal._write_pending_changes = fails  # type: ignore[method-assign]
+    fill_disk(engine)
     with pytest.raises(AdminRefused, match="No space left") as refused:
         await engine.add_member(Member("n9", ("127.0.0.1", 9)))
     assert refused.value.code == "unknown"
     assert engine.failed.done()
     assert not engine.is_leader
-    engine._resources.journal._failure = "as the journal notes it"
     await nodes.stop(leader)
     del nodes.hosts[leader]
     assert await nodes.leader() != leader

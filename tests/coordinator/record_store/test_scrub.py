@@ -160,7 +160,7 @@ def flip_bit_at(offset):
 )
 async def test_damaged_journal_vote_or_identity_is_rewritten_from_memory(scrubbed, name, harm):
     node, journal = scrubbed.node, scrubbed.node.journal
-    journal._begin_segment()
+    journal.files._begin_segment()
     node.complete("pay/2")
     journal.setCurrentTerm(3, "n2")
     journal.sync()
@@ -201,7 +201,7 @@ async def test_journal_that_grows_and_is_compacted_during_a_pass_is_no_damage(
     scrubbed, monkeypatch
 ):
     journal, read, steps = scrubbed.node.journal, scrub._read_from_disk, ["grow", "grow", "trim"]
-    journal._begin_segment()
+    journal.files._begin_segment()
 
     def write_then_read(path, offset):
         if steps:

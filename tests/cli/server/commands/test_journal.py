@@ -70,8 +70,8 @@ def test_verify_reports_torn_tail_without_truncating(data: Path) -> None:
     directory = DataDirectory.open(data, cluster="c", node="n1")
     journal = Journal(directory)
     journal.add(ENTRY_APPLICATION + b"never synced whole", 5, 2)
-    journal._write_unsynced_log_changes()
-    offset = journal._offset
+    journal.sync()
+    offset = journal.files._offset
     directory.close()
     segment = next(data.glob("journal-*"))
     torn = bytearray(segment.read_bytes())

@@ -32,7 +32,7 @@ from holdfast_coordinator.raft.core.messages import (
 )
 from holdfast_coordinator.raft.core.replication import COMMIT_NOTICE_DELAY_SECONDS
 from holdfast_coordinator.raft.errors import EngineFailure
-from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, VirtualClock
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal, State, VirtualClock
 
 FOUR = ("n2", "n3", "n4", "n5")
 TWO = ("n2", "n3")
@@ -262,9 +262,9 @@ class _Watched(MemoryJournal):
         super().__init__()
         self.events = events
 
-    def sync(self) -> None:
+    def _store(self, state: State) -> None:
         self.events.append("sync")
-        super().sync()
+        super()._store(state)
 
 
 class TestD5NothingIsPromisedBeforeItIsOnDisk:
@@ -290,7 +290,7 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         assert events == ["sync", "Vote", "Ack", "Ack"]
 
     def test_leader_may_send_entries_before_its_own_fsync(self, clock: VirtualClock) -> None:
-        """The leader counts itself only in a later round; until then the sync is done."""
+        """All disks then work in parallel. The leader counts its own copy only after its sync."""
         events: list[str] = []
         host = RecordingHost()
         leader = kernel("n1", TWO, clock=clock, journal=_Watched(events), host=host)
@@ -307,7 +307,7 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         """The failure goes to the owner, and the acknowledgement is gone."""
 
         class Broken(MemoryJournal):
-            def sync(self) -> None:
+            def _store(self, state: State) -> None:
                 raise EngineFailure("no space left")
 
         follower = kernel("n1", TWO, clock=clock, journal=Broken())
@@ -336,8 +336,9 @@ class TestD5NothingIsPromisedBeforeItIsOnDisk:
         alone.tick()
         assert alone.is_leader
         assert host.payloads == []
-        assert journal.copy_after_crash().getVotedForNodeId() == "n1"
+        assert alone.commit_index == 1
         say(alone)
+        assert journal.copy_after_crash().getVotedForNodeId() == "n1"
         alone.tick()
         assert host.payloads == [b"x"]
         assert alone.applied_index <= journal.durable_index

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 from one_node import JUST, LONGEST, SHORTEST, Node, follower, leader
-from slow_cluster import SlowCluster
+from slow_cluster import FAST, SlowCluster
 
 from holdfast.protocol.cluster.node_report import TimingStatus
 from holdfast_coordinator.raft.core.messages import (
@@ -17,8 +17,6 @@ from holdfast_coordinator.raft.core.messages import (
     VoteRequest,
 )
 from holdfast_coordinator.raft.core.slow_leader import HOLD_DOWN_SECONDS
-
-FAST = 0.001
 
 
 class TestSlowLeader:
@@ -43,13 +41,16 @@ class TestSlowLeader:
     @pytest.mark.parametrize(
         ("seconds", "count", "transfers"), [(0.3, 2, 0), (0.3, 3, 1), (0.401, 1, 0), (0.401, 2, 1)]
     )
+    @pytest.mark.parametrize("healthy", [FAST, 0.002], ids=["in place", "on the thread"])
     def test_consecutive_slow_fsyncs_trigger_leadership_transfer(
-        self, seconds: float, count: int, transfers: int
+        self, seconds: float, count: int, transfers: int, healthy: float
     ) -> None:
         cluster = SlowCluster()
+        cluster.set_disks(healthy)
+        cluster.run_for(2)
         node = cluster.roles()[0]
-        durations = iter(([seconds] * count + [FAST] * 20) * 3)
-        node.sync_seconds = lambda: next(durations, FAST)
+        durations = iter(([seconds] * count + [healthy] * 20) * 3)
+        node.sync_seconds = lambda: next(durations, healthy)
         cluster.run_for(15)
         assert node.kernel.timing.slow_disk_transfers == transfers
 
@@ -80,7 +81,7 @@ class TestSlowLeader:
         cluster.run_for(0.06)
         assert b"0" in old.host.payloads
         assert old.journal.copy_after_crash().getCurrentTerm() == term
-        cluster.run_for(0.1)
+        cluster.run_for(4 * 0.3)  # the write in flight, and then the three syncs of a new term
         assert old.journal.copy_after_crash().getCurrentTerm() == term + 1
 
     def test_leadership_moves_when_occasional_slow_fsyncs_take_most_of_the_time(self) -> None:

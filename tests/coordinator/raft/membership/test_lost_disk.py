@@ -248,7 +248,9 @@ class TestWhatAnAdmittedNodeMayDo:
         entries = ((4, b"\x10E"), (4, encode_directory_admission_entry("n1", directory_id(9))))
         node.receive("n2", Append(4, 3, 1, 0, 1, entries))
         node.tick()
+        assert not book.may_vote(5), "its admission is committed, but not yet on its disk"
         assert say(node) == [("n2", Ack(4, 4, True, False, 1))]
+        node.tick()
         assert not book.may_vote(4)
         node._clock.now += 5  # type: ignore[attr-defined]
         node.receive("n3", VoteRequest(4, 9, 4))

@@ -157,6 +157,7 @@ class Life:
         config = CompactionConfig(command=(), keep_entries=keep)
         trim_journal(self.kernel, self.journal, info.index, config)
         self.store.remove_older_snapshots()
+        self.journal.sync()  # the node's next round stores the trimmed journal
 
 
 class Nodes:

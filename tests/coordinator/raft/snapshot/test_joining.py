@@ -20,7 +20,7 @@ from holdfast_coordinator.raft.snapshot import (
     snapshot_transfer,
     snapshots,
 )
-from holdfast_coordinator.raft.storage import disk, journal
+from holdfast_coordinator.raft.storage import disk, journal, journal_files
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_jepsen.doubles.memory_cluster import VirtualClock
 
@@ -37,7 +37,7 @@ def small_sizes(monkeypatch, caplog):
     monkeypatch.setattr(received_parts, "CHECK_STEP_BYTES", CHUNK)
     monkeypatch.setattr(attachments, "SMALL_FILE_BYTES", CHUNK)
     monkeypatch.setattr(disk, "SPARE_BYTES", SPARE)
-    monkeypatch.setattr(journal, "RESERVE_BYTES", 4 * CHUNK)
+    monkeypatch.setattr(journal_files, "RESERVE_BYTES", 4 * CHUNK)
     monkeypatch.setattr(disk_room, "SLACK_BYTES", CHUNK)
     monkeypatch.setattr(attachments, "remove_directory", lambda path, **_: shutil.rmtree(path))
     for name in ("fsync", "fdatasync"):
@@ -86,7 +86,7 @@ class Host:
     def can_repair_from(self, peer):
         return True
 
-    wants_snapshot = False
+    wants_snapshot = has_waiting_callers = False
     apply = use_attachments = on_leader_change = on_attachment_damaged = lambda *_: ()
 
 

@@ -259,7 +259,7 @@ def unsealed(store, payload: bytes) -> tuple[int, bytes]:
     """A group that was synced last, with nothing behind it yet: where it begins, and the segment."""
     store.add(b"before")
     store.journal.sync()
-    begins = store.journal._offset
+    begins = store.journal.files._offset
     store.add(payload)
     store.journal.sync()
     return begins, store.disk.file_contents(store.path, SEGMENT)

@@ -1,4 +1,4 @@
-"""The journal against a plain list, through kills, power cuts and failed syncs, in any order."""
+"""The journal against a plain list, through writes in flight, kills, power cuts and failed syncs, in any order."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import errno
 from pathlib import Path
 
 import pytest
+from held_writer import HeldWriter
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from holdfast_coordinator.raft.errors import JournalError
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
@@ -19,7 +20,10 @@ PATH = Path("/data/n1")
 
 
 class Against(RuleBasedStateMachine):
-    """`log` and `vote` are what memory must say, `safe_*` what the last sync that returned left."""
+    """`log` and `vote` are what memory must say, `safe_*` what the last write that ended left.
+
+    `written` is the log, vote and next index that the latest write has taken. `counted_*` is what the last finished write took.
+    """
 
     @initialize()
     def start(self) -> None:
@@ -35,10 +39,12 @@ class Against(RuleBasedStateMachine):
         directory = DataDirectory.open(PATH, cluster="c", node="n1", disk=self.disk)
         assert directory.boot > self.boot
         self.boot = directory.boot
-        self.journal = Journal(directory, segment_bytes=300, reserve_bytes=128)
+        self.writer = HeldWriter()
+        self.journal = Journal(directory, writer=self.writer, segment_bytes=300, reserve_bytes=128)
 
     def safe(self) -> None:
         self.safe_log, self.safe_vote, self.safe_next = list(self.log), self.vote, self.next
+        self.counted_log, self.counted_vote = self.safe_log, self.safe_vote
 
     @rule(commands=st.lists(st.binary(max_size=60), min_size=1, max_size=4), later=st.booleans())
     def add(self, commands: list[bytes], later: bool) -> None:
@@ -80,13 +86,33 @@ class Against(RuleBasedStateMachine):
         self.journal.sync()
         self.safe()
         assert self.journal.durable_index == self.next - 1
+        assert self.journal.is_vote_durable
+
+    @precondition(lambda self: self.journal.write_in_flight is None)
+    @rule()
+    def start_write(self) -> None:
+        self.written = list(self.log), self.vote, self.next
+        self.journal.start_write(in_place=False)
+
+    @precondition(lambda self: self.writer.write is not None)
+    @rule()
+    def end_write(self) -> None:
+        assert self.journal.finish_write() is None
+        self.writer.end()
+        self.safe_log, self.safe_vote, self.safe_next = self.written
+
+    @precondition(lambda self: self.journal.write_in_flight is not None)
+    @rule()
+    def finish_write(self) -> None:
+        assert self.journal.finish_write(waits=True) is not None
+        self.safe_log, self.safe_vote, self.safe_next = self.written
+        self.counted_log, self.counted_vote = self.safe_log, self.safe_vote
 
     @rule()
     def second(self) -> None:
-        before = self.journal.sync_count
+        if self.journal.write_in_flight is None:
+            self.written = list(self.log), self.vote, self.next
         self.journal.onOneSecondTimer()
-        if self.journal.sync_count != before:
-            self.safe()
 
     @rule()
     def stop(self) -> None:
@@ -103,7 +129,7 @@ class Against(RuleBasedStateMachine):
 
     @rule(at=st.integers(0, 14), fails=st.booleans(), data=st.data())
     def interrupt(self, at: int, fails: bool, data: st.DataObject) -> None:
-        """A sync ends at its n-th step, and any part of what was not synced survives."""
+        """The held write, or else a new one, ends at its n-th step, and any part of what was not synced survives."""
         last = self.disk.steps + at
 
         def interrupt(_) -> None:
@@ -111,13 +137,16 @@ class Against(RuleBasedStateMachine):
                 raise OSError(errno.EIO, "injected") if fails else KeyboardInterrupt
 
         self.disk.before = interrupt
+        if self.writer.write is None:
+            self.journal.finish_write()
+            self.start_write()
         try:
-            self.journal.sync()
+            self.journal.finish_write(waits=True)
         except (JournalError, KeyboardInterrupt):
             assert self.journal.is_failed_or_closed
         else:
-            self.safe()
-        new_log = list(self.log), self.next
+            self.safe_log, self.safe_vote, self.safe_next = self.written
+        new_log, new_vote = (self.written[0], self.written[2]), self.written[1]
         survivors = []
         for effect in self.disk.unsynced:
             survives = data.draw(st.sampled_from(["whole", "gone", "beginning", "end"]))
@@ -138,14 +167,15 @@ class Against(RuleBasedStateMachine):
         old_log = self.safe_log, self.safe_next
         assert (found_log, found_vote) in (
             (old_log, self.safe_vote),
-            (old_log, self.vote),
-            (new_log, self.vote),
+            (old_log, new_vote),
+            (new_log, new_vote),
         )
         (self.safe_log, self.safe_next), self.safe_vote = found_log, found_vote
         self.back_to_safe()
 
     def back_to_safe(self) -> None:
         self.log, self.vote, self.next = list(self.safe_log), self.safe_vote, self.safe_next
+        self.safe()
 
     @invariant()
     def memory_is_the_list(self) -> None:
@@ -155,7 +185,9 @@ class Against(RuleBasedStateMachine):
         assert self.journal.durable_index <= max(self.safe_next, self.next) - 1
         durable = self.journal.durable_index
         present = [entry for entry in self.log if entry[1] <= durable]
-        assert all(entry in self.safe_log for entry in present)
+        assert all(entry in self.safe_log and entry in self.counted_log for entry in present)
+        if self.journal.is_vote_durable:
+            assert self.vote == self.safe_vote == self.counted_vote
 
 
 TestAgainst = pytest.mark.timeout(120)(Against.TestCase)

@@ -68,7 +68,7 @@ class TestInspection:
     def test_inspect_reports_a_partly_written_batch_as_a_torn_write(self, tmp_path: Path) -> None:
         """It says how much of it there is: nobody was promised anything about it."""
         journal = write(tmp_path / "n1", b"a")
-        end = journal._offset
+        end = journal.files._offset
         journal.add(b"x" * 5 * SECTOR, 2, 4)
         journal.sync()
         (segment,) = (tmp_path / "n1").glob("*.segment")

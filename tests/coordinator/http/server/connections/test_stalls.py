@@ -27,6 +27,7 @@ from holdfast_coordinator.process.server_certificates import (
     ReloadingServerTlsContext,
 )
 from holdfast_coordinator.raft.storage.disk import OsDisk
+from holdfast_coordinator.raft.storage.writer import JournalWrite, WriterThread
 from holdfast_coordinator.redis import start_redis
 from holdfast_coordinator.stalls import StallWatchdog, detector, responder, watchdog
 from kit.waiting import until
@@ -103,6 +104,16 @@ async def test_stalled_node_refuses_with_503_and_resumes_afterwards(
         assert parse_stall(problem["detail"])[:2] == ("n1", StallCause.DISK)
         assert await acquire_after_stall(caller.port) == 200
     assert len(node.submitted) == 1
+
+
+async def test_waiting_for_a_hung_journal_writer_is_reported_as_a_disk_stall(caller):
+    responses = []
+    write = JournalWrite(lambda: responses.append(acquire(caller.port)), 0, False, float)
+    with watching(caller.server.listener), contextlib.closing(WriterThread(list)) as writer:
+        writer.start(write)
+        writer.wait()
+    ((status, problem),) = responses
+    assert (status, parse_stall(problem["detail"])[1]) == (503, StallCause.DISK)
 
 
 async def test_hung_node_closes_open_connections_and_drops_their_requests(
