@@ -1,7 +1,8 @@
 """Fast failure of a node whose event loop is blocked, usually by a disk that hangs.
 
-The loop writes and syncs the journal itself. While such a call hangs, the operating system still accepts connections, so clients
-and proxies would wait for their timeouts. A thread therefore refuses requests on the loop's behalf:
+The loop itself writes a very fast journal, snapshots, small files and the log output, and it waits for a write of the journal that
+hangs on its thread. While such a call hangs, the operating system still accepts connections, so clients and proxies would wait for
+their timeouts. A thread therefore refuses requests on the loop's behalf:
 
     watchdog     the thread, which samples the loop and logs stalls
     calls        identifies the call that blocks the loop, and its cause

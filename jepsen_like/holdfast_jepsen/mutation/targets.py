@@ -45,6 +45,7 @@ NOT_SIMULATED_FILES: Final = frozenset(
     for name in (
         "transport/tls",
         "storage/disk",
+        "storage/writer",
         "transport/rejections",
         "storage/journal_reader",
         "storage/verification",

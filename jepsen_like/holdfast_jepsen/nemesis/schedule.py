@@ -69,6 +69,7 @@ LEADERSHIP_SCRIPTS = (
 )  # fmt: skip
 SLOW_DISK_SCRIPTS = (
     "slow-leader", "slow-leader-and-follower", "slow-leader-again", "equally-slow-disks", "sync-hiccup", "hung-leader",
+    "overtaken-write",
 )  # fmt: skip
 """The fault kinds of `sim.nemesis.leadership`. They tolerate no other fault, so only scenarios select them."""
 

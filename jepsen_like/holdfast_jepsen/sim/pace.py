@@ -24,6 +24,7 @@ from holdfast_coordinator.raft.core import (
     replication,
     slow_leader,
     sync_history,
+    write_pipeline,
 )
 from holdfast_coordinator.raft.snapshot import repair, scrub
 from holdfast_coordinator.raft.transport import peer_connection
@@ -51,6 +52,7 @@ PERIODS: tuple[tuple[ModuleType, tuple[str, ...]], ...] = (
         ("SLOW_SYNC_SECONDS", "SUSTAINED_SECONDS", "WINDOW_SECONDS", "IDLE_EXPIRY_SECONDS"),
     ),
     (slow_leader, ("LONG_SYNC_SECONDS", "PROBE_PAUSE_SECONDS", "HOLD_DOWN_SECONDS")),
+    (write_pipeline, ("SHORT_WRITE_SECONDS",)),
     (replication, ("COMMIT_NOTICE_DELAY_SECONDS",)),
     (peer_connection, ("HANDSHAKE_SECONDS", "PING_SECONDS", "IDLE_TIMEOUT_SECONDS")),
     (transport, ("DIAL_SECONDS", "REDIAL_SECONDS", "REFUSED_REDIAL_SECONDS")),

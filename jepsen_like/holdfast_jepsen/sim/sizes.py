@@ -24,7 +24,7 @@ from holdfast.table.once import attempts, done_records, generations
 from holdfast.table.queries import scanning
 from holdfast.table.rules import deadlocks as blocking
 from holdfast_coordinator.node import batch_delay, batcher, forwarding, node, orphans
-from holdfast_coordinator.raft.core import apply, follower, replication
+from holdfast_coordinator.raft.core import apply, follower, replication, write_pipeline
 from holdfast_coordinator.raft.core import pysyncobj_adapter as library
 from holdfast_coordinator.raft.snapshot import attachments, snapshot_transfer, snapshots
 from holdfast_coordinator.raft.transport import peer_connection
@@ -79,6 +79,8 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((history_writer,), "SEGMENT_BLOCKS_MAX", (1, 9, SHIPPED)),
     ((history_writer,), "BLOCKS_PER_WRITE", (2, SHIPPED)),
     ((history_search,), "PROBES_PER_STEP", (2, SHIPPED)),
+    ((write_pipeline,), "LONG_WRITES_IN_PLACE_MAX", (0, SHIPPED)),
+    ((write_pipeline,), "UNWRITTEN_BYTES_MAX", (300, SHIPPED, SHIPPED)),
     # Clients rely on these three, so only the walks of `sim.table` shrink them.
     ((generations,), "RETAIN_MS", (SHIPPED,)),
     ((attempts,), "KEPT_BYTES_MIN", (SHIPPED,)),

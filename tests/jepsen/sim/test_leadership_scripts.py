@@ -13,6 +13,7 @@ from holdfast_coordinator.node.orphans import OrphanCleaner
 from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.core.pysyncobj_adapter import Raft
 from holdfast_jepsen.mutation.scoreboard.steered_mutants import SCENARIO_MUTANTS
+from holdfast_jepsen.mutation.scoreboard.write_mutants import WRITE_MUTANTS
 from holdfast_jepsen.nemesis import generators, schedule
 from holdfast_jepsen.sim.reach import raft
 from holdfast_jepsen.sim.run import run
@@ -22,14 +23,20 @@ pytestmark = pytest.mark.slow
 MUTANT_SCRIPTS = {
     "resumes-newer-term": ("late-acks-in-newer-term", "lead term"),
     "keeps-accepted-ranges": ("re-election", "got no response"),
-    "ticks-during-probe": ("slow-leader-and-follower", "copies on disk"),
     "stall-counted-again": ("hung-leader", "cluster time has gained"),
+    "leader-counts-early": ("slow-leader-and-follower", "copies on disk"),
+    "answers-before-sync": ("slow-leader", "acknowledged entry"),
+    "votes-early": ("overtaken-write", "sent Vote in term"),
+    "stale-write-counts": ("overtaken-write", "has written another"),
 }
 
 
 def run_scripts(kinds, fault_seconds):
     faults = functools.partial(generators.draw_scripts, kinds=kinds)
-    options = replace(raft.SCENARIOS["resumed-leaders"], size=3, more_faults=faults)
+    thresholds = raft.SCENARIOS["slow-leaders"].thresholds
+    options = replace(
+        raft.SCENARIOS["resumed-leaders"], size=3, more_faults=faults, thresholds=thresholds
+    )
     return run(1, run_options=options, fault_seconds=fault_seconds)
 
 
@@ -40,7 +47,7 @@ def test_unmodified_cluster_passes_every_scripted_leadership_fault():
     assert result.fired.keys() >= set(kinds)
 
 
-@pytest.mark.parametrize("mutant", SCENARIO_MUTANTS, ids=lambda each: each.name)
+@pytest.mark.parametrize("mutant", SCENARIO_MUTANTS + WRITE_MUTANTS, ids=lambda each: each.name)
 def test_each_scripted_leadership_fault_detects_the_mutant_it_targets(mutant):
     kind, symptom = MUTANT_SCRIPTS[mutant.name]
     with mock.patch.object(mutant.owner, mutant.attribute, mutant.value):

@@ -25,10 +25,9 @@ from holdfast.table.state import OriginDeduplicator
 from holdfast_coordinator.node.peer_levels import FormatLevelTracker
 from holdfast_coordinator.raft.core import message_filter
 from holdfast_coordinator.raft.core.election import Election
-from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.membership.peers import HandshakeVerdict, PeerRegistry
 from holdfast_coordinator.raft.storage import recovery, segments
-from holdfast_coordinator.raft.storage.journal import Journal
+from holdfast_coordinator.raft.storage.journal_files import JournalFiles
 from holdfast_coordinator.raft.transport import frames
 from holdfast_jepsen.doubles.memory_disk import MemoryFile
 from holdfast_jepsen.mutation.scoreboard import repair_mutants, store_mutants, table_mutants
@@ -38,12 +37,13 @@ from holdfast_jepsen.mutation.scoreboard.once_mutants import ONCE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.outage_mutants import OUTAGE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.payment_mutants import PAYMENT_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.steered_mutants import SCENARIO_MUTANTS, STEERED_MUTANTS
+from holdfast_jepsen.mutation.scoreboard.write_mutants import WRITE_MUTANTS
 from holdfast_jepsen.sim.client import SimClient, SimTransport
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.reach.payments import CHANGING_PAYMENTS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,10 +73,6 @@ def _patch(owner: Any, name: str, value: Any, **more: Any) -> Callable[[], RunOp
     return lambda: RunOptions(around=lambda: _patched(owner, name, value), **more)
 
 
-def _kernel(kernel_class: type[Kernel], **more: Any) -> Callable[[], RunOptions]:
-    return lambda: RunOptions(settings=lambda s: replace(s, kernel_class=kernel_class), **more)
-
-
 def _client(client_class: type[SimClient], **more: Any) -> Callable[[], RunOptions]:
     return lambda: RunOptions(client_class=client_class, **more)
 
@@ -101,23 +97,13 @@ def _truncating(append: Any, log: Any, commit_index: int) -> Any:
     return message_filter.NewEntries(append.prev_index, append.prev_term, entries, plan.verified)
 
 
-class SendBeforeSyncKernel(Kernel):
-    """A mutant Raft kernel that sends its votes and acknowledgements before it syncs the journal."""
-
-    def sync_and_send(self, deliver: Callable[[str, Sequence[Any]], None]) -> None:
-        """Send the queued messages first, and sync the journal afterwards."""
-        waiting, self._replica.outbox = self._replica.outbox, []
-        for peer, message in waiting:
-            deliver(peer, [message])
-        super().sync_and_send(deliver)
+_open_files = JournalFiles._open_and_replay
 
 
-_open_journal = Journal._open_and_replay
-
-
-def _forgetting_votes(journal: Journal) -> None:
-    _open_journal(journal)
-    journal._vote = None
+def _forgetting_votes(files: JournalFiles) -> Any:
+    log = _open_files(files)
+    files.vote = files.vote[0], None
+    return log
 
 
 def _count_votes(voters: message_filter.VoteTally, term: int, name: str) -> bool:
@@ -127,12 +113,12 @@ def _count_votes(voters: message_filter.VoteTally, term: int, name: str) -> bool
     return True
 
 
-_replay_segment = Journal._replay_segment
+_replay_segment = JournalFiles._replay_segment
 
 
-def _trusting_the_cache(journal: Journal, number: int, replay: Any, *, is_last: bool) -> None:
-    _replay_segment(journal, number, replay, is_last=is_last)
-    journal._last_group = (segments.GROUPS_OFFSET, b"")
+def _trusting_the_cache(files: JournalFiles, number: int, replay: Any, *, is_last: bool) -> None:
+    _replay_segment(files, number, replay, is_last=is_last)
+    files._last_group = (segments.GROUPS_OFFSET, b"")
 
 
 def _recover_clearing_journal(journal: Any, store: Any) -> Any:
@@ -334,15 +320,16 @@ MUTANTS: tuple[Mutant, ...] = (
            _client(ClockStopsInSuspend, kinds=("pause-client",), workload="short-leases")),
     Mutant("lost-disk-votes", "D37", "a node on an empty disk votes and is counted",
            lambda: RunOptions(around=_skip_identity_checks, kinds=("wipe", "kill-leader", "isolate-leader"))),
-    Mutant("answers-before-sync", "D5", "votes and acks are sent before the journal is synced", _kernel(SendBeforeSyncKernel)),
+    *[Mutant(each.name, "D5", each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))
+      for each in WRITE_MUTANTS],
     Mutant("sync-does-nothing", "D5, G7", "fsync has no effect",
            _patch(MemoryFile, "sync", lambda file: None, kinds=POWER)),
     Mutant("trusts-the-cache", "D5", "a restart trusts the page cache after a failed sync",
-           _patch(Journal, "_replay_segment", _trusting_the_cache, kinds=("sync-error", *POWER))),
+           _patch(JournalFiles, "_replay_segment", _trusting_the_cache, kinds=("sync-error", *POWER))),
     Mutant("damage-unnoticed", "frames", "a frame's authentication code is not checked",
            _patch(frames, "verify_frame", lambda key, sequence, frame: frame[frames.MAC_BYTES:], kinds=("corrupt", "kill"))),
     Mutant("votes-forgotten", "D6", "a restart forgets the vote",
-           _patch(Journal, "_open_and_replay", _forgetting_votes, size=5, kinds=ELECTIONS)),
+           _patch(JournalFiles, "_open_and_replay", _forgetting_votes, size=5, kinds=ELECTIONS)),
     Mutant("votes-counted", "D17", "duplicate votes of one node count",
            _patch(message_filter.VoteTally, "record_vote", _count_votes, size=5, kinds=ELECTIONS)),
     Mutant("grants-twice", "G1", "a held key is sometimes granted again",

@@ -33,7 +33,6 @@ class SteeredMutant:
 
 
 _resume_leading = Election.resume_leading_if_quorum_responds
-_tick = Kernel.tick
 _begin_term = LogEntryBatcher.begin_term
 _build_next_entry = LogEntryBatcher.build_next_entry_if_due
 _receive = Kernel.receive
@@ -67,14 +66,6 @@ def _resume_in_any_term(election: Election, peer: str, ack: Ack) -> None:
         election._led_term = led_term
 
 
-def _tick_during_probe(kernel: Kernel) -> None:
-    transfer = kernel._slow_leader
-    deadline, transfer.probe_deadline = transfer.probe_deadline, None
-    _tick(kernel)
-    if transfer._probe is not None:
-        transfer.probe_deadline = deadline
-
-
 def _begin_term_with_old_ranges(batcher: LogEntryBatcher, term: int) -> None:
     ranges = dict(batcher._accepted_ranges)
     _begin_term(batcher, term)
@@ -95,8 +86,6 @@ SCENARIO_MUTANTS: Final = (
                     Election, "resume_leading_if_quorum_responds", _resume_in_any_term, "resumed-leaders"),
     AttributeMutant("keeps-accepted-ranges", "a re-elected leader skips operations that it dropped with its old queue",
                     LogEntryBatcher, "begin_term", _begin_term_with_old_ranges, "resumed-leaders"),
-    AttributeMutant("ticks-during-probe", "a slow leader counts its unsynced entry towards a quorum",
-                    Kernel, "tick", _tick_during_probe, "slow-leaders"),
     AttributeMutant("stall-counted-again", "a leader's stall advances cluster time in every later entry",
                     LogEntryBatcher, "build_next_entry_if_due", _count_stall_again, "slow-leaders"),
 )  # fmt: skip

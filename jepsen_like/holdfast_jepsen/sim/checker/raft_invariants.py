@@ -5,7 +5,7 @@
 * A committed entry is on the disks of a majority, and is never truncated.
 * An acknowledged entry is on the disk of the node that acknowledged it, and is still there after a restart.
 * What the journal reports as durable would survive a power loss.
-* A node casts one vote per term, also across restarts.
+* A node casts one vote per term, also across restarts. A term or a vote is on its disk before any peer hears of it.
 
 The checker only observes: it has hooks in the journal, the host and the outgoing messages. It collects messages in `violations`.
 """
@@ -297,6 +297,13 @@ class RaftInvariants:
                 continue
             if message.term > known.promised_term:
                 known.promised_term = message.term
+            stored_term, stored_vote = engine.journal.files.vote
+            if message.term > stored_term or (
+                kind in (Vote, VoteRequest) and (stored_term, stored_vote) == (message.term, None)
+            ):
+                self.report_violation(
+                    f"{server.name} sent {kind.__name__} in term {message.term} before storing that"
+                )
             if kind is Ack:
                 if message.success:
                     self._on_ack(server, message)

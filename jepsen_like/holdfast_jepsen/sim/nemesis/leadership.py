@@ -45,6 +45,8 @@ GRACE_PERIOD_OVER: Final = 4_200 * MILLISECOND
 """The time after which `sim.checker.node_requests` has judged the waiters that a reconnected node kept."""
 SLOW_SYNCS_MS: Final = (60, 120, 290)
 SLOW_LEADER_TRANSFER_WITHIN: Final = 5 * SECOND
+OVERTAKEN_WRITE: Final = 700 * MILLISECOND
+"""The duration of a write that outlasts an election, but does not count as hung."""
 HOLD_DOWN: Final = 10 * SECOND
 """The least time between two transfers that one process starts because of its disk."""
 
@@ -79,6 +81,7 @@ class LeadershipScripts:
             "equally-slow-disks": self._slow_down_all,
             "sync-hiccup": self._slow_down_briefly,
             "hung-leader": self._hang_leader,
+            "overtaken-write": self._replace_leader_during_write,
         }
         return {kind: functools.partial(self._submit, script) for kind, script in scripts.items()}
 
@@ -370,6 +373,25 @@ class LeadershipScripts:
         self._slowed.add(leader.name)
         leader.hang_disk(self._world.now + duration * self._world.pace)
         yield duration + 2 * PROMPTLY
+
+    def _replace_leader_during_write(
+        self, leader: Server, followers: list[Server], rng: Rng
+    ) -> Script:
+        """Hold up the leader's write of entries that no follower has, until a successor has replaced them. Then cut its power."""
+        self._delay_syncs([leader], SLOW_SYNCS_MS[0])  # so that it stops writing in place
+        yield 150 * MILLISECOND
+        leader.delay_syncs(0)
+        yield lambda: self._find_calm_leader_with_any_timeouts() is leader
+        leader.hang_disk(self._world.now + OVERTAKEN_WRITE * self._world.pace)
+        self._block((leader, each) for each in followers)
+        submit_barriers([leader])
+        yield 15 * MILLISECOND
+        for follower in followers:
+            self._network.reset(leader.name, follower.name)
+        yield Step(lambda: self._find_successor(leader), OVERTAKEN_WRITE)
+        self._unblock_all()
+        yield rng.between(OVERTAKEN_WRITE // 2, 2 * OVERTAKEN_WRITE)
+        leader.lose_power(rng)
 
     def _delay_syncs(self, servers: list[Server], delay_ms: int) -> None:
         for server in servers:

@@ -1,8 +1,8 @@
 """A simulated Raft engine that runs the product's Raft core and log in virtual time, and exchanges messages as objects.
 
 Its main loop mirrors the product's. Each pass (a round) starts once the Raft core (the kernel) has all received messages: it
-ticks, sends entries, syncs the log, and sends responses. The loop then waits for a message, a `request_round` or the kernel's next
-deadline. A sync takes virtual time.
+ticks, sends messages, and starts the log's next write. The loop then waits for a message, a `request_round`, the end of the write or
+the kernel's next deadline. A write takes virtual time.
 
 The engine implements `raft.ports.EnginePort`, so the product's node runs on it unchanged.
 """
@@ -29,6 +29,7 @@ from holdfast_jepsen.sim.net.addresses import url_of
 from holdfast_jepsen.sim.net.messages import Network
 from holdfast_jepsen.sim.node.observed_journal import ObservedJournal
 from holdfast_jepsen.sim.node.server import DATA_DIR as DATA_DIR
+from holdfast_jepsen.sim.node.simulated_writer import SimulatedWriter
 from holdfast_jepsen.sim.node.stores import read_whole_state
 from holdfast_jepsen.sim.world import Actor, cancel
 from holdfast_jepsen.units import SECOND
@@ -203,6 +204,7 @@ class MessageEngine:
         self.journal = ObservedJournal(
             directory,
             server=server,
+            writer=SimulatedWriter(self.request_round, server=server),
             segment_bytes=SEGMENT_BYTES,
             reserve_bytes=RESERVE_BYTES,
             clock=server.clock_seconds,

@@ -13,6 +13,8 @@ from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.raft.storage.vote import VOTE_FILE, VoteFile
 
 if TYPE_CHECKING:
+    from holdfast_coordinator.raft.storage.journal_files import JournalChange
+    from holdfast_coordinator.raft.storage.writer import JournalWrite
     from holdfast_jepsen.sim.node.server import Server
 
 
@@ -25,9 +27,12 @@ class ObservedJournal(Journal):
         disk, path = server.disk, directory.files.key
         self._directory_entries = disk._seen.names[path], disk._safe.names[path]
         """The directory's entries as the process sees them, and as they are durably stored."""
-        self._is_trimming = False
-        """Whether a dropped log prefix is still on the disk. The next sync completes the trim."""
         super().__init__(directory, **options)
+        self._stored_terms = {index: term for _, index, term in self}
+        """The term of the entry that was last written at each index."""
+        files = cast("Any", self.files)
+        self._write_files, files.write = files.write, self._write_checked
+        self._rewrite_vote, files._rewrite_vote = files._rewrite_vote, self._rewrite_checked_vote
         self._check_durable(0)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
@@ -68,38 +73,54 @@ class ObservedJournal(Journal):
         """Drop the log prefix before position `entryTo`. An injected crash may come just before."""
         self._server.pass_crash_point("before journal trim")
         super().deleteEntriesTo(entryTo)
-        self._is_trimming = True
 
-    def sync(self) -> None:
-        """Sync the journal, and report a violation if it has left the term or the vote unwritten."""
-        super().sync()
-        if (self._term, self._vote) != self._vote_on_disk:
+    def start_write(self, *, in_place: bool) -> None:
+        """Start a write, and report a violation if the journal then has no write for a changed term or vote."""
+        super().start_write(in_place=in_place)
+        if self.write_in_flight is None and (self._term, self._vote) != self.files.vote:
             self._invariants.report_violation(
                 f"{self._server.name} has synced without writing its vote in term {self._term}"
             )
 
-    def _rewrite_vote(self) -> None:
-        super()._rewrite_vote()
-        stored = VoteFile(self._files.open(VOTE_FILE), self._directory_id)
+    def finish_write(self, *, waits: bool = False) -> JournalWrite | None:
+        """Count a write that has ended, and report a violation if it counts for an entry that it has not stored."""
+        write = super().finish_write(waits=waits)
+        if write is not None and self and (index := self.durable_index) >= self[0][1]:
+            is_stored = index < self.files.next_index and has_entry(
+                self, index, self._stored_terms[index]
+            )
+            if not is_stored:
+                self._invariants.report_violation(
+                    f"{self._server.name} takes entry {index} for durable, and has written another"
+                )
+        return write
+
+    def _rewrite_checked_vote(self) -> None:
+        self._rewrite_vote()
+        stored = VoteFile(self.files._files.open(VOTE_FILE), self.files._directory_id)
         stored._load(VOTE_FILE)
-        if (stored.term, stored.voted_for) != self._vote_on_disk:
+        if (stored.term, stored.voted_for) != self.files.vote:
             self._invariants.report_violation(f"{self._server.name} has rewritten another vote")
 
-    def _write_pending_changes(self) -> None:
-        self._check_snapshot_precedes_log()
-        self._server.pass_crash_point("before sync")
-        before, begin = self._file, self._offset
-        super()._write_pending_changes()
-        self._server.block_for(self._server.settings.sync_ns * self._server.sync_slowdown)
-        self._check_durable(begin if self._file is before else 0)
-        self._server.pass_crash_point("after sync")
-        if self._is_trimming:
-            self._is_trimming = False
-            self._server.pass_crash_point("after journal trim")
+    def _write_checked(self, change: JournalChange) -> None:
+        server, files = self._server, self.files
+        self._check_snapshot_precedes_log(change)
+        server.pass_crash_point("before sync")
+        before, begin = files._file, files._offset
+        is_trim = change.first_index > files.first_index and not change.reset
+        self._write_files(change)
+        for _, index, term in change.entries:
+            self._stored_terms[index] = term
+        if server.writer_syncs is None:
+            server.block_for(server.write_ns)
+        self._check_durable(begin if files._file is before else 0)
+        server.pass_crash_point("after sync")
+        if is_trim:
+            server.pass_crash_point("after journal trim")
 
-    def _check_snapshot_precedes_log(self) -> None:
+    def _check_snapshot_precedes_log(self, change: JournalChange) -> None:
         """Report a violation if the log that is about to be written begins after the newest durable snapshot."""
-        first = self[0][1] if len(self) else 0
+        first = change.first_index
         _, safe_names = self._directory_entries
         newest = max(map(parse_snapshot_index, safe_names))
         if first > max(1, newest) and not self._server.has_store_damage:
@@ -112,8 +133,8 @@ class ObservedJournal(Journal):
         seen, safe = self._server.disk._seen.bytes, self._server.disk._safe.bytes
         names, safe_names = self._directory_entries
         for file, first, last in (
-            (self._current_segment_file, begin, self._offset),
-            (self._opened_vote_file._file, 0, None),
+            (self.files._current_segment_file, begin, self.files._offset),
+            (self.files._opened_vote_file._file, 0, None),
         ):
             if (inode := names.get(file.name)) is None:
                 continue  # a fault has removed the file

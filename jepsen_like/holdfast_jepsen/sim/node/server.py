@@ -193,7 +193,9 @@ class Server:
         self.wall_offset_ms = 0
         self.sync_slowdown = 1
         self.sync_delay = 0
-        """The nanoseconds for which each sync of a slow disk blocks the process."""
+        """The nanoseconds that each sync of a slow disk takes."""
+        self.writer_syncs: int | None = None
+        """While the journal's writer runs a write, the number of its syncs on a slow disk. They do not block the process."""
         self.disk_hung_until = 0
         self.subprocesses = SnapshotSubprocesses(world, rng)
         self.paused_until = 0
@@ -267,6 +269,25 @@ class Server:
             self.network.on_process_stalled(self.name, duration)
             self._read_at = -1
             self._record_stall(self._turn_ends, duration)
+
+    def block_on_disk(self, duration: int) -> None:
+        """Block the process in a disk call for `duration` nanoseconds, if that is positive, and let its watchdog see that."""
+        if duration > 0:
+            self.block_for(duration)
+            self.record_slow_write(self._turn_ends, duration)
+            if self.http_port is not None:
+                self.http_port.watch_sync(self._turn_ends - duration, self._turn_ends)
+
+    @property
+    def write_ns(self) -> int:
+        """Return the duration of one write of the journal, without the delay of a slow disk's syncs."""
+        return self.settings.sync_ns * self.sync_slowdown
+
+    def record_slow_write(self, until: int, duration: int) -> None:
+        """Count the node as disturbed until a disk call ends, if the call is long or a fault delays it."""
+        self._record_stall(until, duration)
+        if self.sync_delay or self.disk_hung_until > self.world.now:
+            self.disturbed_at = max(self.disturbed_at, until)
 
     def _record_stall(self, until: int, duration: int) -> None:
         if duration > self.settings.election_s[0] * SECOND / 2:
@@ -403,12 +424,12 @@ class Server:
             self.http_port.close(silently=silently)
 
     def delay_syncs(self, delay: int) -> None:
-        """Make each sync block the process for `delay` nanoseconds; 0 ends the fault."""
+        """Make each sync take `delay` nanoseconds; 0 ends the fault."""
         self.sync_delay = delay
         self._update_disk_hook()
 
     def hang_disk(self, until: int) -> None:
-        """Make the next sync block the process until this time."""
+        """Make the next sync last until this time."""
         self.world.note(f"{self.name} has a hung disk")
         self.disk_hung_until = max(self.disk_hung_until, until)
         self._update_disk_hook()
@@ -482,7 +503,7 @@ class Server:
 
     def _before_disk_operation(self, step: DiskOperation) -> None:
         if step.call in disk_faults.SYNCS:
-            self._block_in_sync()
+            self._delay_sync()
         if step.call == "rename" and step.name.startswith(SNAPSHOT_PREFIX):
             self._check_store_is_durable(attachments_name(step.name))
         if step.call == "rename":
@@ -515,13 +536,12 @@ class Server:
         if any(effect[0] == inode for effect in self.disk.unsynced):
             self.invariants.report_unsynced_file(self.name, name)
 
-    def _block_in_sync(self) -> None:
-        duration = max(self.sync_delay, self.disk_hung_until - self.world.now - self.blocked_ns)
-        if duration > 0:
-            self.block_for(duration)
-            self.disturbed_at = max(self.disturbed_at, self._turn_ends)
-            if self.http_port is not None:
-                self.http_port.watch_sync(self._turn_ends - duration, self._turn_ends)
+    def _delay_sync(self) -> None:
+        if self.writer_syncs is not None:
+            self.writer_syncs += 1
+        else:
+            hang = self.disk_hung_until - self.world.now - self.blocked_ns
+            self.block_on_disk(max(self.sync_delay, hang))
 
     def lose_disk(self) -> None:
         """Replace the disk with an empty one. The process must not be running."""

@@ -1,7 +1,7 @@
 """The product's Raft driver (`raft.engine`) and peer transport, running unchanged on simulated byte streams.
 
-Only the disk, the journal, the rollback guard and the compactor are replaced, by instrumented ones. Each outgoing message and
-each event is reported to the invariant checker.
+Only the disk, the journal and its writer, the rollback guard and the compactor are replaced, by instrumented ones. Each outgoing
+message and each event is reported to the invariant checker.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from holdfast_jepsen.sim.node.message_engine import (
 )
 from holdfast_jepsen.sim.node.observed_guard import ObservedGuard
 from holdfast_jepsen.sim.node.observed_journal import ObservedJournal
+from holdfast_jepsen.sim.node.simulated_writer import SimulatedWriter
 from holdfast_jepsen.sim.node.stores import read_whole_state
 
 if TYPE_CHECKING:
@@ -140,12 +141,12 @@ class StreamEngine(Engine):
             server=server,
             segment_bytes=SEGMENT_BYTES,
             reserve_bytes=RESERVE_BYTES,
-            clock=server.clock_seconds,
         )
         with mock.patch.multiple(
             resources,
             DataDirectory=Directories,
             Journal=journal,
+            WriterThread=partial(SimulatedWriter, server=server),
             RollbackGuard=partial(ObservedGuard, server=server),
             Compactor=InlineCompactor,
             Kernel=server.settings.kernel_class,

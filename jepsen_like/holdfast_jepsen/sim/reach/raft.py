@@ -18,11 +18,15 @@ from holdfast_coordinator.raft.core.pysyncobj_adapter import Raft
 from holdfast_coordinator.raft.core.replica import Replica
 from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
+from holdfast_coordinator.raft.snapshot.install_snapshot import SnapshotInstaller
+from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_coordinator.stalls.detector import StallDetector
 from holdfast_jepsen.nemesis import generators, schedule
 from holdfast_jepsen.sim.checker.cluster_time import ClusterTimeChecker
 from holdfast_jepsen.sim.checker.elections import ElectionChecker
 from holdfast_jepsen.sim.nemesis.context import FaultContext
+from holdfast_jepsen.sim.node.server import NodeSettings, Server
+from holdfast_jepsen.sim.node.simulated_writer import SimulatedWriter
 from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.pace import STRETCH
@@ -33,13 +37,18 @@ from holdfast_jepsen.sim.workload.callers import CallerWorkload
 if TYPE_CHECKING:
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.cluster import Cluster
-    from holdfast_jepsen.sim.node.server import NodeSettings
 
 CLOCK_FAULTS: Final = ("skew", "wall-jump")
 """The faults that accompany the scripts, because they change no reaction that a script requires."""
 FAST_SYNC_NS: Final = 500_000 * STRETCH
 UNCOMMITTED_MAX: Final = 1024
 """The shipped limit, under which a leader that cannot commit still queues its own operations."""
+
+
+def _is_writing(journal: Journal | None) -> bool:
+    write = None if journal is None else journal.write_in_flight
+    return write is not None and not write.has_ended
+
 
 PROBES: Final[tuple[Probe, ...]] = (
     Probe("a leader resumes its term", Raft, "resume_leading"),
@@ -67,15 +76,50 @@ PROBES: Final[tuple[Probe, ...]] = (
         SlowLeaderTransfer,
         "on_synced",
         before=lambda transfer, _: (
-            (probe := transfer._probe) and probe.awaited and probe.response_seconds
+            (probe := transfer.probe) and probe.awaited and probe.response_seconds
         ),
     ),
     Probe(
-        "a former leader defers storing the new term",
-        SlowLeaderTransfer,
-        "should_defer_sync",
-        after=lambda defers, transfer: defers and transfer.handover_deadline is not None,
+        "followers commit an entry that the leader has not stored",
+        Raft,
+        "_is_durable_on_quorum",
+        after=lambda is_durable, raft, index: (
+            is_durable and index > raft._SyncObj__raftLog.durable_index
+        ),
     ),
+    Probe(
+        "a node loses power during a write",
+        Server,
+        "lose_power",
+        before=lambda server, _: server.engine and _is_writing(server.engine.journal),
+    ),
+    Probe(
+        "a node enters a new term during a write",
+        Journal,
+        "setCurrentTerm",
+        before=lambda journal, term, _: _is_writing(journal) and term > journal.getCurrentTerm(),
+    ),
+    Probe(
+        "entries are truncated during their write",
+        Journal,
+        "deleteEntriesFrom",
+        before=lambda journal, position: (
+            _is_writing(journal) and journal[0][1] + position <= journal.write_in_flight.last_index
+        ),
+    ),
+    Probe(
+        "a snapshot trims the log during a write",
+        Journal,
+        "deleteEntriesTo",
+        before=lambda journal, _: _is_writing(journal),
+    ),
+    Probe(
+        "a node receives a snapshot during a write",
+        SnapshotInstaller,
+        "on_snapshot_message",
+        before=lambda installer, *_: _is_writing(installer._replica.journal),
+    ),
+    Probe("a node waits for the write in flight", SimulatedWriter, "wait"),
     Probe(
         "a leader with queued operations begins a new term",
         LogEntryBatcher,
@@ -155,7 +199,14 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         # A simulated snapshot blocks the node for all its syncs, and a throttled leader withholds the entry that it probes with.
         settings=lambda drawn: replace(_SCRIPTED.settings(drawn), compact_after=0),
         thresholds=dict.fromkeys(
-            (*_SCRIPTED.thresholds, "REPLICATION_BYTES_PER_TICK", "SEND_BUFFER_HIGH_BYTES"), SHIPPED
+            (
+                *_SCRIPTED.thresholds,
+                "REPLICATION_BYTES_PER_TICK",
+                "SEND_BUFFER_HIGH_BYTES",
+                "UNWRITTEN_BYTES_MAX",
+                "LONG_WRITES_IN_PLACE_MAX",  # a disk that hangs in place stalls the leader
+            ),
+            SHIPPED,
         ),
         more_faults=functools.partial(generators.draw_scripts, kinds=schedule.SLOW_DISK_SCRIPTS),
     ),
