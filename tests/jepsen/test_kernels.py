@@ -14,8 +14,11 @@ import pytest
 
 from holdfast_coordinator.raft.core.election import Election
 from holdfast_coordinator.raft.core.kernel import Kernel
+from holdfast_coordinator.raft.core.pysyncobj_adapter import Raft
 from holdfast_coordinator.raft.core.replica import Replica
+from holdfast_coordinator.raft.core.write_pipeline import WritePipeline
 from holdfast_coordinator.raft.membership.evidence import Evidence
+from holdfast_jepsen.doubles.memory_cluster import MemoryJournal
 from holdfast_jepsen.kernels import liveness, machine, rollbacks
 from holdfast_jepsen.kernels.cluster import KernelCluster, Settings
 from holdfast_jepsen.kernels.history import Situation, Violation
@@ -37,12 +40,13 @@ def test_random_faults_violate_no_invariant_and_reach_every_coverage_target():
     assert [each.name for each in Situation if not situations[each]] == []
 
 
+@pytest.mark.parametrize("sync_seconds", [0.002, 0.0004], ids=["writer", "in_place"])
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("experiment", liveness.EXPERIMENTS, ids=lambda each: each.__name__)
 def test_healthy_cluster_recovers_from_a_single_fault_in_time_and_resets_its_timeouts(
-    experiment, nodes
+    experiment, nodes, sync_seconds
 ):
-    cluster = KernelCluster(Settings(nodes=nodes))
+    cluster = KernelCluster(Settings(nodes=nodes, sync_seconds=sync_seconds))
     experiment(cluster, liveness.converge(cluster))
     liveness.calm_down(cluster)
 
@@ -89,9 +93,45 @@ MISTAKES = {
             "ack.term != self._led_term",
         ),
     ),
-    "ticking during a probe": (
+    "counting the leader's copy early": (
         "durability",
-        (Kernel, "tick", "self._slow_leader.probe_deadline is not None", "False"),
+        (Raft, "_is_durable_on_quorum", "index <= self._SyncObj__raftLog.durable_index", "True"),
+    ),
+    "acknowledging early": (
+        "durability",
+        (
+            Kernel,
+            "_queue_pysyncobj_message",
+            "queue_ack(peer, message)",
+            "queue_ack(peer, message); self._replication._appends.append(self._replica.outbox.pop())",
+        ),
+    ),
+    "voting early": (
+        "durability",
+        (
+            Kernel,
+            "_queue_pysyncobj_message",
+            'self._replica.send(peer, messages.Vote(message["term"]))',
+            'self._writes.waiting.append((peer, messages.Vote(message["term"])))',
+        ),
+    ),
+    "releasing messages at the end of an earlier write": (
+        "durability",
+        (
+            WritePipeline,
+            "take_sendable_messages",
+            "not journal.is_changed",
+            "not journal.is_changed or journal.write_in_flight",
+        ),
+    ),
+    "counting a stale write for the entries that replaced its own": (
+        "durability",
+        (
+            MemoryJournal,
+            "finish_write",
+            "self._counted = self._durable",
+            "self._counted = [e for e in self._entries if e[1] <= self._durable[0][-1][1]], *self._durable[1:]",
+        ),
     ),
     "voting while adopting a term": (
         "election restriction",
@@ -126,7 +166,7 @@ def test_injected_bug_is_shrunk_to_a_short_reproducer_that_passes_without_the_bu
 
 @pytest.mark.slow
 def test_shrinking_removes_the_faults_that_a_failure_does_not_need(monkeypatch):
-    rule, mistake = MISTAKES["ticking during a probe"]
+    rule, mistake = MISTAKES["counting the leader's copy early"]
     plant(monkeypatch, *mistake)
     found = find_failing_steps(rule, steps_max=6, shrinks=False)
     shrunk = find_failing_steps(rule, steps_max=6)

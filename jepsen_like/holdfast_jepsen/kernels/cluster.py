@@ -1,8 +1,8 @@
 """A deterministic cluster of Raft state machines (kernels), with a simulated network, virtual time, faults and an operator.
 
-Like `raft.scheduler`, the cluster runs a kernel only when a message or the kernel's own deadline requires it. Each such round is a
-tick, a journal sync and the sending of queued messages. A connection is ordered and loses nothing until it closes. The safety and
-timing checkers inspect every step, and raise `Violation` if a rule is broken.
+Like `raft.scheduler`, the cluster runs a kernel only when a message, the end of a journal write or the kernel's own deadline
+requires it. Each such round ticks the kernel, sends its messages and starts its next write. A connection is ordered and loses nothing
+until it closes. The safety and timing checkers inspect every step, and raise `Violation` if a rule is broken.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from holdfast_coordinator.raft.storage.run_history import Position
 from holdfast_jepsen.kernels import rollbacks
 from holdfast_jepsen.kernels.history import History, Situation, Violation
 from holdfast_jepsen.kernels.node import (
-    FAST_SYNC_SECONDS,
+    CutPoint,
     Node,
     PowerCut,
     Storage,
@@ -68,6 +68,7 @@ class Settings:
         buffered_messages_max: The number of undelivered messages at which a send buffer is full.
         message_seconds: The transmission time of one message. With 0, messages that are sent together arrive together.
         proposal_seconds: The interval at which every node that believes it leads gets a proposal.
+        sync_seconds: The duration of a sync on a healthy disk. Below a millisecond, a kernel writes in place.
     """
 
     nodes: int = 3
@@ -77,6 +78,7 @@ class Settings:
     buffered_messages_max: int = 64
     message_seconds: float = 0.0
     proposal_seconds: float = 0.25
+    sync_seconds: float = 0.002
 
 
 @dataclass(slots=True, eq=False)
@@ -98,7 +100,7 @@ class Process:
         self.incoming: dict[str, _Link] = {}
         self.outgoing: dict[str, tuple[Process, _Link]] = {}
         self.round_at = self.wake_at = node.now
-        """The time of the next round, and the time of the next round or message."""
+        """The time of the next round, and the time of the next round, message or end of a write."""
         self.housekeeping_at = node.now + scheduler.JOURNAL_TIMER_SECONDS
         self.late_at = math.inf
         self.stalls = self.immediate_rounds = 0
@@ -225,8 +227,12 @@ class KernelCluster:
         self._schedule(process)
 
     def crash(self, process: Process, seconds: float, *, is_kill: bool = False) -> None:
-        """Cut a node's power (with `is_kill`, kill its process), and restart it after `seconds`. Sent messages still arrive."""
+        """Cut a node's power (with `is_kill`, kill its process), and restart it after `seconds`. Sent messages still arrive.
+
+        A write in flight reaches the disk completely, with only its vote, or not at all.
+        """
         del self.running[process.name]
+        process.node.journal.cut_power(self._rng.choice(list(CutPoint)))
         storage = process.node.copy_storage(keeps_page_cache=is_kill)
         self._stopped[process.name] = storage, self.now + seconds
         for receiver, link in process.outgoing.values():
@@ -249,7 +255,7 @@ class KernelCluster:
         self._run_upkeep()
         for process in self.running.values():
             node = process.node
-            node.storage.sync_seconds = FAST_SYNC_SECONDS
+            node.storage.sync_seconds = self.settings.sync_seconds
             node.hang_seconds, node.journal.cut_point = 0.0, None
             self._schedule(process)
 
@@ -290,9 +296,12 @@ class KernelCluster:
     # Rounds.
 
     def _step(self, process: Process) -> None:
-        """Deliver the messages that have arrived for a node and, if it has work due, let it tick, sync its journal and send."""
+        """Deliver the messages that have arrived for a node and, if it has work due, run a round."""
         node, process.last_sent = process.node, None
         is_due = process.round_at <= node.now
+        if node.journal.write_ends_at <= node.now:
+            node.journal.end_write()
+            is_due = True
         for peer, link in list(process.incoming.items()):
             queue = link.queue
             if queue and queue[0][0] <= self.now >= self._held_until[peer, process.name]:
@@ -326,14 +335,13 @@ class KernelCluster:
         process.stalls = process.stalls + 1 if started_at > process.late_at else 0
         if 0 < process.stalls <= scheduler.ELECTION_POSTPONEMENTS_MAX:
             kernel.postpone_election()
-        leader = kernel.leader
+        leader, node.journal.finished_write = kernel.leader, None
         kernel.tick()
         process.safety.after_step()
         process.timing.after_tick(leader)
-        ticked_at = node.now
         kernel.sync_and_send(lambda peer, batch: self._send(process, peer, batch))
         process.safety.after_round()
-        process.timing.after_sync(node.now - ticked_at)
+        process.timing.after_round(node.now - started_at)
         if started_at >= process.housekeeping_at:
             self._run_housekeeping(process)
         deadline = kernel.next_deadline()
@@ -377,7 +385,7 @@ class KernelCluster:
         rollbacks.check_evidence(witness, node, self.history, forgetful)
 
     def _schedule(self, process: Process) -> None:
-        at = process.round_at
+        at = min(process.round_at, process.node.journal.write_ends_at)
         for peer, link in process.incoming.items():
             if link.queue:
                 at = min(at, max(link.queue[0][0], self._held_until[peer, process.name]))
@@ -485,4 +493,4 @@ class KernelCluster:
             max_entry_bytes=self.settings.entry_bytes_max,
             max_uncommitted_entries=self.settings.uncommitted_entries_max,
         )
-        return Storage(config, is_founder)
+        return Storage(config, is_founder, self.settings.sync_seconds)

@@ -5,11 +5,11 @@ The time limits assume the default timeouts, and leave room for a few split vote
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.kernels.history import Situation, Violation
-from holdfast_jepsen.kernels.node import FAST_SYNC_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,7 +38,8 @@ def converge(cluster: KernelCluster) -> Process:
     cluster.heal()
     nodes = [process.node for process in cluster.running.values()]
     slowest = max(max(node.sync_durations, default=0.0) for node in nodes)
-    blocked = max(node.now for node in nodes) - cluster.now
+    ends = [at for node in nodes for at in (node.now, node.journal.write_ends_at) if at < math.inf]
+    blocked = max(ends) - cluster.now
     goal = cluster.history.committed.index + 1
 
     def is_converged(process: Process) -> bool:
@@ -164,20 +165,31 @@ def slow_down_leader(cluster: KernelCluster, leader: Process) -> None:
 def stall_leader(cluster: KernelCluster, leader: Process) -> None:
     """Make each of the leader's disk syncs take 0.32 s, and check that it transfers leadership after about three syncs.
 
-    The old leader must also recognize its successor before it spends a slow sync on storing the new term.
+    Meanwhile it must commit without waiting for its own disk, and afterwards follow its successor while it stores the new term.
     """
     leader.node.storage.sync_seconds = 0.32
-    _check_slow_disk_transfer(cluster, leader, 2.0)
+    cluster.run(0.6, until=lambda _: leader.node.journal.write_in_flight)
+    _await_commit(cluster, leader, leader.kernel.last_index + 1, COMMIT_SECONDS)
+    _check_slow_disk_transfer(cluster, leader, 1.75)
     cluster.run(COMMIT_SECONDS)
-    if leader.kernel.leader in (None, leader.name) or not leader.node.is_handing_over:
+    if leader.kernel.leader in (None, leader.name) or leader.node.journal.is_vote_durable:
         raise Violation(f"liveness: {leader.name} stored the new term before it knew its successor")
+
+
+def hang_leader(cluster: KernelCluster, leader: Process) -> None:
+    """Let one of the leader's writes hang, and check that a successor commits as soon as after a partition."""
+    leader.node.hang_seconds = 30.0
+    cluster.propose(1)
+    _await_successor(cluster, leader, 1.0, "a hung write")
 
 
 def slow_down_every_leader(cluster: KernelCluster, leader: Process) -> None:
     """Slow down the disk of each new leader in turn, and check that the nodes eventually stop transferring leadership."""
     for _ in range(len(cluster.members) + 1):
         for process in cluster.members:
-            process.node.storage.sync_seconds = 0.32 if process is leader else FAST_SYNC_SECONDS
+            process.node.storage.sync_seconds = (
+                0.32 if process is leader else cluster.settings.sync_seconds
+            )
         term = leader.kernel.term
         successor = cluster.run(2.5, until=partial(_leads_after, term))
         if successor is None:
@@ -257,6 +269,7 @@ EXPERIMENTS: Final = (
     abandon_transfer,
     slow_down_leader,
     stall_leader,
+    hang_leader,
     slow_down_every_leader,
     slow_down_leader_of_distant_followers,
     stall_quorum,

@@ -1,6 +1,6 @@
 """The Hypothesis state machine whose rules inject faults into a `KernelCluster` and advance its time.
 
-Some states last only milliseconds, such as being a candidate or a leader that has deferred a sync, so a fault at a random time
+Some states last only milliseconds, such as being a candidate or having a write in flight, so a fault at a random time
 would rarely hit them. Some rules therefore provoke such a state and run until a node is in it. Later faults can target that node
 under the role "focus".
 """
@@ -22,11 +22,11 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from holdfast_coordinator.raft.core.messages import PreVoteRequest, Vote
+from holdfast_coordinator.raft.core.messages import PreVoteRequest, SnapshotResponse, Vote
 from holdfast_jepsen.kernels import liveness, rollbacks
 from holdfast_jepsen.kernels.cluster import UPKEEP_SECONDS, KernelCluster, Process, Settings
 from holdfast_jepsen.kernels.history import Situation
-from holdfast_jepsen.kernels.node import FAST_SYNC_SECONDS, CutPoint
+from holdfast_jepsen.kernels.node import CutPoint
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,6 +47,7 @@ SETTINGS: Final = st.builds(
     buffered_messages_max=st.sampled_from((64, 6)),
     message_seconds=st.sampled_from((0.0, 0.002)),
     proposal_seconds=st.sampled_from((0.5, 0.2)),
+    sync_seconds=st.sampled_from((0.002, 0.0004)),
 )
 TARGETS: Final = st.sampled_from(("focus", "leader", "first follower", "last follower"))
 DURATIONS: Final = st.sampled_from((1.0, 0.05, 0.5, 2.0))
@@ -139,7 +140,7 @@ class KernelMachine(RuleBasedStateMachine):
 
     # Disks and processes.
 
-    @rule(who=TARGETS, seconds=st.sampled_from((FAST_SYNC_SECONDS, 0.06, 0.3, 0.9)), pause=PAUSES)
+    @rule(who=TARGETS, seconds=st.sampled_from((0.001, 0.06, 0.3, 0.9)), pause=PAUSES)
     def set_disk(self, who: str, seconds: float, pause: float) -> None:
         """Make each disk sync of a node take about `seconds`, then run the cluster for `pause` seconds."""
         self._find(who).node.storage.sync_seconds = seconds
@@ -159,7 +160,7 @@ class KernelMachine(RuleBasedStateMachine):
 
     @rule(who=TARGETS, point=st.sampled_from(CutPoint), pause=PAUSES)
     def cut_power_in_next_sync(self, who: str, point: CutPoint, pause: float) -> None:
-        """Let a node's power fail inside its next sync."""
+        """Let a node's power fail inside its current or next write."""
         self._find(who).node.journal.cut_point = point
         self.cluster.run(pause)
 
@@ -178,25 +179,56 @@ class KernelMachine(RuleBasedStateMachine):
     # Rare states.
 
     @precondition(lambda self: self.cluster.leader)
-    @rule(
-        state=st.sampled_from(("handover", "probe")),
-        sync_seconds=st.sampled_from((0.32, 0.06, 0.45)),
-        strike=st.sampled_from(("power cut", "kill", "isolate", "nothing")),
-        seconds=DURATIONS,
-    )
-    def slow_down_leader_until(
-        self, state: str, sync_seconds: float, strike: str, seconds: float
-    ) -> None:
-        """Slow down the leader's disk, wait until a node defers a sync in the given `state`, and inject the fault `strike` into it.
+    @rule(sync_seconds=st.sampled_from((0.32, 0.06, 0.45)), strike=STRIKES, seconds=DURATIONS)
+    def slow_down_leader(self, sync_seconds: float, strike: str, seconds: float) -> None:
+        """Slow down the leader's disk, and inject the fault `strike` into it when it has handed over but not stored the new term."""
+        leader = self._find("leader")
+        leader.node.storage.sync_seconds, term = sync_seconds, leader.kernel.term
+        self._strike_when(lambda _: leader.kernel.term > term, 3.0, strike, seconds)
 
-        In the state "probe", the leader has sent entries before syncing them, to compare its disk with its followers'. In the state
-        "handover", it has transferred leadership and has not yet stored the new term.
-        """
-        self._find("leader").node.storage.sync_seconds = sync_seconds
-        if state == "probe":
-            self._strike_when(lambda each: each.node.is_probing, 2.0, strike, seconds)
+    @precondition(lambda self: self.cluster.leader)
+    @rule(
+        who=TARGETS,
+        event=st.sampled_from(("snapshot", "compaction", "election")),
+        strike=st.sampled_from(("power cut", "nothing", "kill")),
+        pause=PAUSES,
+    )
+    def interrupt_write(self, who: str, event: str, strike: str, pause: float) -> None:
+        """Let `event` and then the fault `strike` happen to a node between the start and the end of a long write."""
+        cluster = self.cluster
+        process = self._find("last follower" if event == "snapshot" else who)
+        self._prolong_next_write(process, 0.35)
+        if event == "snapshot":
+            # Each response waits for the write in flight, so the write must start after the last.
+            self._compact_behind(process)
+            cluster.run(0.3, until=lambda _: isinstance(process.last_sent, SnapshotResponse))
+            self.take_snapshot("focus")
         else:
-            self._strike_when(lambda each: each.node.is_handing_over, 3.0, strike, seconds)
+            cluster.propose(2)
+        cluster.run(0.02)
+        if event == "compaction":
+            self.take_snapshot("focus")
+        elif event == "election":
+            self.depose_leader_until("transfer", "elected", "nothing", 0.0)
+        self._focus = process.name
+        self.strike("focus", strike, 0.05, pause)
+
+    @precondition(lambda self: self.cluster.leader)
+    @rule(strike=st.sampled_from(("nothing", "power cut")), has_ended=st.booleans())
+    def overwrite_entries_in_flight(self, strike: str, has_ended: bool) -> None:
+        """Disconnect a leader, and let its successor replace entries that it is still writing.
+
+        The fault `strike` follows during that outdated write or, with `has_ended`, during the next.
+        """
+        cluster, leader = self.cluster, self._find("leader")
+        self._prolong_next_write(leader, 0.6)
+        for name in cluster.names:
+            cluster.disconnect(leader.name, name, 0.3)
+        cluster.propose(3)
+        cluster.run(0.5)
+        if has_ended:
+            cluster.run(0.3, until=lambda _: leader.node.journal.finished_write)
+        self.strike("focus", strike, 0.05, 0.0)
 
     @precondition(lambda self: self.cluster.leader)
     @rule(
@@ -309,27 +341,6 @@ class KernelMachine(RuleBasedStateMachine):
             cluster.disconnect(name, candidate.name, 0.0)
         cluster.run(0.15)
 
-    @precondition(lambda self: self.cluster.leader)
-    @rule()
-    def depose_leader_in_probe(self) -> None:
-        """Partition a leader with a slow disk until it is replaced, and reconnect it while it defers the sync of sent entries.
-
-        A slow leader defers a sync to test whether its followers' disks are faster, which is called a probe.
-        """
-        cluster, leader = self.cluster, self._find("leader")
-        leader.node.storage.sync_seconds = 0.32
-        if cluster.run(1.5, until=lambda _: leader.node.is_probing) is None:
-            return
-        cluster.run(0.01)
-        cluster.isolate(leader.name, 3.0)
-        term = leader.kernel.term
-        cluster.run(
-            2.5, until=lambda _: leader.node.is_probing and max(cluster.history.leaders) > term
-        )
-        cluster.isolate(leader.name, 0.0)
-        cluster.run(0.05)
-        leader.node.storage.sync_seconds = FAST_SYNC_SECONDS
-
     @rule(times=st.integers(3, 6))
     def lose_votes(self, times: int) -> None:
         """Kill the leader, and delay each candidate's votes until the next candidate appears, so that terms have no leader."""
@@ -382,10 +393,7 @@ class KernelMachine(RuleBasedStateMachine):
     def compact_behind_follower(self, who: str, strike: str, delay: float) -> None:
         """Compact the leader's log while a follower is disconnected, and inject the fault `strike` around the snapshot transfer."""
         cluster, follower = self.cluster, self._find("last follower")
-        cluster.disconnect(self._find("leader").name, follower.name, 0.05)
-        cluster.propose(3)
-        cluster.run(0.04)
-        self.take_snapshot("leader")
+        self._compact_behind(follower)
         cluster.run(
             0.2,
             until=lambda each: (
@@ -500,6 +508,21 @@ class KernelMachine(RuleBasedStateMachine):
         kind = PreVoteRequest if stage == "pre-vote" else Vote
         return lambda each: isinstance(each.last_sent, kind)
 
+    def _compact_behind(self, follower: Process) -> None:
+        """Disconnect a follower briefly, and replace entries that it lacks with a snapshot on the leader."""
+        self.cluster.disconnect(self._find("leader").name, follower.name, 0.05)
+        self.cluster.propose(3)
+        self.cluster.run(0.04)
+        self.take_snapshot("leader")
+
+    def _prolong_next_write(self, process: Process, seconds: float) -> None:
+        """Focus on a node, and make its next write run beside its event loop for `seconds` more than usual."""
+        self._focus = process.name
+        process.node.hang_seconds = 0.03  # after one slow write, none runs in place
+        self.cluster.propose(1)
+        self.cluster.run(0.05)
+        process.node.hang_seconds = seconds
+
     def _strike_when(
         self, condition: Callable[[Process], bool], within: float, strike: str, seconds: float
     ) -> None:
@@ -510,8 +533,6 @@ class KernelMachine(RuleBasedStateMachine):
     def _strike(self, process: Process, strike: str, seconds: float) -> None:
         cluster, node = self.cluster, process.node
         if strike in ("power cut", "kill"):
-            cluster.history.situations[Situation.POWER_CUT_IN_PROBE] += node.is_probing
-            cluster.history.situations[Situation.POWER_CUT_IN_HANDOVER] += node.is_handing_over
             cluster.crash(process, seconds, is_kill=strike == "kill")
         elif strike == "hang":
             node.hang_seconds = seconds

@@ -1,12 +1,13 @@
 """A simulated node: the product's Raft state machine, peer registry, rollback detection and snapshot store on an in-memory disk.
 
-A disk sync blocks a real node's event loop. Here it moves the node's own clock ahead of the cluster's, and the node does nothing
-until the cluster's clock has caught up.
+A journal write takes virtual time. One in flight ends as an event of its own. One that the node runs in place or waits for blocks
+it: that moves the node's own clock ahead of the cluster's, and the node does nothing until the cluster's clock has caught up.
 """
 
 from __future__ import annotations
 
 import enum
+import math
 import random
 import zlib
 from collections import deque
@@ -27,11 +28,12 @@ from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 from holdfast_jepsen.kernels.history import History, Prefix, Situation, Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Generator
+    from collections.abc import Collection, Generator
 
     from holdfast_coordinator.raft.storage.journal import Journal
+    from holdfast_coordinator.raft.storage.writer import JournalWrite
+    from holdfast_jepsen.doubles.memory_cluster import State
 
-FAST_SYNC_SECONDS: Final = 0.001
 SYNCS_PER_VOTE: Final = 2
 """The real journal writes a term and vote to two slots in turn, before it writes the log."""
 
@@ -50,30 +52,36 @@ class PowerCut(BaseException):
 
 
 class CutPoint(enum.Enum):
-    """The point in a sync at which the power fails."""
+    """The point in a write at which the power fails."""
 
     BEFORE_VOTE = enum.auto()
     BEFORE_LOG = enum.auto()
+    AFTER_LOG = enum.auto()
 
 
-class BlockingJournal(MemoryJournal):
-    """An in-memory Raft journal whose syncs take virtual time and can be interrupted by a power cut.
+class TimedJournal(MemoryJournal):
+    """An in-memory Raft journal that is its own `Writer`. Its writes take virtual time and can be interrupted by a power cut.
 
-    It reports each appended entry to the cluster-wide `History`, which checks log matching.
+    The `stored_` attributes describe the disk, whatever the kernel has counted as durable. The journal reports each appended entry
+    to the cluster-wide `History`, which checks log matching.
     """
 
-    def __init__(
-        self, history: History, stored: MemoryJournal, block: Callable[[int], None]
-    ) -> None:
-        """Open a journal with the synced contents of `stored`. Each later sync calls `block` with its number of fdatasync calls."""
+    def __init__(self, node: Node, history: History) -> None:
+        """Open a journal with the contents of the node's disk."""
         super().__init__()
-        vars(self).update(vars(stored.copy_after_crash()))
+        vars(self).update(vars(node.storage.journal.copy_after_crash()))
+        self.writer, self.clock = self, lambda: node.now
+        self.sync_observer = node.sync_durations.append
+        self._node = node
         self._history = history
-        self._block = block
         self._syncs_at_timer = -1
+        self.write_ends_at = math.inf
+        """The time at which the write in flight reaches the disk; infinite if it has, or if there is none."""
+        self.finished_write: JournalWrite | None = None
+        """The last write that was counted, unless the kernel has not timed it."""
         self.cut_point: CutPoint | None = None
-        """The point in the next sync at which the power fails."""
-        self.log = self.stored_log = self._find_log()
+        """The point in the current or next write at which the power fails."""
+        self.log = self.stored_log = self._log_in_flight = self._find_log()
 
     @property
     def stored_vote(self) -> tuple[int, str | None]:
@@ -85,19 +93,6 @@ class BlockingJournal(MemoryJournal):
         """The term, whether the node has voted, and the last log index, as a restart would find them after a power cut now."""
         term, vote = self.stored_vote
         return Position(term, vote is not None, self.stored_log.index)
-
-    @property
-    def has_unsynced_changes(self) -> bool:
-        """Whether a power cut now would lose an entry, a term or a vote."""
-        return self._dirty
-
-    @property
-    def durable_index(self) -> int:
-        """The index of the last current log entry that would survive a crash."""
-        stored = self.stored_log
-        while not self.log.contains(stored):
-            stored = stored.up_to(stored.index - 1)
-        return stored.index
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         """Append an entry. In an empty journal, the entry is the log's initial entry or the last entry that a snapshot covers."""
@@ -114,29 +109,89 @@ class BlockingJournal(MemoryJournal):
         self._history.situations[Situation.TRUNCATED_LOG] += 1
         if before.membership is not self.log.membership:
             self._history.situations[Situation.MEMBERSHIP_REVERTED] += 1
+        stale = self._log_in_flight
+        if stale is not self.stored_log and not self.log.contains(stale):
+            self._count_if_writing(Situation.TRUNCATION_IN_WRITE)
+
+    def deleteEntriesTo(self, entry_to: int) -> None:
+        """Delete the log entries before position `entry_to`."""
+        super().deleteEntriesTo(entry_to)
+        self._count_if_writing(Situation.COMPACTION_IN_WRITE)
+
+    def clear(self) -> None:
+        """Delete all log entries, to replace them with a snapshot."""
+        super().clear()
+        self._count_if_writing(Situation.SNAPSHOT_INSTALLED_IN_WRITE)
+
+    def setCurrentTerm(self, term: int, voted_for: str | None) -> None:
+        """Set the term and the vote, which become durable with the next write."""
+        if term > self._vote[0]:
+            self._count_if_writing(Situation.NEW_TERM_IN_WRITE)
+        super().setCurrentTerm(term, voted_for)
+
+    def finish_write(self, *, waits: bool = False) -> JournalWrite | None:
+        """Count and return the write in flight if it has ended, or raise `PowerCut` if it has reached `cut_point`."""
+        if (write := super().finish_write(waits=waits)) is not None:
+            self.finished_write = write
+        return write
 
     def sync(self) -> None:
-        """Make the vote and then the log durable, or raise `PowerCut` at `cut_point` if that is set."""
-        if not self._dirty:
-            return
-        entries, vote, commit_index = self._durable
-        if self.cut_point is CutPoint.BEFORE_LOG:
-            self._durable = entries, self._vote, commit_index
-        if self.cut_point is not None:
-            raise PowerCut
-        is_vote_new = vote != self._vote
-        is_log_written = self.log is not self.stored_log or not is_vote_new
-        self._block(SYNCS_PER_VOTE * is_vote_new + is_log_written)
+        """Block until all changes are durable."""
         super().sync()
-        self.stored_log = self.log
+        self.finished_write = None
 
     def onOneSecondTimer(self) -> None:
-        """Store the commit index after an idle second, as the real journal does."""
-        is_idle = self.sync_count == self._syncs_at_timer and not self._dirty
-        if is_idle and self._commit_index != self._durable[2]:
-            self._dirty = True
-            self.sync()
+        """Start storing the commit index after an idle second, as the real journal does."""
+        is_idle = self.sync_count == self._syncs_at_timer and self.write_in_flight is None
+        if is_idle and not self.is_changed and self._commit_index != self._durable[2]:
+            self.is_changed = True
+            self.start_write(in_place=False)
         self._syncs_at_timer = self.sync_count
+
+    # The disk.
+
+    def start(self, write: JournalWrite) -> None:
+        """Decide when `write`, which has the journal's present state, will end."""
+        syncs = SYNCS_PER_VOTE * write.has_vote
+        syncs += self.log is not self.stored_log or not write.has_vote
+        self.write_ends_at = write.started_at + self._node.draw_write_seconds(syncs)
+        self._log_in_flight = self.log
+
+    def wait(self) -> None:
+        """Block the node until the write in flight has ended."""
+        self._count_if_writing(Situation.BLOCKED_BY_WRITE)
+        self.end_write()
+
+    def end_write(self) -> None:
+        """Let the write in flight reach the disk, up to `cut_point`. Only `finish_write` tells the kernel."""
+        assert self.write_in_flight is not None
+        self.write_in_flight.run()
+
+    def cut_power(self, point: CutPoint) -> None:
+        """Stop any write in flight at `point`."""
+        if self.write_ends_at < math.inf:
+            has_landed = point is CutPoint.AFTER_LOG
+            self._count_if_writing(
+                Situation.WRITE_IN_FLIGHT_LANDED if has_landed else Situation.WRITE_IN_FLIGHT_LOST
+            )
+            self.cut_point = point
+            self.end_write()
+
+    def _store(self, state: State) -> None:
+        """Store the vote and then the log, and raise `PowerCut` at `cut_point` if that is set."""
+        if self.write_ends_at == math.inf:  # a write in place
+            assert self.write_in_flight is not None
+            self.start(self.write_in_flight)
+        self._node.now, self.write_ends_at = max(self._node.now, self.write_ends_at), math.inf
+        if self.cut_point is CutPoint.BEFORE_LOG:
+            self._durable = self._durable[0], state[1], self._durable[2]
+        elif self.cut_point is not CutPoint.BEFORE_VOTE:
+            self._durable, self.stored_log = state, self._log_in_flight
+        if self.cut_point is not None:
+            raise PowerCut
+
+    def _count_if_writing(self, situation: Situation) -> None:
+        self._history.situations[situation] += self.write_ends_at < math.inf
 
     def _find_log(self) -> Prefix:
         _, index, term = self._entries[-1] if self._entries else (b"", 1, 0)
@@ -157,6 +212,11 @@ class ChecksumHost:
         self.announced: tuple[str | None, int] = (None, -1)
         """The leader and term that the kernel has last reported."""
         self.terms_without_leader = 0
+
+    @property
+    def has_waiting_callers(self) -> bool:
+        """Whether a caller is assumed to wait for an entry, which is so in about half of all states."""
+        return self.state % 2 == 1
 
     def next_entry_payload(self, term: int) -> bytes | None:
         """Return a random payload of 4 bytes or the maximum entry size, or None if no proposal is pending."""
@@ -211,9 +271,9 @@ class Storage:
 
     config: KernelConfig
     is_founder: bool
+    sync_seconds: float
     disk: MemoryDisk = field(default_factory=MemoryDisk)
     journal: MemoryJournal = field(default_factory=MemoryJournal)
-    sync_seconds: float = FAST_SYNC_SECONDS
 
 
 def describe_member(name: str) -> Member:
@@ -231,10 +291,8 @@ class Node:
         self.now = now
         """This node's clock, which is ahead of the cluster's while the node is blocked."""
         self.hang_seconds = 0.0
-        """The time by which the next sync takes longer than usual."""
+        """The time by which the next write takes longer than usual."""
         self.sync_durations: deque[float] = deque(maxlen=SYNCS_REMEMBERED)
-        self.blocked_seconds = 0.0
-        """The total time that this process has spent in syncs."""
         self._rng = rng = random.Random(seed)
         self.directory = directory = DataDirectory.open(
             _PATH,
@@ -250,7 +308,7 @@ class Node:
             members=(name, *config.peers),
             bootstrap=storage.is_founder,
         )
-        self.journal = BlockingJournal(history, storage.journal, self._block)
+        self.journal = TimedJournal(self, history)
         self.snapshots = SnapshotStore(directory.files, cluster=_CLUSTER, life=directory.boot)
         self.host = ChecksumHost(history, config, rng)
         self.kernel = Kernel(
@@ -272,22 +330,6 @@ class Node:
             fail=_raise,
         )
 
-    @property
-    def is_probing(self) -> bool:
-        """Whether this node is a leader that has sent entries but deferred their sync, to see if its followers' disks are faster.
-
-        The value is meaningful only after the node has finished its current tick, sync and send.
-        """
-        return self.kernel.is_leader and self.journal.log is not self.journal.stored_log
-
-    @property
-    def is_handing_over(self) -> bool:
-        """Whether this node has deferred syncing a new term, as a leader with a slow disk does after it transfers leadership.
-
-        The value is meaningful only after the node has finished its current tick, sync and send.
-        """
-        return self.journal.stored_vote[0] < self.kernel.term
-
     def copy_storage(self, *, keeps_page_cache: bool) -> Storage:
         """Return a copy of the node's storage as it would be after a process kill (`keeps_page_cache`) or a power cut."""
         old = self.storage
@@ -295,7 +337,7 @@ class Node:
             old.disk.copy_after_process_kill if keeps_page_cache else old.disk.copy_after_power_cut
         )
         journal = self.journal.copy_after_crash()
-        return Storage(old.config, old.is_founder, disk(), journal, old.sync_seconds)
+        return Storage(old.config, old.is_founder, old.sync_seconds, disk(), journal)
 
     def take_snapshot(self) -> None:
         """Replace the entries that are applied and stored with a snapshot, as the compactor does."""
@@ -310,12 +352,11 @@ class Node:
         self.kernel.compact_log(log.index)
         self.snapshots.remove_older_snapshots()
 
-    def _block(self, syncs: int) -> None:
+    def draw_write_seconds(self, syncs: int) -> float:
+        """Return the duration of a write that needs `syncs` fdatasync calls, and use up `hang_seconds`."""
         seconds = syncs * self.storage.sync_seconds * self._rng.uniform(0.9, 1.1)
         seconds, self.hang_seconds = seconds + self.hang_seconds, 0.0
-        self.sync_durations.append(seconds)
-        self.blocked_seconds += seconds
-        self.now += seconds
+        return seconds
 
 
 def _raise(error: Exception) -> NoReturn:

@@ -134,7 +134,7 @@ class SafetyChecker:
         self._vote, self._is_leader, self._log = vote, is_leader, journal.log
 
     def after_round(self) -> None:
-        """Check the indexes, membership and voting right that the node reports after a tick, sync and send."""
+        """Check the indexes, membership and voting right that the node reports after a round."""
         node, kernel, log = self._node, self._node.kernel, self._log
         if kernel.applied_index > kernel.commit_index:
             self._fail("state machine safety", f"applied uncommitted entry {kernel.applied_index}")
@@ -142,13 +142,14 @@ class SafetyChecker:
         is_known = log.membership.index or node.storage.is_founder
         if is_known and kernel.latest_membership != log.membership:
             self._fail("membership", f"uses {kernel.latest_membership}, not {log.membership}")
-        if node.guard.stored_commit_index > node.journal.stored_log.index:
+        if not self._has_stored_committed(node.guard.stored_commit_index):
             self._fail("durability", "would report a committed entry that it has not stored")
         if not node.storage.is_founder and node.registry.may_vote(self._find_admission_term()):
             self._fail("admission", "may vote in a term that is not after its admission")
-        if self._is_leader and log.index > self._commit_index and not node.is_probing:
-            holders = [peer for peer, index in kernel.match_index.items() if index == log.index]
-            if is_quorum([node.name, *holders], log) and (kernel.next_deadline() or 0) > node.now:
+        if self._is_leader and log.index > self._commit_index:
+            copies = {**kernel.match_index, node.name: node.journal.durable_index}
+            holders = [name for name, index in copies.items() if index == log.index]
+            if is_quorum(holders, log) and (kernel.next_deadline() or 0) > node.now:
                 self._fail("commit rule", f"waits although a quorum has stored {log}")
         reported = kernel.leader_commit_index
         if reported is not None and reported <= log.index:
@@ -168,7 +169,7 @@ class SafetyChecker:
             case Append():
                 if history.leaders.get(message.term) != node.name:
                     self._fail("election safety", f"sent {message} without leading that term")
-                if message.commit_index > min(stored_log.index, history.committed.index):
+                if not self._has_stored_committed(message.commit_index):
                     self._fail("durability", f"announced commit index {message.commit_index}")
                 self._check_removal_is_withheld(peer, message)
             case Ack() if message.term < stored_term:
@@ -266,14 +267,21 @@ class SafetyChecker:
         if not term == log.term == self._led_term:
             self._fail("commit rule", f"committed {log} in term {term}")
         holders = self._find_holders(index)
-        if not node.journal.stored_log.contains(log) or not is_quorum(holders, self._log):
+        if not is_quorum(holders, self._log):
             self._fail("durability", f"committed {log}, which only {sorted(holders)} have stored")
+        history.situations[Situation.COMMIT_WITHOUT_LEADER] += node.name not in holders
         history.record_commit(log, term)
+
+    def _has_stored_committed(self, index: int) -> bool:
+        """Return whether the entries up to `index` are committed, and are the ones on this node's disk."""
+        entry = self._history.committed.up_to(index)
+        return entry.index >= index and self._node.journal.stored_log.contains(entry)
 
     def _find_holders(self, index: int) -> set[str]:
         """Return the nodes that have synced this leader's log up to `index`, ignoring acknowledgements from replaced disks."""
         node, admissions = self._node, self._log.admissions
-        holders = {node.name} if node.journal.durable_index >= index else set()
+        is_stored = node.journal.stored_log.contains(node.journal.log.up_to(index))
+        holders = {node.name} if is_stored else set()
         for (peer, directory), acknowledged in self._acknowledged.items():
             admitted_at, admitted = admissions.get(peer, (0, directory))
             if admitted == directory and acknowledged >= max(index, admitted_at):

@@ -24,6 +24,7 @@ from holdfast_jepsen.kernels.history import History, Situation, Violation
 from holdfast_jepsen.kernels.safety import FROM_LEADER, is_quorum, is_up_to_date
 
 if TYPE_CHECKING:
+    from holdfast_coordinator.raft.storage.writer import JournalWrite
     from holdfast_jepsen.kernels.node import Node
 
 LEASE_FRACTION: Final = 0.75
@@ -39,7 +40,7 @@ _RESPONSES: Final = (Ack, SnapshotResponse)
 
 
 class TimingChecker:
-    """Checks that one Raft node starts elections, votes, responds, steps down and syncs neither too early nor too late."""
+    """Checks that one Raft node starts elections, votes, responds, steps down and writes neither too early nor too late."""
 
     def __init__(self, node: Node, history: History) -> None:
         self._node = node
@@ -55,14 +56,10 @@ class TimingChecker:
         self._responded_at: dict[str, float] = {}
         """For each peer, when this leader sent the latest message to which that peer has responded."""
         self._overdue_since = math.inf
-        self._unsynced_since = math.inf
         self._transfers = 0
         self._transferred_at = -math.inf
-        self._transfer_term = -2
-        """The last term in which this node started a slow-disk transfer."""
         self._won_probes: defaultdict[str, set[int]] = defaultdict(set)
         """For each peer, the entries of this term that it acknowledged before this leader had synced them."""
-        self._was_probing = False
         self._stood_at = math.inf
         self._deposed_by_stale_log_in = -1
         self._is_disk_fast = True
@@ -70,8 +67,8 @@ class TimingChecker:
         self._defended_term: int | None = None
         """The term that the vote request being handled must leave unchanged, because a leader is live."""
         self._pre_votes_allowed: set[tuple[str, int]] = set()
-        self._owed: dict[tuple[str, type], float] = {}
-        """The peer and type of each message that this node must send, and since when."""
+        self._owed: dict[tuple[str, type], int] = {}
+        """The peer and type of each message that this node must send, and how many writes it had finished by then."""
 
     # Inputs.
 
@@ -87,7 +84,7 @@ class TimingChecker:
             and kernel.term not in self._history.leaders
         )
         if is_open and is_candidate and peer in kernel.latest_membership.voters:
-            self._owed[peer, VoteRequest] = node.now
+            self._owe(peer, VoteRequest)
 
     def before_receive(self, peer: str, message: Message) -> None:
         """Record an incoming message before the node handles it, and note which response the node must send."""
@@ -97,41 +94,41 @@ class TimingChecker:
                 known = self._responded_at.get(peer, 0.0)
                 self._responded_at[peer] = max(known, message.stamp / 1e6)
                 index = node.journal.durable_index + 1
-                if self._was_probing and isinstance(message, Ack) and message.next_index > index:
+                if isinstance(message, Ack) and message.next_index > index:
                     self._won_probes[peer].add(index)
         elif isinstance(message, FROM_LEADER):
             if message.term < term:
-                self._owed.setdefault((peer, TermNotice), node.now)
+                self._owe(peer, TermNotice)
             else:
                 self._leader_heard_at, self._has_lost_connection = node.now, False
         elif isinstance(message, PreVoteRequest):
             if message.term <= term:
-                self._owed.setdefault((peer, TermNotice), node.now)
+                self._owe(peer, TermNotice)
             elif is_up_to_date(message, node.journal.log) and not self._has_live_leader(peer):
                 self._pre_votes_allowed.add((peer, message.term))
                 if self._is_free_to_vote(message.term):
-                    self._owed.setdefault((peer, PreVote), node.now)
+                    self._owe(peer, PreVote)
         elif isinstance(message, VoteRequest):
             self._before_vote_request(peer, message)
 
     def _before_vote_request(self, peer: str, request: VoteRequest) -> None:
         node = self._node
         if request.term < self._term:
-            self._owed.setdefault((peer, TermNotice), node.now)
+            self._owe(peer, TermNotice)
         elif not request.is_transfer and self._has_live_leader(peer):
             self._defended_term = self._term
         elif request.is_transfer or self._is_free_to_vote(request.term):
             is_unspent = request.term > self._term or node.journal.getVotedForNodeId() == peer
             is_electable = is_up_to_date(request, node.journal.log)
             if is_unspent and is_electable and node.registry.may_vote(request.term):
-                self._owed.setdefault((peer, Vote), node.now)
+                self._owe(peer, Vote)
+
+    def _owe(self, peer: str, kind: type) -> None:
+        self._owed.setdefault((peer, kind), self._node.journal.sync_count)
 
     def after_receive(self, peer: str, message: Message) -> None:
         """Check any change of role that a message caused, and that the node postpones its next election after a slow split vote."""
         node, kernel = self._node, self._node.kernel
-        self._history.situations[Situation.DEPOSED_IN_PROBE] += (
-            self._was_probing and kernel.term > self._term
-        )
         self.after_step()
         if not isinstance(message, VoteRequest) or message.term != kernel.term:
             return
@@ -203,33 +200,25 @@ class TimingChecker:
             if is_early and node.name in kernel.latest_membership.names:
                 self._fail("election timeout", f"gave up its leader after {silence:.3f} s")
 
-    def after_sync(self, seconds: float) -> None:
-        """Check the node's timeouts, deferred syncs, overdue responses and leadership transfers after it has synced and sent.
+    def after_round(self, blocked_seconds: float) -> None:
+        """Check the node's timeouts, writes, overdue responses and leadership transfers after a round.
 
-        `seconds` is the duration of the sync, or 0 if there was none.
+        `blocked_seconds` is the time for which the round has waited for the disk.
         """
-        node, kernel = self._node, self._node.kernel
+        node, kernel, journal = self._node, self._node.kernel, self._node.journal
         if self._is_disk_fast and node.sync_durations:
             self._is_disk_fast = max(node.sync_durations) < SLOW_SYNC_SECONDS
-        if seconds >= SLOW_SYNC_SECONDS:
-            # Without a leader the node has stored a vote, which takes up to three syncs.
-            self.check_timeouts(seconds if kernel.leader else seconds / 3)
-        if seconds > node.config.heartbeat_s:
-            self._after_long_sync(seconds)
-        self._was_probing = node.is_probing
-        deferral_max = node.config.heartbeat_s + SLACK_SECONDS
-        if not node.journal.has_unsynced_changes:
-            self._unsynced_since = math.inf
-        elif self._is_disk_fast:
-            self._fail("deferred sync", "put off a sync on a fast disk")
-        elif not self._is_leader and self._transfer_term != self._led_term:
-            self._fail("deferred sync", "put off a sync without a probe or a handover")
-        else:
-            self._unsynced_since = min(self._unsynced_since, node.now)
-            if (kernel.next_deadline() or 0.0) > self._unsynced_since + 2 * deferral_max:
-                self._fail("deferred sync", "put off a sync for longer than a probe and a handover")
-        for (peer, kind), since in self._owed.items():
-            if self._is_disk_fast or node.now > since + 2 * deferral_max:
+        if (write := journal.finished_write) is not None and write.seconds >= SLOW_SYNC_SECONDS:
+            # A write with a vote takes up to three syncs.
+            self.check_timeouts(write.seconds / 3 if write.has_vote else write.seconds)
+            if write.seconds > node.config.heartbeat_s:
+                self._after_long_write(write, blocked_seconds)
+        is_idle = journal.write_in_flight is None
+        if is_idle and journal.is_changed:
+            self._fail("idle disk", "has changes, but no write in flight")
+        for (peer, kind), writes in self._owed.items():
+            # A response waits at most for the write that was in flight, and for the next.
+            if is_idle or journal.sync_count >= writes + 2:
                 self._fail("response", f"owes {peer} a {kind.__name__}")
         if kernel.stats.slow_disk_transfers != self._transfers:
             self._check_slow_disk_transfer()
@@ -254,19 +243,26 @@ class TimingChecker:
 
     # Rules.
 
-    def _after_long_sync(self, seconds: float) -> None:
+    def _after_long_write(self, write: JournalWrite, blocked_seconds: float) -> None:
         node, kernel = self._node, self._node.kernel
-        self._leader_heard_at = min(self._leader_heard_at + seconds, node.now)
+        self._leader_heard_at = min(self._leader_heard_at + blocked_seconds, node.now)
         if kernel.leader is None and kernel.term == self._deposed_by_stale_log_in:
             if node.registry.may_vote(kernel.term):
-                self._check_next_election(0.0, seconds, "a candidate with an older log deposed it")
+                two_syncs = write.seconds if write.has_vote else 2 * write.seconds
+                self._check_next_election(
+                    0.0, two_syncs, "a candidate with an older log deposed it"
+                )
         elif not self._is_leader and not self._has_lost_connection:
-            self._check_next_election(kernel.timing.election_ms_min / 1000, math.inf, "a long sync")
+            self._check_next_election(
+                kernel.timing.election_ms_min / 1000, math.inf, "a long write"
+            )
 
     def _check_next_election(self, earliest: float, latest: float, cause: str) -> None:
         node = self._node
-        deadline = node.kernel.next_deadline()
-        if deadline and self._transfer_term != self._led_term:  # else it may be that of other work
+        deadline, write = node.kernel.next_deadline(), node.journal.write_in_flight
+        longest = node.kernel.timing.election_ms_max / 1000
+        hung_at = math.inf if write is None else write.started_at + longest
+        if deadline and deadline < hung_at - SLACK_SECONDS:  # else it may be that of other work
             wait = deadline - node.now
             if not earliest - SLACK_SECONDS <= wait <= latest + SLACK_SECONDS:
                 self._fail("election timeout", f"would stand {wait:.3f} s after {cause}")
@@ -307,10 +303,8 @@ class TimingChecker:
 
     def _check_step_down(self) -> None:
         node = self._node
-        if (
-            self._has_quorum_within(self._longest)
-            or node.is_probing
-            or self._has_quorum_within(node.kernel.timing.quorum_check_ms / 1000 + SLACK_SECONDS)
+        if self._has_quorum_within(self._longest) or self._has_quorum_within(
+            node.kernel.timing.quorum_check_ms / 1000 + SLACK_SECONDS
         ):
             self._overdue_since = math.inf
         elif node.now > self._overdue_since + 2 * node.config.heartbeat_s:
@@ -322,15 +316,21 @@ class TimingChecker:
         node = self._node
         if node.now < self._transferred_at + HOLD_DOWN_SECONDS:
             self._fail("slow-disk transfer", "started a second transfer within the hold-down time")
+        write = node.journal.write_in_flight
+        is_hanging = write is not None and node.now - write.started_at > self._shortest
+        if not (is_hanging and node.kernel.commit_index > node.journal.durable_index):
+            self._check_probes_were_won()
+        self._transfers, self._transferred_at = node.kernel.stats.slow_disk_transfers, node.now
+        self._history.situations[Situation.SLOW_DISK_TRANSFER] += 1
+
+    def _check_probes_were_won(self) -> None:
+        node = self._node
         slow = [seconds for seconds in node.sync_durations if seconds >= SLOW_SYNC_SECONDS]
         if len(slow) < 2 or node.sync_durations[-1] < SLOW_SYNC_SECONDS:
             self._fail("slow-disk transfer", f"started a transfer after {len(slow)} slow syncs")
         wins = max(map(len, self._won_probes.values()), default=0)
         if wins < (1 if max(slow) > LONG_SYNC_SECONDS else 3):
             self._fail("slow-disk transfer", f"started a transfer after {wins} won probes")
-        self._transfer_term = self._led_term
-        self._transfers, self._transferred_at = node.kernel.stats.slow_disk_transfers, node.now
-        self._history.situations[Situation.SLOW_DISK_TRANSFER] += 1
 
     def _fail(self, rule: str, detail: str) -> NoReturn:
         raise Violation(f"{rule}: {self._node.name} {detail}")
