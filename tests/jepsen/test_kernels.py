@@ -47,6 +47,8 @@ def test_healthy_cluster_recovers_from_a_single_fault_in_time_and_resets_its_tim
     experiment, nodes, sync_seconds
 ):
     cluster = KernelCluster(Settings(nodes=nodes, sync_seconds=sync_seconds))
+    liveness.converge(cluster)
+    cluster.run(1.0)  # a kernel runs its first writes in place on any disk
     experiment(cluster, liveness.converge(cluster))
     liveness.calm_down(cluster)
 

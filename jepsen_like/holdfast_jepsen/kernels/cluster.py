@@ -1,8 +1,8 @@
 """A deterministic cluster of Raft state machines (kernels), with a simulated network, virtual time, faults and an operator.
 
 Like `raft.scheduler`, the cluster runs a kernel only when a message, the end of a journal write or the kernel's own deadline
-requires it. Each such round ticks the kernel, sends its messages and starts its next write. A connection is ordered and loses nothing
-until it closes. The safety and timing checkers inspect every step, and raise `Violation` if a rule is broken.
+requires it. Each such round ticks the kernel, sends its messages and starts its next write. A connection is ordered and loses
+nothing until it closes. The safety and timing checkers inspect every step, and raise `Violation` if a rule is broken.
 """
 
 from __future__ import annotations

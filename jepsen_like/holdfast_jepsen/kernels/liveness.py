@@ -183,6 +183,24 @@ def hang_leader(cluster: KernelCluster, leader: Process) -> None:
     _await_successor(cluster, leader, 1.0, "a hung write")
 
 
+def hang_leader_among_slow_disks(cluster: KernelCluster, leader: Process) -> None:
+    """Let a write of the leader hang while all disks are slow, and check that one election suffices to replace it."""
+    for process in cluster.members:
+        process.node.storage.sync_seconds = 0.3
+    cluster.run(2.0)
+    leader.node.hang_seconds, elections = 10.0, cluster.history.situations[Situation.ELECTION]
+    _await_successor(cluster, leader, 5.0, "a hung write")
+    if cluster.history.situations[Situation.ELECTION] > elections + 1:
+        raise Violation(f"liveness: {leader.name} has called several followers to stand")
+
+
+def hang_all_once(cluster: KernelCluster, leader: Process) -> None:
+    """Make one write take long on every disk, and longest on the leader's, and check that the leader does not change."""
+    for process in cluster.members:
+        process.node.hang_seconds = 0.55 if process is leader else 0.5
+    _check_leader_stays(cluster, leader, 1.5, "one long write on every disk")
+
+
 def slow_down_every_leader(cluster: KernelCluster, leader: Process) -> None:
     """Slow down the disk of each new leader in turn, and check that the nodes eventually stop transferring leadership."""
     for _ in range(len(cluster.members) + 1):
@@ -270,6 +288,8 @@ EXPERIMENTS: Final = (
     slow_down_leader,
     stall_leader,
     hang_leader,
+    hang_leader_among_slow_disks,
+    hang_all_once,
     slow_down_every_leader,
     slow_down_leader_of_distant_followers,
     stall_quorum,

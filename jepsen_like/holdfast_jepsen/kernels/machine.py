@@ -181,7 +181,7 @@ class KernelMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.cluster.leader)
     @rule(sync_seconds=st.sampled_from((0.32, 0.06, 0.45)), strike=STRIKES, seconds=DURATIONS)
     def slow_down_leader(self, sync_seconds: float, strike: str, seconds: float) -> None:
-        """Slow down the leader's disk, and inject the fault `strike` into it when it has handed over but not stored the new term."""
+        """Slow down the leader's disk, and inject the fault `strike` into it as soon as it learns of a new term."""
         leader = self._find("leader")
         leader.node.storage.sync_seconds, term = sync_seconds, leader.kernel.term
         self._strike_when(lambda _: leader.kernel.term > term, 3.0, strike, seconds)

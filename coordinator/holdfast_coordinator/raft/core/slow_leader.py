@@ -8,7 +8,7 @@ Three rules prevent flapping. The disk must be slow for a while (`sync_history`)
 The target must win several probes, and a lost probe outweighs them. After a transfer, this node starts no other for a
 hold-down time that doubles.
 
-A write that seems to hang needs no probe, if a quorum of followers has committed entries without it.
+A write that seems to hang needs no probe, if a quorum of followers commits entries without it, and much faster.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.replica import Replica
     from holdfast_coordinator.raft.core.sync_history import SyncHistory
     from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
+    from holdfast_coordinator.raft.storage.writer import JournalWrite
 
 log = logging.getLogger("holdfast_coordinator.raft.engine")
 
@@ -78,6 +79,11 @@ class SlowLeaderTransfer:
         self.probe: _Probe | None = None
         self._sent_index = 0
         """The end of the log after the last tick."""
+        self._timed_entry: tuple[int, float] | None = None
+        """The index of an uncommitted entry, and the time at which it was sent."""
+        self._timed_write: JournalWrite | None = None
+        self._commit_seconds = 0.0
+        """The longest wait of a timed entry for its commit, while `_timed_write` has been in flight."""
         self._scores: dict[str, float] = {}
         self._next_probe_at: dict[str, float] = {}
         self._hold_down_seconds = 0.0
@@ -86,10 +92,11 @@ class SlowLeaderTransfer:
     def advance(self) -> None:
         """Judge a finished probe, start the next, or hand over because of a hanging write; called at the end of a leader's tick."""
         replica = self._replica
-        if replica.raft.commit_index > replica.journal.durable_index:
-            self._transfer_if_write_hangs()
         index, sent_index = message_filter.last_index(replica.journal), self._sent_index
         self._sent_index = index
+        self._time_commit(index)
+        if replica.raft.commit_index > replica.journal.durable_index:
+            self._transfer_if_write_hangs()
         if not self._syncs.has_slow_syncs:
             return
         if (
@@ -120,7 +127,7 @@ class SlowLeaderTransfer:
 
     def reset(self) -> None:
         """Discard the probe and the scores, after a change of leader or term."""
-        self.probe = None
+        self.probe = self._timed_entry = None
         self._scores.clear()
         self._next_probe_at.clear()
 
@@ -149,15 +156,34 @@ class SlowLeaderTransfer:
                     self._on_transfer_started(seconds, target=peer, target_response_ms=response_ms)
                     return
 
+    def _time_commit(self, last_index: int) -> None:
+        """Measure how long entries take to commit during the write in flight, one entry at a time."""
+        replica = self._replica
+        commit_index, write = replica.raft.commit_index, replica.journal.write_in_flight
+        if write is not self._timed_write:
+            self._timed_write, self._commit_seconds = write, 0.0
+        if self._timed_entry is not None:
+            index, sent_at = self._timed_entry
+            self._commit_seconds = max(self._commit_seconds, replica.clock() - sent_at)
+            if index > commit_index:
+                return
+        self._timed_entry = (last_index, replica.clock()) if last_index > commit_index else None
+
     def _transfer_if_write_hangs(self) -> None:
         """Hand over after the shortest election timeout, as soon as the followers could have replaced a silent leader."""
         replica, now = self._replica, self._replica.clock()
         if (write := replica.journal.write_in_flight) is None:
             return
         seconds = now - write.started_at
-        is_hanging = seconds > replica.config.election_s[0] * self._timeouts.election_factor
-        if is_hanging and self._may_transfer(now) and self._transfer.begin():
-            self._on_transfer_started(seconds)
+        timeout = replica.config.election_s[0] * self._timeouts.election_factor
+        if seconds <= max(timeout, SPEEDUP_MIN * self._commit_seconds):
+            return
+        # The target is fixed, because a retry would call a second voter while the first stores its vote, and split the vote.
+        voters = (replica.connected - replica.damaged_peers) & replica.voter_set.other_voters
+        matches = replica.raft.match_index
+        target = max(sorted(voters), key=lambda peer: matches[replica.peers[peer]], default=None)
+        if self._may_transfer(now) and self._transfer.begin(target):
+            self._on_transfer_started(seconds, target=target)
 
     def _may_transfer(self, now: float) -> bool:
         return now >= self._held_down_until and not self._transfer.is_in_progress
@@ -191,7 +217,7 @@ class SlowLeaderTransfer:
         self._held_down_until = now + self._hold_down_seconds
         self._replica.stats.slow_disk_transfers += 1
         self.reset()
-        action = f"transferring leadership to {fields.get('target', 'a follower')}"
+        action = f"transferring leadership to {fields['target']}"
         log.warning(
             "leader_disk_slow",
             extra={"sync_ms": round(sync_seconds * 1000), "action": action, **fields},
