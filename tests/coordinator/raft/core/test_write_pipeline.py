@@ -18,11 +18,13 @@ from holdfast_coordinator.raft.core.messages import (
     Append,
     Message,
     PreVote,
+    TermNotice,
     TimeoutNow,
     Vote,
     VoteRequest,
 )
 from holdfast_coordinator.raft.errors import JournalError
+from holdfast_coordinator.raft.membership.configuration import Member
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import Journal
 from holdfast_jepsen.doubles.memory_cluster import VirtualClock
@@ -119,6 +121,25 @@ class TestLeader:
         end_write(node, writer)
         assert node.host.payloads == [b"x"]
 
+    def test_write_in_place_that_completes_a_quorum_asks_for_a_round_at_once(self) -> None:
+        node = Node()
+        node.after(LONGEST)
+        propose(node, b"x")
+        assert (node.host.payloads, node.kernel.next_deadline()) == ([], 0.0)
+
+    def test_sole_voter_sends_a_learner_nothing_before_its_term_is_stored(
+        self, writer: HeldWriter
+    ) -> None:
+        node = Node()
+        node.after(LONGEST)
+        node.after(0)
+        node.kernel.change_members(adds=True, member=Member("n2", ("127.0.0.1", 9)))
+        node.kernel.on_peer_connected("n2")
+        node.hears("n2", TermNotice(2))
+        assert hold_writes(node, writer).after(LONGEST) == []
+        assert node.kernel.is_leader
+        assert {(peer, each.term) for peer, each in end_write(node, writer)} == {("n2", 3)}
+
     def test_commit_is_announced_up_to_the_durable_index_and_again_after_the_write(
         self, node: Node, writer: HeldWriter
     ) -> None:
@@ -208,11 +229,12 @@ def test_candidate_asks_for_votes_only_once_its_own_is_stored(writer: HeldWriter
 
 class TestWithTheRealJournal:
     @pytest.fixture(autouse=True)
-    def start_writing_entry_2(self, writer: HeldWriter) -> None:
+    def start_writing_a_vote_and_entry_2(self, writer: HeldWriter) -> None:
         self.disk, clock = MemoryDisk(), VirtualClock()
         directory = DataDirectory.open(Path("/data"), cluster="c", node="n1", disk=self.disk)
         self.journal = Journal(directory, writer=writer, reserve_bytes=128, clock=clock)
         self.kernel = kernel("n1", ("n2", "n3"), clock=clock, journal=self.journal)
+        self.kernel.receive("n2", VoteRequest(1, 1, 0))
         self.kernel.receive("n2", append(1, 2))
         assert say(self.kernel) == []
 
@@ -235,7 +257,7 @@ class TestWithTheRealJournal:
         assert writer.wait_count == 0
         self.kernel.receive("n2", append(3, 4, stamp=3))
         self.kernel.tick()
-        assert say(self.kernel) == [("n2", ack(2))]
+        assert say(self.kernel) == [("n2", Vote(1)), ("n2", ack(2))]
         assert (writer.wait_count, self.journal.unwritten_bytes) == (1, 0)
 
 
