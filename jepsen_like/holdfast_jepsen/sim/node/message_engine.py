@@ -1,8 +1,8 @@
 """A simulated Raft engine that runs the product's Raft core and log in virtual time, and exchanges messages as objects.
 
 Its main loop mirrors the product's. Each pass (a round) starts once the Raft core (the kernel) has all received messages: it
-ticks, sends messages, and starts the log's next write. The loop then waits for a message, a `request_round`, the end of the write or
-the kernel's next deadline. A write takes virtual time.
+ticks, sends messages, and starts the log's next write. The loop then waits for a message, a `request_round`, the end of the write
+or the kernel's next deadline. A write takes virtual time.
 
 The engine implements `raft.ports.EnginePort`, so the product's node runs on it unchanged.
 """
