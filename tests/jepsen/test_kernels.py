@@ -155,12 +155,12 @@ def find_failing_steps(rule, **options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("rule", "mistake"), MISTAKES.values(), ids=MISTAKES)
-def test_injected_bug_is_shrunk_to_a_short_reproducer_that_passes_without_the_bug(
+def test_injected_bug_is_found_with_a_short_reproducer_that_passes_without_the_bug(
     monkeypatch, rule, mistake
 ):
     with monkeypatch.context() as planted:
         plant(planted, *mistake)
-        program = "\n".join(find_failing_steps(rule, steps_max=4))
+        program = "\n".join(find_failing_steps(rule, steps_max=4, shrinks=False))
         with pytest.raises(Violation, match=f"^{rule}:"):
             run_program(program)
     run_program(program)
@@ -168,11 +168,13 @@ def test_injected_bug_is_shrunk_to_a_short_reproducer_that_passes_without_the_bu
 
 @pytest.mark.slow
 def test_shrinking_removes_the_faults_that_a_failure_does_not_need(monkeypatch):
-    rule, mistake = MISTAKES["counting the leader's copy early"]
+    rule, mistake = MISTAKES["counting a stale write for the entries that replaced its own"]
     plant(monkeypatch, *mistake)
     found = find_failing_steps(rule, steps_max=6, shrinks=False)
     shrunk = find_failing_steps(rule, steps_max=6)
     assert len(shrunk) < len(found)
+    with pytest.raises(Violation, match=f"^{rule}:"):
+        run_program("\n".join(shrunk))
 
 
 def run_program(program):

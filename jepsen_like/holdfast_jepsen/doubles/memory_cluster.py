@@ -38,7 +38,7 @@ class MemoryJournal:
         self._commit_index = 1
         self._durable: State = ([], (0, None), 1)
         """What a crash would leave."""
-        self._counted = self._durable
+        self._counted: State = self._durable
         """The state after the last finished write."""
         self.is_changed = False
         self.write_in_flight: JournalWrite | None = None

@@ -3,7 +3,7 @@
 The kernels run without an event loop, sockets or a lock table.
 
     history     what the whole cluster has appended, committed and voted for, and the rare situations that it has reached
-    node        one kernel with its disk, peer registry, rollback detection and application
+    node        one kernel with its disk, write in flight, peer registry, rollback detection and application
     safety      Raft's invariants, checked on every message and tick
     timing      the rules for timeouts, step-downs, responses and leadership transfers away from slow disks
     rollbacks   the rules for detecting a data directory that was restored from an older copy
