@@ -261,14 +261,6 @@ class Client:
                 await self._clock.sleep_until(self._clock.now() + FINAL_CHECK_PAUSE_SECONDS)
         await library.aclose()
 
-    def find_waiting_endpoints(self, key: str) -> set[str]:
-        """Return the endpoints at which this client has an unanswered blocking acquire request for `key`."""
-        return {
-            endpoint
-            for endpoint, request in self._recorder.open_tries.values()
-            if isinstance(request, recorder.ACQUIRE) and request.key == key and request.wait_ms
-        }
-
     def observe_requests(self, observer: Callable[[type, str], None]) -> None:
         """Call `observer(request_type, phase)` at each request and response of the library."""
         self._recorder.observer = observer

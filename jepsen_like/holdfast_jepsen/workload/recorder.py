@@ -117,8 +117,6 @@ class Recorder:
         """The acquire operations that the library sent for each lock call, keyed by the first word of its `context`."""
         self.observer: Callable[[type, str], None] = lambda call, phase: None
         """Called with the request type and `request` before each try, and with `response` after its response."""
-        self.open_tries: dict[object, tuple[str, Request]] = {}
-        """The endpoint and the request of each try in flight."""
         self.checker: TryChecker | None = None
         self._inner = inner
         self._history = history
@@ -165,7 +163,6 @@ class Recorder:
             if check is not None:
                 check(outcome)
             record.in_flight -= 1
-            del self.open_tries[finish]
             if not isinstance(outcome, Response):
                 record.may_have_applied |= not isinstance(outcome, NotSent)
                 return
@@ -174,7 +171,6 @@ class Recorder:
             self._record_response(record, request, outcome, sent)
             self.observer(type(request), "response")
 
-        self.open_tries[finish] = endpoint, request
         return finish
 
     # Requests.

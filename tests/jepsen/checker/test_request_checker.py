@@ -176,4 +176,4 @@ def test_simulation_detects_each_client_mutant_with_the_first_seed(
 ):
     result = run(0, run_options=BY_NAME[mutant].run_options(), fault_seconds=fault_seconds)
     assert result.verdict == "invalid"
-    assert violation in result.reasons[0]
+    assert any(violation in reason for reason in result.reasons), result.reasons

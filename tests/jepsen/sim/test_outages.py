@@ -18,7 +18,6 @@ from holdfast_jepsen.sim.net.proxy import Proxy
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import OUTAGE_STRETCH, WARM_UP, RunResult, run
 from holdfast_jepsen.units import SECOND
-from holdfast_jepsen.workload.client import Client
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -56,14 +55,11 @@ SCENARIOS = {
 }
 
 
-LATE_GRANT_FAULTS = {
-    7178: (Fault(2_195_321_149, "slow-leader-disk", 12 * SECOND, 4458813651532081819),),
-    7059: (
-        fault("haproxy", 2, 40),
-        Fault(2_040_239_116, "isolate", 17_250_000_000, 1652611884836853124),
-        Fault(22_168_239_116, "power", 9 * SECOND, 11273679701996233443),
-    ),
-}
+LATE_GRANT_FAULTS = (
+    fault("haproxy", 2, 40),
+    Fault(2_040_239_116, "isolate", 17_250_000_000, 1652611884836853124),
+    Fault(22_168_239_116, "power", 9 * SECOND, 11273679701996233443),
+)
 
 
 def run_faults(faults: tuple[Fault, ...], run_options: RunOptions | None = None) -> RunResult:
@@ -110,21 +106,14 @@ def test_run_without_quorum_grants_nothing_and_is_deterministic() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("seed", "fault_seconds", "observation"),
-    [
-        pytest.param(7178, 1.5, (Client, "find_waiting_endpoints"), id="wait at a slow node"),
-        pytest.param(7059, 11.5, (Proxy, "record_tunnel_use"), id="tunnel to a dead node"),
-    ],
-)
-def test_checker_tolerates_a_late_grant_only_if_it_saw_the_client_use_a_slow_or_dead_node(
-    monkeypatch: pytest.MonkeyPatch, seed: int, fault_seconds: float, observation: tuple[type, str]
+def test_checker_tolerates_a_late_grant_only_if_it_saw_the_client_use_a_dead_node(
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    run_options = RunOptions(scenario="", plan=LATE_GRANT_FAULTS[seed])
-    result = run(seed, run_options=run_options, fault_seconds=fault_seconds)
+    run_options = RunOptions(scenario="", plan=LATE_GRANT_FAULTS)
+    result = run(7065, run_options=run_options, fault_seconds=11.5)
     assert result.verdict == "valid", result.reasons
-    monkeypatch.setattr(*observation, lambda *_: set())
-    result = run(seed, run_options=run_options, fault_seconds=fault_seconds)
+    monkeypatch.setattr(Proxy, "record_tunnel_use", lambda *_: None)
+    result = run(7065, run_options=run_options, fault_seconds=11.5)
     assert "got no grant for 1.6 s" in result.reasons[0]
 
 

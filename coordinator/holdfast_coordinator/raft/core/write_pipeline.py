@@ -8,9 +8,9 @@ A message waits until every change that the journal had when the message was que
 
 A leader's messages wait only for its term, because none of them says what is on its own disk.
 
-Writes run beside the event loop, with two exceptions. A very fast disk is written in place, because the hand-over to a thread would
-cost more than the wait. And the loop waits for a write that is hung or far behind: that bounds what piles up in memory, silences a
-leader, and makes the watchdog report the disk and turn clients away.
+These writes run beside the event loop, with two exceptions. A very fast disk is written in place, because the hand-over to a thread
+would cost more than the wait. And the loop waits for a write that is hung or far behind: that bounds what piles up in memory,
+silences a leader, and makes the watchdog report the disk and turn clients away.
 """
 
 from __future__ import annotations

@@ -369,7 +369,8 @@ MUTANTS: tuple[Mutant, ...] = (
            _patch(LeaseKeeper, "_record_renewal_failure", _extend_lease_on_failure, scenario="hedged-locks")),
     *[Mutant(each.name, "members", each.description, _patch(each.owner, each.attribute, each.value, kinds=each.kinds))
       for each in MEMBERSHIP_MUTANTS],
-    *[Mutant(each.name, "Raft", each.description, _patch(each.owner, each.attribute, each.value, kinds=(each.kind,)))
+    *[Mutant(each.name, "Raft", each.description, _patch(each.owner, each.attribute, each.value, kinds=(each.kind,),
+             settings=lambda drawn: replace(drawn, uncommitted_max=1024)))  # so that a cut-off leader's log can grow
       for each in STEERED_MUTANTS],
     *[Mutant(each.name, "once", each.description,
              _patch(each.owner, each.attribute, each.value, workload=each.workload, scenario=each.scenario,

@@ -10,8 +10,7 @@ The same quorum must meet these conditions throughout a rule's period, and for `
 * Working quorum: the client loses no lock, and gets a grant within `SLOW_GRANT_WITHIN`.
 * Healthy quorum: the client gets a grant within `GRANT_WITHIN`, plus one election timeout for each of up to two split votes.
   A proxy may choose the faulty node any number of times in a row, so each such choice after the first two adds 1 s.
-  A WebSocket that already leads to that node is one such choice. The time for which an acquire waits at a node with a slow
-  disk does not count: such a node responds to the client's health checks, and a client leaves only a silent node.
+  A WebSocket that already leads to that node is one such choice.
 * Healthy quorum, and no other fault than hung disks, for `REFUSES_WITHIN`: no request waits for a hung node.
 * Healthy quorum for `TRANSFER_WITHIN`: no node with a slow disk leads.
 * Healthy quorum for `FAST_WITHIN`: a client that uses the stream protocol without a proxy gets fast grants again.
@@ -79,9 +78,6 @@ class Probe:
     term: int = 0
     """The highest Raft term at the time when the current wait for a grant began."""
     slow_grants: int = 0
-    key: str = ""
-    """The key of the current acquire."""
-    waited_at_slow_node_at: int = 0
 
     def __str__(self) -> str:
         return f"{self.client.name} ({'stream' if self.client.uses_stream else 'plain HTTP'})"
@@ -161,7 +157,7 @@ class AvailabilityChecker:
             asked_at = self._world.now
             body = partial(record_grant, asked_at)
             # A new key each time, so that an earlier acquire with an unknown outcome is not in the way.
-            key = probe.key = f"{client.name}-probe-{asked_at // MILLISECOND}"
+            key = f"{client.name}-probe-{asked_at // MILLISECOND}"
             await client.hold(library, (key,), body, wait_ms=client.rng.choice(PROBE_WAITS_MS))
             if self._world.now - asked_at > WAITED_FOR_NODE:
                 self._check_hung_nodes_refuse(probe, asked_at)
@@ -180,9 +176,6 @@ class AvailabilityChecker:
 
     def _check_gap(self, probe: Probe) -> None:
         now, began = self._world.now, max(probe.granted_at, self._fault_at)
-        slow = {url_of(each.name) for each in self._cluster.servers if self._is_slow(each)}
-        if slow and slow & probe.client.find_waiting_endpoints(probe.key):
-            probe.waited_at_slow_node_at = now
         if now - began <= GRANT_WITHIN:
             return
         split_votes = min(max(self._highest_term() - probe.term - 1, 0), SPLIT_VOTES_MAX)
@@ -193,8 +186,7 @@ class AvailabilityChecker:
             (False, SLOW_GRANT_WITHIN),
         ):
             since = self._reaches_quorum_since(probe, healthy=healthy)
-            excused_until = probe.waited_at_slow_node_at if healthy else 0
-            if now - max(began, since, excused_until) > limit:
+            if now - max(began, since) > limit:
                 what = f"{probe} got no grant for {(now - probe.granted_at) / SECOND:.1f} s"
                 self._report(what, "healthy" if healthy else "working", since)
 

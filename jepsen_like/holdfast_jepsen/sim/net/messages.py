@@ -229,6 +229,7 @@ class Network:
                 self.reset(sender, receiver)
                 return True
         if self.lost_chunks and kind == "raft":
+            self._record_disturbance(pair)
             content = self._without_chunks(content)
         if self.rewrite is not None and kind == "raft":
             self._record_disturbance(pair)
@@ -275,11 +276,11 @@ class Network:
         while self.losses and self._rng.chance(self.losses):
             self.on_fault_hit("losses")
             at += RETRANSMISSION_NS * self.world.pace
-        if at < (earliest := connection.arrivals.get(receiver, 0)):
-            at = earliest
-        connection.arrivals[receiver] = at
         if at > expected:
             self._record_disturbance(_pair(sender, receiver), at)
+        if at < (earliest := connection.arrivals.get(receiver, 0)):
+            at = earliest  # waiting behind an earlier message is no fault of the link
+        connection.arrivals[receiver] = at
         end, epoch, put = self._ends[receiver], connection.epoch, self.world.at
         put(at, end.on_delivery, sender, epoch, kind, content, actor=end.actor)
         if self.duplicates and kind == "raft" and self._rng.chance(self.duplicates):

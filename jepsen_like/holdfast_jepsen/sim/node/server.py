@@ -316,6 +316,7 @@ class Server:
             self.disturbed_at <= instant
             and self.is_bootstrapped
             and self.engine is not None
+            and self.engine.kernel is not None  # unmodified pysyncobj is judged only by its clients
             and self.engine.failure is None
             and not self.is_newcomer
             and not self.is_damaged

@@ -115,6 +115,8 @@ def _draw_recovery_step(rng: random.Random, model: ReferenceModel, key: str) -> 
     if has_marks and hold.marks[-1] == "lookup" and rng.random() < 0.7:
         mark: wire.AttemptMark = rng.choice(("body", "body", "not_done", "pending"))
         return MarkAttempt(hold.session, hold.token, mark, 200 if mark == "pending" else 0)
+    if has_marks and hold.marks[-1] == "body" and rng.random() < 0.3:
+        return MarkAttempt(hold.session, hold.token, "lookup")  # a delayed repetition
     return ReleaseWithOutcome(hold.session, hold.token, rng.choice(OUTCOMES))
 
 
