@@ -88,7 +88,8 @@ def mark_done(table: Table, op: ResolveDone) -> Outcome:
             done = dataclasses.replace(closure, token=table.token, ends=(*closure.ends[:-1], last))
             table.count("an operator's result awaits its booking")
     _mark_resolved(table, op)
-    if op.key in table.crashed:  # an older unclean end, which a done key keeps as an ordinary one
+    if done.by == "done" and op.key in table.crashed:
+        # An older unclean end, which a done key keeps as an ordinary one.
         table.remember_ends({op.key: table.last_ends[op.key]})
     table.drop_checkpoint(op.key)
     _log(table, op, end.ended, "done", (closure.result if closure else None, op.result))

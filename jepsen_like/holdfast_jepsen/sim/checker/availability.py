@@ -1,9 +1,10 @@
 """Checks that clients with the library's default settings keep their locks and get new ones during long faults.
 
 A node is *working* if its process runs, and its disk is not hung and syncs within `SLOW_SYNC_MAX`. It is *healthy* if, in addition,
-its disk has not been slow during the last `RECOVERY`. A client *reaches a quorum* if a majority of the voters are working and
-linked to each other, and no packet between the client and any of them is dropped. Behind a proxy, they must all be among the
-proxy's active backends. A plain HTTP client learns no addresses, so they must all be among its configured endpoints.
+its disk has not been slow during the last `RECOVERY`, which a hang within that time restarts. A client *reaches a quorum* if a
+majority of the voters are working and linked to each other, and no packet between the client and any of them is dropped. Behind a
+proxy, they must all be among the proxy's active backends. A plain HTTP client learns no addresses, so they must all be among its
+configured endpoints.
 
 The same quorum must meet these conditions throughout a rule's period, and for `WARM_UP` before it:
 
@@ -229,7 +230,8 @@ class AvailabilityChecker:
         for name, server in cluster.gateway.servers.items():
             if not self._is_working(server) or not self._is_reachable(name):
                 self._failed_at[name,] = now
-            if server.sync_delay:
+            is_recovering = now - self._slow_at.get(name, -NEVER) < RECOVERY
+            if server.sync_delay or (is_recovering and server.disk_hung_until > now):
                 self._slow_at[name] = now
         for one, other in combinations(sorted(cluster.names), 2):
             if cluster.network.is_blocked(one, other) or cluster.network.is_blocked(other, one):

@@ -274,7 +274,7 @@ class Worker:
                 self._process.count_fault("rollback", "after the handler")
                 raise HandlerError("the transaction rolls back")
             await handlers.commit()
-        except RETRYABLE_ERRORS:
+        except (*RETRYABLE_ERRORS, asyncio.CancelledError):
             await session.rollback()
             raise
         return outcome
