@@ -585,8 +585,9 @@ async def test_unanswered_waiting_acquire_is_retried_with_same_id_while_session_
         hf.lock("k", wait=60, **options) as grant,
     ):
         assert grant.fence == 17
-    (_, _, *before), (_, _, *after) = entries
-    assert (before[:2] == after[:2]) == (ends != "the session")
+    first, *retries = (entry[2:4] for entry in entries)
+    assert {retry == first for retry in retries} == {ends != "the session"}
+    assert len(retries) == 1 or ends == "silence"  # a slow answer to the retry is silence too
     assert len(node.sockets) == (2 if ends == "the connection" else 1)
 
 

@@ -91,7 +91,7 @@ def test_pending_withdrawal_resumes_on_next_event_loop(hf: Any, threaded_cluster
     assert asyncio.run(within(hf, "warm"))
 
     async def give_up() -> None:
-        threaded_cluster.script("locks/acquire", Step(loses_reply=True))
+        threaded_cluster.script("locks/acquire", *[Step(loses_reply=True)] * 1000)
         threaded_cluster.script("locks/cancel", *[Step(acts=False, refuse="no_leader")] * 1000)
         asking = asyncio.create_task(hf.acquire_lock("k"))
         await until(lambda: "k" in threaded_cluster.holds)

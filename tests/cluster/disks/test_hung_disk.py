@@ -13,6 +13,7 @@ import pytest
 from click.testing import CliRunner
 
 from holdfast.cli.app import command
+from kit.waiting import until
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -54,5 +55,5 @@ async def test_node_returns_503_while_its_disk_hangs_and_grants_again_when_it_re
         assert [(each["check"], each["nodes"]) for each in findings] == [("disk", ["n1"])]
         await cluster.wait_ready("n1")
         assert (await acquire("before"), await acquire("on a new connection")) == (409, 200)
+        await until(lambda: "node_resumed" in cluster.log("n1"))  # at the watchdog's next sample
     assert '"cause": "disk"' in cluster.log("n1")
-    assert "node_resumed" in cluster.log("n1")
