@@ -81,6 +81,8 @@ class SlowLeaderTransfer:
         """The end of the log after the last tick."""
         self._timed_entry: tuple[int, float] | None = None
         """The index of an uncommitted entry, and the time at which it was sent."""
+        self._first_responder: tuple[int, str] = (0, "")
+        """The index of the last timed entry that a voter has acknowledged, and the voter that did so first."""
         self._timed_write: JournalWrite | None = None
         self._commit_seconds = 0.0
         """The longest wait of a timed entry for its commit, while `_timed_write` has been in flight."""
@@ -128,6 +130,7 @@ class SlowLeaderTransfer:
     def reset(self) -> None:
         """Discard the probe and the scores, after a change of leader or term."""
         self.probe = self._timed_entry = None
+        self._first_responder = (0, "")
         self._scores.clear()
         self._next_probe_at.clear()
 
@@ -157,7 +160,7 @@ class SlowLeaderTransfer:
                     return
 
     def _time_commit(self, last_index: int) -> None:
-        """Measure how long entries take to commit during the write in flight, one entry at a time."""
+        """Measure how long entries take to commit during the write in flight, and which voter is fastest, one entry at a time."""
         replica = self._replica
         commit_index, write = replica.raft.commit_index, replica.journal.write_in_flight
         if write is not self._timed_write:
@@ -165,6 +168,11 @@ class SlowLeaderTransfer:
         if self._timed_entry is not None:
             index, sent_at = self._timed_entry
             self._commit_seconds = max(self._commit_seconds, replica.clock() - sent_at)
+            if write is not None and self._first_responder[0] != index:
+                for peer in sorted(replica.voter_set.other_voters):
+                    if replica.raft.match_index[replica.peers[peer]] >= index:
+                        self._first_responder = index, peer
+                        break
             if index > commit_index:
                 return
         self._timed_entry = (last_index, replica.clock()) if last_index > commit_index else None
@@ -179,9 +187,7 @@ class SlowLeaderTransfer:
         if seconds <= max(timeout, SPEEDUP_MIN * self._commit_seconds):
             return
         # The target is fixed, because a retry would call a second voter while the first stores its vote, and split the vote.
-        voters = (replica.connected - replica.damaged_peers) & replica.voter_set.other_voters
-        matches = replica.raft.match_index
-        target = max(sorted(voters), key=lambda peer: matches[replica.peers[peer]], default=None)
+        target = self._first_responder[1]
         if self._may_transfer(now) and self._transfer.begin(target):
             self._on_transfer_started(seconds, target=target)
 

@@ -157,6 +157,16 @@ class TestLeader:
         assert node.after(2 * JUST).count(("n2", TimeoutNow(1))) == transfers
         assert (node.kernel.timing.slow_disk_transfers, writer.wait_count) == (transfers, 0)
 
+    @pytest.mark.parametrize(("fast", "slow"), [("n2", "n3"), ("n3", "n2")])
+    def test_hanging_write_hands_over_to_the_voter_that_acknowledged_first(
+        self, node: Node, fast: str, slow: str
+    ) -> None:
+        acknowledge(node, fast)
+        node.after(0.01)
+        acknowledge(node, slow)
+        called = [peer for peer, each in node.after(SHORTEST) if each == TimeoutNow(1)]
+        assert called == [fast]
+
 
 class TestFollower:
     @pytest.fixture
