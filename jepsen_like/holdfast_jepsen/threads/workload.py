@@ -166,6 +166,8 @@ class _Run:
         self.network = Network(self.node, self.scheduler, rng, self.report.reached)
         self.callers: Counter[str] = Counter()
         """The number of calls that have begun for each key."""
+        self.forced_keys: set[str] = set()
+        """The keys that an operator took from a holder, which may still charge beside its successor."""
         self.results: dict[str, int] = {}
         """The result of each charged key, which is unique."""
         self.running: Counter[int] = Counter()
@@ -374,7 +376,7 @@ class _Run:
             raise Declined
         if error == "before charging":
             raise BodyError
-        if key in self.results:
+        if key in self.results and key not in self.forced_keys:
             self.report.violations.append(f"the body of once ran twice for {key}")
         result = self.results[key] = len(self.results) + 1
         self.run_body(None)
@@ -414,7 +416,9 @@ class _Run:
     # -- invariants
 
     def check_freed(self, tokens: set[int], operation: Operation) -> None:
-        if not isinstance(operation, ForceRelease):
+        if isinstance(operation, ForceRelease):
+            self.forced_keys.update([operation.key] if tokens else [])
+        else:
             self.report.violations += [
                 f"{type(operation).__name__} freed token {token} under a running body"
                 for token in sorted(tokens)
