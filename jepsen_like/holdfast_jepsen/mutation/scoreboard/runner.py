@@ -84,18 +84,19 @@ def find_killing_seed(
     Returns:
         (seed, violation) for a kill, (None, "") if the mutant survives, or (None, reason) if it no longer fits the product.
     """
-    began = time.process_time()
+    began, misfit = time.process_time(), ""
     for seed in range(start, start + seeds):
         outcome = run(seed, run_options=mutant.run_options(), fault_seconds=fault_seconds)
         if outcome.verdict == "invalid" and any(
             each in outcome.reasons[0] for each in STALE_MUTANT_ERRORS
         ):
-            return None, f"the mutant does not fit the product any more: {outcome.reasons[0]}"
-        if outcome.verdict == "invalid":
+            # No kill, but the search goes on: a mutant that fits can also lead the product into such an error.
+            misfit = f"the mutant does not fit the product any more: {outcome.reasons[0]}"
+        elif outcome.verdict == "invalid":
             return seed, outcome.reasons[0]
         if time.process_time() - began > SEARCH_SECONDS_MAX:
             break
-    return None, ""
+    return None, misfit
 
 
 def score_by_simulation(mutant: Mutant, seeds: int, starts: Sequence[int]) -> Row:
