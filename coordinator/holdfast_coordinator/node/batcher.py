@@ -128,7 +128,8 @@ class LogEntryBatcher:
     ) -> None:
         """Queue a node's operations, numbered consecutively from `first_sequence`.
 
-        Duplicates within this term are skipped. Operations after a gap are dropped, and their node resends them.
+        Duplicates within this term are skipped. Operations after a gap are dropped, and their node resends them. A new boot of a
+        node drops the queued operations of its earlier boots.
 
         A resend may start below the first accepted number. Time 0: this node briefly loses leadership, and with it a
         follower's operation 7. Time 1: it leads again and receives 8, before the follower knows the new term. Time 2:
@@ -137,6 +138,9 @@ class LogEntryBatcher:
         last_boot, first_accepted, last_sequence = self._accepted_ranges.get(node, (0, 0, 0))
         if boot < last_boot:
             return
+        if boot > last_boot > 0:
+            # Their callers are gone. In one entry with the new boot, a waiter would outlast the cleanup that precedes the entry.
+            self._queue = deque(each for each in self._queue if each[0] != node)
         if boot > last_boot or first_sequence < first_accepted:
             first_accepted, last_sequence = first_sequence, first_sequence - 1
         elif first_sequence > last_sequence + 1 and first_sequence <= self._applied(node, boot) + 1:

@@ -136,11 +136,12 @@ def test_forwarded_operations_are_deduplicated_and_appended_in_sequence_order() 
 def test_operations_from_before_a_nodes_restart_are_dropped_once_newer_ones_arrive() -> None:
     batcher = leader(Clock())
     batcher.enqueue("n2", 7, 1, [BARRIER])
+    batcher.enqueue("n3", 5, 1, [BARRIER])
     batcher.enqueue("n2", 8, 1, [BARRIER])
     batcher.enqueue("n2", 7, 2, [BARRIER])
     entry = cut(batcher)
     assert entry is not None
-    assert [(origin.boot, origin.sequence) for origin, _ in entry.operations] == [(7, 1), (8, 1)]
+    assert [(origin.boot, origin.sequence) for origin, _ in entry.operations] == [(5, 1), (8, 1)]
 
 
 def test_new_term_discards_queued_operations() -> None:
