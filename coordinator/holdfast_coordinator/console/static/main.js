@@ -37,7 +37,9 @@ const page = {
   find: (typed) => {
     route = { ...route, find: typed }; // immediately, because the next render overwrites the input
     clearTimeout(page.typing);
+    const typedAt = location.hash;
     page.typing = setTimeout(() => {
+      if (location.hash !== typedAt) return; // a link was just followed, and its hashchange event is still to come
       history.replaceState(null, "", buildHash(route.screen, typed, route.kind));
       navigate();
     }, TYPING_MS);
