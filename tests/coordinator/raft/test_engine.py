@@ -250,7 +250,7 @@ def fill_disk(engine: Engine) -> None:
     assert journal is not None
     journal.sync()
     journal._writer = None
-    journal.files.write = Mock(side_effect=OSError(28, "No space left on device"))  # type: ignore[method-assign]
+    journal.files.write = Mock(side_effect=OSError(28, "No space left on device"))
 
 
 async def test_sole_voter_commits_through_the_writer_thread_and_stops_when_it_fails(

@@ -59,7 +59,7 @@ class _Probe:
     previous_sync_seconds: float
     response_seconds: dict[str, float] = field(default_factory=dict)
     sync_seconds: float | None = None
-    """The duration of the first of the leader's own syncs to end after `sent_at`."""
+    """The leader's sync time that the responses are compared with, or None until one of its syncs ends during the probe."""
 
 
 class SlowLeaderTransfer:
@@ -80,12 +80,12 @@ class SlowLeaderTransfer:
         self._sent_index = 0
         """The end of the log after the last tick."""
         self._timed_entry: tuple[int, float] | None = None
-        """The index of an uncommitted entry, and the time at which it was sent."""
+        """The index and send time of the entry whose commit latency is being sampled."""
         self._first_responder: tuple[int, str] = (0, "")
-        """The index of the last timed entry that a voter has acknowledged, and the voter that did so first."""
+        """The latest sampled entry's index, and the voter that acknowledged it first, which takes over if a write hangs."""
         self._timed_write: JournalWrite | None = None
         self._commit_seconds = 0.0
-        """The longest wait of a timed entry for its commit, while `_timed_write` has been in flight."""
+        """The highest commit latency sampled since the leader's current write, `_timed_write`, began."""
         self._scores: dict[str, float] = {}
         self._next_probe_at: dict[str, float] = {}
         self._hold_down_seconds = 0.0
@@ -128,7 +128,7 @@ class SlowLeaderTransfer:
             probe.sync_seconds = seconds
 
     def reset(self) -> None:
-        """Discard the probe and the scores, after a change of leader or term."""
+        """Discard all measurements of the followers, because the leader or term has changed, or the disk has recovered."""
         self.probe = self._timed_entry = None
         self._first_responder = (0, "")
         self._scores.clear()
@@ -156,11 +156,11 @@ class SlowLeaderTransfer:
                 scores[peer] = scores.get(peer, 0) + points
                 if scores[peer] >= SCORE_FOR_TRANSFER and self._transfer.begin(peer):
                     response_ms = round(response_seconds * 1000, 1)
-                    self._on_transfer_started(seconds, target=peer, target_response_ms=response_ms)
+                    self._on_transfer_started(peer, seconds, target_response_ms=response_ms)
                     return
 
     def _time_commit(self, last_index: int) -> None:
-        """Measure how long entries take to commit during the write in flight, and which voter is fastest, one entry at a time."""
+        """Sample the commit latency and the fastest voter, to tell a hanging write of the leader from a slow cluster."""
         replica = self._replica
         commit_index, write = replica.raft.commit_index, replica.journal.write_in_flight
         if write is not self._timed_write:
@@ -189,7 +189,7 @@ class SlowLeaderTransfer:
         # The target is fixed, because a retry would call a second voter while the first stores its vote, and split the vote.
         target = self._first_responder[1]
         if self._may_transfer(now) and self._transfer.begin(target):
-            self._on_transfer_started(seconds, target=target)
+            self._on_transfer_started(target, seconds)
 
     def _may_transfer(self, now: float) -> bool:
         return now >= self._held_down_until and not self._transfer.is_in_progress
@@ -214,7 +214,7 @@ class SlowLeaderTransfer:
             until = now + min(sync_seconds / SPEEDUP_MIN, replica.config.heartbeat_s)
             self.probe = _Probe(index, now, until, awaited, latest)
 
-    def _on_transfer_started(self, sync_seconds: float, **fields: object) -> None:
+    def _on_transfer_started(self, target: str, sync_seconds: float, **fields: object) -> None:
         now, (first, longest) = self._replica.clock(), HOLD_DOWN_SECONDS
         is_repeated = now < self._held_down_until + 3 * self._hold_down_seconds
         self._hold_down_seconds = (
@@ -223,8 +223,12 @@ class SlowLeaderTransfer:
         self._held_down_until = now + self._hold_down_seconds
         self._replica.stats.slow_disk_transfers += 1
         self.reset()
-        action = f"transferring leadership to {fields['target']}"
         log.warning(
             "leader_disk_slow",
-            extra={"sync_ms": round(sync_seconds * 1000), "action": action, **fields},
+            extra={
+                "sync_ms": round(sync_seconds * 1000),
+                "action": f"transferring leadership to {target}",
+                "target": target,
+                **fields,
+            },
         )

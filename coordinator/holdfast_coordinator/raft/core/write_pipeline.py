@@ -88,13 +88,13 @@ class WritePipeline:
         """Remove and return the messages that need not wait any longer, in the order in which they were queued."""
         replica, journal = self._replica, self._journal
         is_leading = replica.raft.is_leader and journal.is_vote_durable
+        is_ready = journal.write_in_flight is None or is_leading
         sendable = []
-        if journal.write_in_flight is None or is_leading:
+        if is_ready:
             if journal.is_failed_or_closed:
                 return []
             sendable, self.waiting = self.waiting, []
         if replica.outbox and (is_leading or not journal.is_changed):
-            is_ready = journal.write_in_flight is None or is_leading
             (sendable if is_ready else self.waiting).extend(replica.outbox)
             replica.outbox = []
         return sendable

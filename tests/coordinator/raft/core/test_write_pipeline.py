@@ -228,7 +228,7 @@ class TestFollower:
         assert writer.wait_count == 1
 
 
-def test_candidate_asks_for_votes_only_once_its_own_is_stored(writer: HeldWriter) -> None:
+def test_candidate_requests_votes_only_after_its_own_vote_is_durable(writer: HeldWriter) -> None:
     node = hold_writes(Node("n2", "n3"), writer)
     node.after(SHORTEST + JUST)
     node.hears("n2", PreVote(1))
@@ -280,7 +280,7 @@ class TestWithTheRealJournal:
         ([0.03, FAST, FAST], "+--"),
     ],
 )
-def test_writes_leave_the_loop_after_four_long_ones_or_one_slow_one(
+def test_journal_writes_move_to_the_thread_after_four_long_writes_or_one_slow_sync(
     durations: list[float], in_place: str
 ) -> None:
     cluster = SlowCluster(interval=0.1)
