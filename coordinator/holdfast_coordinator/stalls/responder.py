@@ -47,7 +47,8 @@ def encode_redis_refusal(message: str) -> bytes:
 class StallResponder:
     """The acceptor that refuses the new connections of one port, on the watchdog's event loop.
 
-    `is_blocked` returns whether the node's event loop is still blocked, so that refusals end before the next sample.
+    Create it on the node's event loop. `is_blocked` returns whether that loop is still blocked, so that refusals end before the
+    next sample.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class StallResponder:
         encode: Callable[[str], bytes],
         is_blocked: Callable[[], bool],
     ) -> None:
+        self._node_loop = asyncio.get_running_loop()
         self._is_blocked = is_blocked
         self.listener = listener
         self._encode = encode
@@ -78,11 +80,15 @@ class StallResponder:
             self.stop_accepting()  # until the next sample
             return
         try:
-            raw, _ = listening.accept()
+            raw, address = listening.accept()
         except (BlockingIOError, InterruptedError, ConnectionError):
             return
         except OSError:  # out of descriptors or memory
             self.stop_accepting()
+            return
+        if not self._is_blocked():
+            # The node has resumed since the check above, and may already have told this client that it is ready.
+            self._node_loop.call_soon_threadsafe(self.listener.serve_connection, raw, address)
             return
         task = asyncio.create_task(self._send_refusal(raw))
         self._tasks.add(task)

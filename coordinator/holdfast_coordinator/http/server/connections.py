@@ -438,6 +438,19 @@ class ConnectionListener:
         for task in self._handshakes:
             loop.call_soon(task.cancel)  # the task must start first, to own its socket
 
+    def serve_connection(self, raw: socket.socket, address: Any) -> None:
+        """Serve a connection accepted from one of `sockets`, or reset it if it exceeds a limit or the listener is closed."""
+        loop = asyncio.get_running_loop()
+        raw.setblocking(False)
+        peer = normalize_peer_address(address)
+        if self._is_closed or not self._limiter.try_reserve_slot(peer):
+            loop.call_soon(_reset_socket, raw)
+            return
+        self._clients[raw] = address
+        task = loop.create_task(self._establish_connection(raw, peer))
+        self._handshakes.add(task)
+        task.add_done_callback(self._handshakes.discard)
+
     def disconnect_clients(self) -> None:
         """Shut down all client connections. Another thread may call this while the event loop is blocked."""
         for raw, address in self._clients.copy().items():
@@ -462,15 +475,7 @@ class ConnectionListener:
                 loop.remove_reader(listening)
                 loop.call_later(ACCEPT_RETRY_SECONDS, self._start_accepting, listening)
                 return
-            raw.setblocking(False)
-            peer = normalize_peer_address(address)
-            if not self._limiter.try_reserve_slot(peer):
-                loop.call_soon(_reset_socket, raw)
-                continue
-            self._clients[raw] = address
-            task = loop.create_task(self._establish_connection(raw, peer))
-            self._handshakes.add(task)
-            task.add_done_callback(self._handshakes.discard)
+            self.serve_connection(raw, address)
 
     async def _establish_connection(self, raw: socket.socket, peer: str) -> None:
         connection = self._protocol_factory()

@@ -14,6 +14,7 @@ import logging
 import os
 import socket
 import ssl
+import threading
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 from unittest.mock import Mock
@@ -104,6 +105,39 @@ async def test_stalled_node_refuses_with_503_and_resumes_afterwards(
         assert parse_stall(problem["detail"])[:2] == ("n1", StallCause.DISK)
         assert await acquire_after_stall(caller.port) == 200
     assert len(node.submitted) == 1
+
+
+async def test_connection_that_the_watchdog_accepts_after_the_node_reported_ready_is_served(
+    caller, hang_disk, monkeypatch
+):
+    is_accepting, may_accept, has_accepted = (threading.Event() for _ in range(3))
+    accept = socket.socket.accept
+
+    def accept_late_on_watchdog_thread(listening: socket.socket):
+        if threading.current_thread() is threading.main_thread():
+            return accept(listening)
+        is_accepting.set()
+        may_accept.wait(PATIENCE_SECONDS)
+        accepted = accept(listening)
+        has_accepted.set()
+        return accepted
+
+    def send_probe() -> bool:
+        probe.request("GET", "/readyz")
+        return is_accepting.wait(PATIENCE_SECONDS)
+
+    monkeypatch.setattr(socket.socket, "accept", accept_late_on_watchdog_thread)
+    probe, client = (
+        http.client.HTTPConnection("127.0.0.1", caller.port, PATIENCE_SECONDS) for _ in range(2)
+    )
+    with watching(caller.server.listener), contextlib.closing(probe), contextlib.closing(client):
+        assert hang_disk(send_probe)
+        assert (await asyncio.to_thread(probe.getresponse)).status == 200
+        client.request("POST", "/v1/locks/acquire", ACQUIRE, {"Content-Type": "application/json"})
+        may_accept.set()
+        assert has_accepted.wait(PATIENCE_SECONDS)  # blocks the loop, which would accept first
+        response = await asyncio.to_thread(client.getresponse)
+        assert response.status == 200, response.read()
 
 
 async def test_waiting_for_a_hung_journal_writer_is_reported_as_a_disk_stall(caller):
