@@ -15,7 +15,14 @@ from hypothesis.internal.conjecture import providers
 
 from holdfast.__main__ import GC_THRESHOLD
 
-pytest_plugins = ("kit.requirements", "kit.tiers", "kit.postgres", "kit.redis", "kit.cluster")
+pytest_plugins = (
+    "kit.requirements",
+    "kit.tiers",
+    "kit.postgres",
+    "kit.mysql",
+    "kit.redis",
+    "kit.cluster",
+)
 
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")

@@ -19,6 +19,7 @@ OPTIONAL_MODULES: Final = (
     "holdfast.cli.closed_keys.workbook",
     "holdfast.stores.redis.store",
     "holdfast.stores.sql.connections.listener",
+    "holdfast.stores.sql.connections.mysql",
     "holdfast_ledger",
 )
 

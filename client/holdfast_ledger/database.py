@@ -24,7 +24,7 @@ from holdfast.errors import Unsuitable
 from holdfast.fencing.statements import DIALECTS
 from holdfast.runtime import forks
 from holdfast.stores.address import normalize_sql_url, split_postgres_url, unpack_sqlalchemy_object
-from holdfast.stores.sql.connections import borrowing, engines, poolers
+from holdfast.stores.sql.connections import borrowing, deadlines, driver_errors, engines, poolers
 from holdfast.stores.sql.schema import namespaces
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 from holdfast_ledger.errors import CommitUnknown, UnsafeFile
@@ -147,9 +147,9 @@ class Database:
         return fences
 
     def _explain_denial(self, error: DBAPIError) -> str | None:
-        if self._placement is None or engines.get_sqlstate(error) != namespaces.DENIED_STATE:
+        if self._placement is None or driver_errors.get_sqlstate(error) != namespaces.DENIED_STATE:
             return None
-        return self._placement.explain_denial(engines.describe_driver_error(error))
+        return self._placement.explain_denial(driver_errors.describe_driver_error(error))
 
     def write_txn(self, work: Callable[[Connection], Result]) -> Result:
         """Run `work` in one transaction and commit it. `work` may run several times, of which one takes effect.
@@ -200,7 +200,7 @@ def _commit_or_raise_unknown(transaction: RootTransaction) -> None:
     try:
         transaction.commit()
     except DBAPIError as error:
-        if engines.is_commit_rolled_back(error):
+        if driver_errors.is_commit_rolled_back(error):
             raise
         raise CommitUnknown(
             "the response to the commit was lost; retry with the same arguments"
@@ -209,7 +209,7 @@ def _commit_or_raise_unknown(transaction: RootTransaction) -> None:
 
 def _is_transient(error: DBAPIError) -> bool:
     """Return whether a database error is safe to retry: a closed connection, deadlock or serialization failure."""
-    return error.connection_invalidated or engines.get_sqlstate(error) in _TRANSIENT_SQLSTATES
+    return error.connection_invalidated or driver_errors.get_sqlstate(error) in _TRANSIENT_SQLSTATES
 
 
 def _open_postgresql(url: URL, lock_wait_ms: int) -> Engine:
@@ -219,7 +219,9 @@ def _open_postgresql(url: URL, lock_wait_ms: int) -> Engine:
     if url.get_driver_name() == "psycopg" and "prepare_threshold" not in url.query:
         # Prepared statements belong to a session, and a pooler in front may give the next transaction another one.
         arguments["prepare_threshold"] = None
-    engine = engines.open_postgres(url, arguments, pool_size=POOL_SIZE)
+    engine = engines.open_postgres(
+        url, arguments, deadlines.Watchdog(lock_wait_ms / 1000 + 5), pool_size=POOL_SIZE
+    )
 
     @event.listens_for(engine, "begin")
     def on_begin(connection: Connection) -> None:

@@ -15,7 +15,7 @@ from sqlalchemy.schema import CreateColumn
 
 from holdfast.errors import Unsuitable
 from holdfast.fencing.sql import fences_table
-from holdfast.stores.sql.connections.engines import describe_driver_error, get_sqlstate
+from holdfast.stores.sql.connections.driver_errors import describe_driver_error, get_sqlstate
 from holdfast.stores.sql.schema import ddl, namespaces
 from holdfast_ledger.schema import (
     TABLE_SET,

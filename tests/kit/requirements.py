@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 REQUIREMENTS: Final = {
     "node_processes": "real node processes on loopback",
     "postgres_server": "PostgreSQL",
+    "mysql_server": "MySQL",
+    "mariadb_server": "MariaDB",
     "redis_server": "redis-server",
     "external_programs": "another program that is not Python, such as a broker, browser or proxy",
     "package_index": "a package index to install from",

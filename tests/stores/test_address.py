@@ -49,7 +49,7 @@ def test_http_or_schemeless_address_selects_cluster(address: str | list[str]) ->
     ("address", "why"),
     [
         ("gopher://host", "unknown store scheme"),
-        ("mysql://host/name", "unknown store scheme"),
+        ("oracle://host/name", "unknown store scheme"),
         ("sqlite://", "needs a file"),
         ("sqlite:///:memory:", "needs a file"),
         (["redis://a", "redis://b"], "a store takes one address"),

@@ -12,6 +12,8 @@ from typing import Final
 from holdfast.runtime.posix import HAS_POSIX
 
 DISTRIBUTION: Final = "holdfast-locks"
+_DEFAULT_DRIVERS: Final = {"postgresql": "psycopg", "mysql": "pymysql", "mariadb": "pymysql"}
+_EXTRAS: Final = {"psycopg": "postgres", "pymysql": "mysql"}
 
 
 def install_command(extras: str) -> str:
@@ -21,15 +23,17 @@ def install_command(extras: str) -> str:
 
 
 def advise_default_driver(database: str, address: str) -> str:
-    """Return advice for an error message: use `address`, which selects the default SQL driver, and install psycopg if needed."""
-    is_missing = database == "postgresql" and importlib.util.find_spec("psycopg") is None
-    return f"write {address}" + (f" and run {install_command('postgres')}" if is_missing else "")
+    """Return advice for an error message: use `address`, which selects the default SQL driver, and install it if needed."""
+    driver = _DEFAULT_DRIVERS.get(database)
+    if driver is None or importlib.util.find_spec(driver) is not None:
+        return f"write {address}"
+    return f"write {address} and run {install_command(_EXTRAS[driver])}"
 
 
 def missing_driver_error(database: str, driver: str) -> ModuleNotFoundError:
     """Return the error for a SQL address whose `driver` is not installed. The message says how to install or replace the driver."""
-    if driver == "psycopg":
-        remedy = install_command("postgres")
+    if driver in _EXTRAS:
+        remedy = install_command(_EXTRAS[driver])
     else:
         remedy = f"in its place, {advise_default_driver(database, f'{database}://')}"
     if driver == "psycopg2":

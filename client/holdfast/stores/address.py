@@ -40,9 +40,10 @@ if TYPE_CHECKING:
     from holdfast.stores.capabilities import Capabilities
 
 CLUSTER_SCHEMES: Final = ("http", "https")
-ASYNCIO_DRIVERS: Final = ("aiosqlite", "asyncpg", "psycopg_async")
+ASYNCIO_DRIVERS: Final = ("aiosqlite", "asyncpg", "psycopg_async", "aiomysql", "asyncmy")
 """SQLAlchemy's asyncio drivers, which are rejected because Holdfast calls the database from its own threads."""
 POSTGRES_DRIVERS: Final = ("psycopg", "psycopg2")
+MYSQL_SCHEMES: Final = ("mysql", "mariadb")
 SCHEMA_BYTES_MAX: Final = 63
 """The longest name that PostgreSQL does not truncate."""
 
@@ -56,7 +57,7 @@ _DIRECT: Final = re.compile(
 _HOSTS: Final = re.compile(r"(?P<before>[^:]+://([^:/]*(:[^@]*)?@)?)(?P<hosts>[^/?]*)(?P<after>.*)")
 _HOST: Final = re.compile(r"(\[(?P<ipv6>[^\]]+)\]|(?P<name>[^:\[\]]+))(:(?P<port>[0-9]{1,5}))?")
 
-EXAMPLES: Final = "http://host:7601, memory://, sqlite:///locks.db, postgresql+psycopg://host/name, redis://host:6379/0"
+EXAMPLES: Final = "http://host:7601, memory://, sqlite:///locks.db, postgresql+psycopg://host/name, mysql://user@host/name, redis://host:6379/0"
 _REMEDY_WITHOUT_POSIX: Final = (
     "on this system, use memory:// for the threads and tasks of one process, or postgresql://host/name, redis://host:6379/0 "
     "or a cluster (http://host:7601) for several processes"
@@ -132,6 +133,15 @@ def parse_store_address(endpoints: str | Sequence[str] | SqlUrl | SqlEngine) -> 
         url, schema = split_postgres_url(f"postgresql+{driver}://{_strip_scheme(url)}")
         where = None if direct is None else _parse_pooler_bypass_address(direct)
         return StoreAddress(url, shown, capabilities.POSTGRESQL, fence_floor, where, schema, engine)
+    if kind in MYSQL_SCHEMES:
+        url = normalize_sql_url(url)
+        shown = mask_passwords(url)
+        _require_package("pymysql", "mysql", shown)
+        _require_package("sqlalchemy", "mysql", shown)
+        promised = capabilities.MYSQL if kind == "mysql" else capabilities.MARIADB
+        return StoreAddress(
+            check_mysql_url(url, engine), shown, promised, fence_floor, engine=engine
+        )
     if kind in ("redis", "rediss", "unix"):
         shown = mask_passwords(url)
         _require_package("redis", "redis", shown)
@@ -189,6 +199,13 @@ def unpack_sqlalchemy_object(given: SqlUrl | SqlEngine) -> tuple[str, Any]:
         schema = (engine.get_execution_options().get("schema_translate_map") or {}).get(None)
         if schema is not None:
             rest += f"{'&' if '?' in rest else '?'}schema={quote(schema, safe='')}"
+    elif kind in MYSQL_SCHEMES:
+        if engine is not None and engine.driver != "pymysql":
+            raise ValueError(
+                f"Holdfast connects with PyMySQL, which cannot take over the connect_args and hooks of an engine for "
+                f"{engine.driver}; pass engine.url, or the address as text, with any TLS settings as parameters (?ssl_ca=...)"
+            )
+        driver = ""
     if driver == "asyncpg":
         rest = _ASYNCPG_SSL.sub("sslmode=", rest)
     scheme = kind if driver in ("", *ASYNCIO_DRIVERS) else f"{kind}+{driver}"
@@ -205,6 +222,27 @@ def split_postgres_url(url: str) -> tuple[str, str | None]:
         url = _pop_query_parameter(url, option)[0]
     url, schema = _pop_query_parameter(url, "schema")
     return _move_hosts_to_query(url), None if schema is None else check_schema_name(schema)
+
+
+def check_mysql_url(url: str, engine: object) -> str:
+    """Return a MySQL or MariaDB address as a URL for SQLAlchemy, without Holdfast's options. `engine` may complete the address.
+
+    Raises:
+        ValueError: The address names another driver than PyMySQL, several hosts, or no database.
+    """
+    scheme = _scheme(url)
+    if scheme.partition("+")[2] not in ("", "pymysql"):
+        raise ValueError(f"{scheme}:// is not supported: {_advise_plain_address(url)}")
+    found = _HOSTS.fullmatch(url)
+    if found is not None and "," in found["hosts"]:
+        raise ValueError(
+            f"{mask_passwords(url)} names several hosts; give one name that always leads to the primary"
+        )
+    if engine is None and (found is None or not found["after"].partition("?")[0].strip("/")):
+        raise ValueError(
+            f"{mask_passwords(url)} names no database; write {scheme}://user:password@host/database"
+        )
+    return f"mysql+pymysql://{_strip_scheme(_pop_query_parameter(url, 'fence_floor')[0])}"
 
 
 def check_schema_name(name: str) -> str:

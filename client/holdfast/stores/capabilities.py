@@ -166,6 +166,7 @@ MEMORY_WITH_FILE: Final = replace(
     },
 )
 _SQL_RECORDS: Final = "Attempts and done records are rows of the table `holdfast_records`."
+_WAITS_OUT_LEASES: Final = "Their holders learn it at the next renewal. Once a client has noticed the failover, new grants wait for one lease."
 SQLITE: Final = Capabilities(
     store="sqlite",
     fencing=Fencing.GLOBAL,
@@ -201,14 +202,39 @@ POSTGRESQL: Final = Capabilities(
         "durability": "The client turns `synchronous_commit` on for its own transactions. The server needs `fsync=on`; "
         "`require` logs a warning if it is off.",
         "fencing": "After a restart, a failover or a restore tokens move up to the clock, above those that may be lost.",
-        "failover": "An asynchronous standby that is promoted may lack the last grants. Their holders learn it at the next "
-        "renewal; until then a key can have two holders.",
+        "failover": "An asynchronous standby that is promoted may lack the last grants. "
+        + _WAITS_OUT_LEASES,
         "fairness": "In the order of arrival. A waiter that died is skipped when its session expires.",
         "waiting": "LISTEN/NOTIFY with the driver psycopg. Behind a pooler such as PgBouncer a waiter polls every 50 ms, "
         "unless the address names the server itself: `?direct=host:port`. So does the asynchronous client on the default event "
         "loop of Windows.",
     },
 )
+MYSQL: Final = replace(
+    POSTGRESQL,
+    store="mysql",
+    waiting=WaiterWakeupMethod.POLLING,
+    notes={
+        "calls": _SQL_RECORDS
+        + " A failover to an asynchronous replica can lose the newest ones; see verify=.",
+        "durability": "The server needs `innodb_flush_log_at_trx_commit=1`, and `sync_binlog=1` if it has a binary log. No "
+        "client can set them, so `require` refuses a server without them at the first call.",
+        "fencing": "Tokens follow the server's clock, so they rise across a restart, a failover and a restored dump.",
+        "failover": "An asynchronous replica that is promoted may lack the last grants. "
+        + _WAITS_OUT_LEASES,
+        "fairness": POSTGRESQL.notes["fairness"],
+        "waiting": "The first waiter polls every 50 ms, and later ones less often.",
+    },
+)
+MARIADB: Final = replace(
+    MYSQL,
+    store="mariadb",
+    notes={
+        "durability": "As on MySQL. With a binary log, set `sync_binlog=1`, which is not the default."
+    },
+)
+SQL_STORES: Final = tuple(each.store for each in (SQLITE, POSTGRESQL, MYSQL, MARIADB))
+"""The names of the SQL stores, which are also the schemes of their addresses."""
 REDIS: Final = Capabilities(
     store="redis",
     fencing=Fencing.UNTIL_LOSS,
@@ -248,7 +274,7 @@ REDIS_PORT: Final = Capabilities(
 )
 """The guarantees of a cluster's Redis-compatible port. It is not in `ALL`, because `connect` uses the HTTP address."""
 
-ALL: Final = (MEMORY, MEMORY_WITH_FILE, SQLITE, POSTGRESQL, REDIS, CLUSTER)
+ALL: Final = (MEMORY, MEMORY_WITH_FILE, SQLITE, POSTGRESQL, MYSQL, MARIADB, REDIS, CLUSTER)
 """The guarantees of every store that `connect` accepts, from in-process to cluster."""
 
 

@@ -19,7 +19,7 @@ from sqlalchemy import Engine, event
 from holdfast.errors import Unsuitable
 from holdfast.runtime.posix import HAS_POSIX
 from holdfast.stores.sql.connections import poolers
-from holdfast.stores.sql.connections.engines import describe_driver_error
+from holdfast.stores.sql.connections.driver_errors import describe_driver_error
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -87,6 +87,32 @@ def read_connection_parameters(given: Engine) -> dict[str, Any]:
         return _probe_async_engine(given)[0]
     with closing(_open_detached(given)) as connection:
         return _get_parameters(connection)
+
+
+def read_mysql_parameters(given: Engine) -> dict[str, Any]:
+    """Open a connection with the PyMySQL engine `given`, and return the parameters that open an equal one."""
+    with (
+        closing(_open_detached(given)) as connection,
+        connection.cursor(given.dialect.loaded_dbapi.cursors.Cursor) as cursor,
+    ):
+        cursor.execute("SELECT DATABASE()")  # a hook may have chosen it
+        names = (
+            "host",
+            "port",
+            "unix_socket",
+            "bind_address",
+            "user",
+            "password",
+            "init_command",
+            "server_public_key",
+        )
+        parameters = {name: getattr(connection, name) for name in names}
+        parameters["database"] = cursor.fetchone()[0]
+        if not connection.ssl:
+            return parameters | {"ssl_disabled": True}
+        # Without a cipher, the engine only prefers TLS and the server has none.
+        cursor.execute("SHOW SESSION STATUS LIKE 'Ssl_cipher'")
+        return parameters | ({"ssl": connection.ctx} if cursor.fetchone()[1] else {})
 
 
 @contextmanager

@@ -34,8 +34,16 @@ from holdfast.errors import Unsuitable
 from holdfast.stores import base
 from holdfast.stores.base import Refusal
 from holdfast.stores.sql import obsolete_rows
-from holdfast.stores.sql.connections import borrowing, engines, pipeline, poolers
-from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION, describe_driver_error
+from holdfast.stores.sql.connections import (
+    borrowing,
+    deadlines,
+    driver_errors,
+    engines,
+    pipeline,
+    poolers,
+)
+from holdfast.stores.sql.connections.driver_errors import describe_driver_error
+from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
 from holdfast.stores.sql.losses.detection import LossDetector
 from holdfast.stores.sql.losses.markers import LossSuspected, read_marker
 from holdfast.stores.sql.schema import migration, namespaces, tables
@@ -149,7 +157,9 @@ class Database:
         if url.get_driver_name() == "psycopg":
             options["use_native_hstore"] = False  # saves a catalog query per connection
         try:
-            engine = engines.open_postgres(url, arguments, **self._pool_options(), **options)
+            engine = engines.open_postgres(
+                url, arguments, deadlines.Watchdog(7), **self._pool_options(), **options
+            )
         except ArgumentError as error:
             raise ValueError(f"{self._shown} is not a valid address: {error}") from error
         poolers.apply_connection_settings(engine, SETTINGS)
@@ -346,7 +356,7 @@ class Database:
         try:
             return self.engine.connect().execution_options(**options)
         except (DBAPIError, PoolTimeoutError, InvalidRequestError, OSError) as error:
-            if engines.is_invalid_option(error):
+            if driver_errors.is_invalid_option(error):
                 raise Refusal(
                     Code.BAD_REQUEST,
                     f"the address {self._shown} is invalid: {describe_driver_error(error)}; its options are schema, direct, "
@@ -355,7 +365,7 @@ class Database:
             reason = engines.diagnose_open_failure(self.engine.url)
             raise NotSent(
                 f"{self._shown} cannot be reached: {reason or describe_driver_error(error)}",
-                is_lasting=reason is not None or engines.is_configuration_error(error),
+                is_lasting=reason is not None or driver_errors.is_configuration_error(error),
             ) from error
 
     def _run_work(
@@ -373,15 +383,15 @@ class Database:
         except IntegrityError:
             raise
         except DBAPIError as error:
-            if prepared is not None and engines.is_table_missing(error):
+            if prepared is not None and driver_errors.is_table_missing(error):
                 raise _TablesNotChecked from error
-            if engines.is_table_altered(error):
+            if driver_errors.is_table_altered(error):
                 raise self._build_lasting_error(
                     f"a table of {self._shown} lacks a column or its primary key ({describe_driver_error(error)}); "
                     "restore its definition, which `holdfast sql-schema` prints"
                 ) from error
             placement = self._placement if prepared is None else prepared.placement
-            if placement is not None and engines.get_sqlstate(error) in namespaces.DDL_DENIED:
+            if placement is not None and driver_errors.get_sqlstate(error) in namespaces.DDL_DENIED:
                 denial = placement.explain_denial(describe_driver_error(error))
                 raise self._build_lasting_error(denial) from error
             raise self._classify_error(error) from error
@@ -392,7 +402,7 @@ class Database:
                 raise commit_error
             connection.commit()
         except SQLAlchemyError as error:
-            if isinstance(error, DBAPIError) and engines.is_commit_rolled_back(error):
+            if isinstance(error, DBAPIError) and driver_errors.is_commit_rolled_back(error):
                 raise self._classify_error(error) from error
             raise NoResponse(
                 f"{self._shown}, in the middle of COMMIT: {describe_driver_error(error)}"
@@ -418,7 +428,7 @@ class Database:
 
     def _classify_error(self, error: DBAPIError) -> Exception:
         """Convert the error of a rolled-back transaction to a `Refusal` or `NotSent`."""
-        if engines.is_disk_full(error):
+        if driver_errors.is_disk_full(error):
             full = f"the disk of {self._shown} is full: {describe_driver_error(error)}"
             return DiskFull(Code.OVERLOADED, full, retry_after_ms=base.RETRY_AFTER_MS, lasting=True)
         if _is_transient(error):
@@ -431,5 +441,5 @@ class Database:
 
 
 def _is_transient(error: DBAPIError) -> bool:
-    state = engines.get_sqlstate(error)
+    state = driver_errors.get_sqlstate(error)
     return state in TRANSIENT_SQLSTATES or "database is locked" in str(error.orig)

@@ -1,8 +1,9 @@
-"""SQLAlchemy engines for PostgreSQL and SQLite, shared by the lock store and the ledger.
+"""SQLAlchemy engines for PostgreSQL and SQLite, shared by the lock store and the ledger. `mysql.py` has the third kind.
 
 Invariants:
 * PostgreSQL. Text is UTF-8 whatever the encoding of the database. A read-only server is refused when connecting. If an open
   connection turns out to lead to one, it is closed with its whole pool; that happens at a failover behind one name.
+  Every round trip has a deadline (`deadlines.py`).
 * SQLite. A commit is on disk when it returns. Holdfast and not the driver begins transactions: a writer locks the file from the
   start, because a transaction that reads first may be unable to write later, and a reader takes no lock. The file is checked
   before each transaction (`files.py`), and is safe to use after a fork (`sqlite_pool.py`).
@@ -12,7 +13,6 @@ Invariants:
 from __future__ import annotations
 
 import os
-import re
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
@@ -24,44 +24,25 @@ from holdfast.errors import Unsuitable
 from holdfast.runtime import forks
 from holdfast.runtime.extras import advise_default_driver, missing_driver_error
 from holdfast.runtime.posix import HAS_POSIX, explain_missing_posix
-from holdfast.stores.sql.connections import files, sqlite_pool
+from holdfast.stores.sql.connections import driver_errors, files, sqlite_pool
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from sqlalchemy import URL, Connection, Engine
-    from sqlalchemy.engine import ExceptionContext
     from sqlalchemy.engine.interfaces import DBAPIConnection
-    from sqlalchemy.exc import DBAPIError
     from sqlalchemy.pool import ConnectionPoolEntry
+
+    from holdfast.stores.sql.connections.deadlines import Watchdog
 
 READ_ONLY_OPTION: Final = "holdfast_reads"
 """The name of the execution option that marks a transaction as read-only."""
-READ_ONLY_STATE: Final = "25006"
-"""The PostgreSQL SQLSTATE for a write in a read-only transaction."""
-_CONFIGURATION_ERRORS: Final = (
-    "password authentication failed",
-    "no password supplied",
-    "no pg_hba.conf entry",
-    '" does not exist',  # the database, or the role
-    "does not support SSL",
-    "certificate",
-)
-_INVALID_OPTION: Final = re.compile(
-    r'invalid connection option "|invalid "?\w+"? value: "|" for connection option "|bad value for connect_timeout'
-)
+APPLICATION_NAME: Final = "holdfast"
+"""The name by which a server lists Holdfast's connections, unless the address gives another."""
 LIBPQ: Final = frozenset({"psycopg", "psycopg2"})
 """The database drivers that accept libpq connection parameters."""
 
 _OPENED: Final = "holdfast_opened"
-_REFUSED_COMMITS: Final = ("23", "40001", "40P01", "40002")
-"""The SQLSTATE prefixes of a COMMIT that was certainly rolled back.
-
-Not 40003, which says "unknown", and not 57P01: a server that is stopped while it waits for a standby has already committed.
-"""
-_SQLITE_BUSY: Final = 5
-_SQLITE_FULL: Final = 13
-"""The SQLite error code for a full disk. Like "busy", it means that a COMMIT had no effect."""
 
 
 def require_driver(url: URL) -> None:
@@ -86,6 +67,7 @@ def default_libpq_parameters(url: URL, *, connect_seconds: int, silence_ms: int)
         return {}
     arguments = {
         "client_encoding": "utf8",
+        "fallback_application_name": APPLICATION_NAME,
         "target_session_attrs": "read-write",
         "connect_timeout": connect_seconds,
         "tcp_user_timeout": silence_ms,
@@ -96,7 +78,9 @@ def default_libpq_parameters(url: URL, *, connect_seconds: int, silence_ms: int)
     return {name: value for name, value in arguments.items() if name not in url.query}
 
 
-def open_postgres(url: URL, arguments: dict[str, Any], **options: Any) -> Engine:
+def open_postgres(
+    url: URL, arguments: dict[str, Any], watchdog: Watchdog, **options: Any
+) -> Engine:
     """Create a PostgreSQL engine with the given driver arguments.
 
     Locks and fences rely on READ COMMITTED: a read after locking a row sees what the previous lock holder committed.
@@ -106,15 +90,12 @@ def open_postgres(url: URL, arguments: dict[str, Any], **options: Any) -> Engine
         connect_args=arguments,
         isolation_level="READ COMMITTED",
         hide_parameters=True,  # keys and customers may be personal data, and session ids are secrets
+        pool_use_lifo=True,
         **options,
     )
-    event.listen(engine, "handle_error", _disconnect_if_read_only)
+    watchdog.install(engine)
+    event.listen(engine, "handle_error", driver_errors.disconnect_if_read_only)
     return engine
-
-
-def _disconnect_if_read_only(context: ExceptionContext) -> None:
-    if _get_driver_sqlstate(context.original_exception) == READ_ONLY_STATE:
-        context.is_disconnect = True
 
 
 def open_sqlite(
@@ -248,64 +229,3 @@ def get_file_identity(connection: Connection) -> files.Identity:
     """Return the inodes of the files that a SQLite connection has open."""
     identity: files.Identity = connection.info[_OPENED][0]
     return identity
-
-
-def get_sqlstate(error: DBAPIError) -> str:
-    """Return the SQLSTATE of a database error, or an empty string if the driver gives none."""
-    return _get_driver_sqlstate(error.orig)
-
-
-def _get_driver_sqlstate(error: BaseException | None) -> str:
-    return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")
-
-
-def is_table_missing(error: DBAPIError) -> bool:
-    """Return whether a statement failed because a table, a sequence or their schema does not exist."""
-    return get_sqlstate(error) in ("42P01", "3F000") or str(error.orig).startswith("no such table")
-
-
-def is_table_altered(error: DBAPIError) -> bool:
-    """Return whether a statement failed because a table lacks a column or its primary key."""
-    on_sqlite = ("ON CONFLICT clause does not match", "no such column", "has no column named")
-    state = get_sqlstate(error)
-    return (
-        state in ("42P10", "42703") if state else any(each in str(error.orig) for each in on_sqlite)
-    )
-
-
-def describe_driver_error(error: Exception) -> str:
-    """Return the driver's error message on one line, without SQLAlchemy's additions or the statement."""
-    original = getattr(error, "orig", None) or error
-    primary = getattr(getattr(original, "diag", None), "message_primary", None)
-    return " ".join(str(primary or original).split()) or type(original).__name__
-
-
-def is_commit_rolled_back(error: DBAPIError) -> bool:
-    """Return whether a failed COMMIT was certainly rolled back."""
-    if error.connection_invalidated:
-        return False
-    if getattr(error.orig, "sqlite_errorcode", None) in (_SQLITE_BUSY, _SQLITE_FULL):
-        return True
-    return get_sqlstate(error).startswith(_REFUSED_COMMITS)
-
-
-def is_configuration_error(error: Exception) -> bool:
-    """Return whether a connection error is permanent until the address or the server's configuration changes.
-
-    libpq gives only text, so errors in languages other than English are retried until the caller times out.
-    """
-    message = str(getattr(error, "orig", None) or error)
-    return any(each in message for each in _CONFIGURATION_ERRORS)
-
-
-def is_invalid_option(error: Exception) -> bool:
-    """Return whether the PostgreSQL driver has refused the name or the value of a connection option, before it connected."""
-    return _INVALID_OPTION.search(str(getattr(error, "orig", None) or error)) is not None
-
-
-def is_disk_full(error: DBAPIError) -> bool:
-    """Return whether a database error means that the disk is full."""
-    return (
-        getattr(error.orig, "sqlite_errorcode", None) == _SQLITE_FULL
-        or get_sqlstate(error) == "53100"
-    )

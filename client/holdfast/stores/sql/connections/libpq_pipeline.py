@@ -20,7 +20,8 @@ from psycopg.adapt import PyFormat, Transformer
 from sqlalchemy.dialects.postgresql import psycopg as psycopg_dialect
 from sqlalchemy.exc import DBAPIError
 
-from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION, READ_ONLY_STATE
+from holdfast.stores.sql.connections.driver_errors import READ_ONLY_STATE
+from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
-from holdfast.stores.sql.connections.engines import get_sqlstate
+from holdfast.stores.sql.connections.driver_errors import get_sqlstate
 from holdfast.stores.sql.losses.markers import Server
 from holdfast.stores.sql.rows.statements import FLAG_SEPARATOR
 from holdfast.stores.sql.rows.token_counter import qualify_name

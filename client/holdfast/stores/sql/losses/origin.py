@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
-from holdfast.stores.sql.connections.engines import get_sqlstate
+from holdfast.stores.sql.connections.driver_errors import get_sqlstate
 from holdfast.stores.sql.rows.token_counter import qualify_name
 from holdfast.stores.sql.schema.namespaces import DDL_DENIED, quote
 from holdfast.stores.sql.schema.tables import ORIGIN, store

@@ -5,13 +5,13 @@ from __future__ import annotations
 from textwrap import dedent
 from typing import TYPE_CHECKING
 
-from sqlalchemy.dialects import postgresql
+from sqlalchemy.dialects import mysql, postgresql
 from sqlalchemy.schema import CreateIndex, CreateSequence, CreateTable
 
 from holdfast.stores.sql.schema.namespaces import CREATION_LOCK, quote
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     import sqlalchemy as sa
     from sqlalchemy.schema import ExecutableDDLElement
@@ -56,3 +56,29 @@ def build_script(
         "COMMIT",
     ]
     return "".join(dedent(each).strip().replace(" \n\t", "\n\t") + ";\n" for each in statements)
+
+
+def build_mysql_table(table: sa.Table) -> str:
+    """Return the statement that creates a missing MySQL table with its indexes. It is one statement, because each commits."""
+    dialect = mysql.dialect(paramstyle="qmark")  # type: ignore[no-untyped-call]
+    columns, _, options = str(
+        CreateTable(table, if_not_exists=True).compile(dialect=dialect)
+    ).rpartition("\n)")
+    for index in sorted(table.indexes, key=lambda index: str(index.name)):
+        names = ", ".join(quote_mysql(each.name) for each in index.columns)
+        columns += f",\n\t{'UNIQUE ' * index.unique}KEY {index.name} ({names})"
+    return f"{columns}\n) {options}".strip().replace(" \n\t", "\n\t")
+
+
+def quote_mysql(name: str) -> str:
+    """Return a name as a quoted MySQL identifier."""
+    return "`" + name.replace("`", "``") + "`"
+
+
+def build_mysql_grants(privileges: Mapping[tuple[str, str], str], account: str) -> list[str]:
+    """Return the statements that grant `account`, as `user` or `user@host`, the `privileges` on objects of the current database."""
+    user, separator, host = account.rpartition("@")
+    grantee = f"{quote_mysql(user)}@{quote_mysql(host)}" if separator else quote_mysql(account)
+    return [
+        f"GRANT {what} ON {kind} {name} TO {grantee}" for (kind, name), what in privileges.items()
+    ]

@@ -18,7 +18,7 @@ from sqlalchemy import inspect, select, text
 from sqlalchemy.exc import DBAPIError
 
 from holdfast.errors import Unsuitable
-from holdfast.stores.sql.connections.engines import get_sqlstate
+from holdfast.stores.sql.connections.driver_errors import get_sqlstate
 from holdfast.stores.sql.losses import origin
 from holdfast.stores.sql.schema import ddl, tables
 from holdfast.stores.sql.schema.namespaces import DDL_DENIED, get_schema, quote

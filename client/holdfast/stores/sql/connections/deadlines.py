@@ -1,0 +1,219 @@
+"""Client-side deadlines for the round trips to a database server, and the closing of idle connections.
+
+A server on a stalled disk still acknowledges packets, so no TCP timeout ends the wait for it, and its own timeouts do not fire.
+Drivers have no common timeout for a response. So one thread for each engine shuts down the socket of a round trip that is late.
+The driver then reports a lost connection, and the caller treats it like any other.
+
+Invariants:
+* Time is counted in the thread's ticks. A process that was paused therefore gets the chance to read a waiting response.
+* The thread shuts down a duplicate of the socket, whose descriptor cannot have been reused for another connection.
+* The most recently used connection stays open, so that a renewal needs no new one from a server that is at its limit.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import socket
+import threading
+import time
+import weakref
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from sqlalchemy import event
+from sqlalchemy.exc import DisconnectionError
+
+from holdfast.runtime.forks import ProcessLocal
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from sqlalchemy import Engine
+    from sqlalchemy.pool import ConnectionPoolEntry
+
+TICK_SECONDS: Final = 0.2
+IDLE_SECONDS: Final = 10.0
+"""How long a connection stays unused in the pool before it is closed."""
+DEADLINE_OPTION: Final = "holdfast_deadline"
+"""The name of the execution option that gives a long statement another deadline, in seconds."""
+
+
+class SocketWatch:
+    """The deadline of one connection's socket. Each `with` block is a round trip."""
+
+    __slots__ = ("_depth", "_socket", "_ticks_left", "has_expired", "seconds")
+
+    def __init__(self, descriptor: int, seconds: float) -> None:
+        self.seconds = seconds
+        self.has_expired = False
+        self._socket = socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM)
+        self._depth = 0
+        self._ticks_left = 0
+
+    def __enter__(self) -> None:
+        self._ticks_left = math.ceil(self.seconds / TICK_SECONDS)
+        self._depth += 1
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        self._depth -= 1
+        if self.has_expired and isinstance(error, Exception):
+            # The driver would blame the server for closing the connection.
+            error.args = (*error.args[:-1], f"the server did not respond within {self.seconds:g} s")
+
+    def count_tick(self) -> None:
+        """Count one tick against a running round trip, and shut the socket down if its time is up."""
+        if self._depth and not self.has_expired:
+            self._ticks_left -= 1
+            if self._ticks_left < 0:
+                self.has_expired = True
+                with contextlib.suppress(OSError):  # it has just been closed
+                    self._socket.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Close the duplicate of the socket."""
+        self._socket.close()
+
+
+@dataclass(slots=True)
+class _Watched:
+    """The connections of one engine in one process.
+
+    Attributes:
+        watches: The watch of each open driver connection, by the connection's `id`.
+        idle: The tick at which each unused connection returned to the pool, oldest first.
+        running: Held while the thread runs.
+        closing: Held while an idle connection is closed or taken.
+    """
+
+    watches: dict[int, SocketWatch] = field(default_factory=dict)
+    idle: dict[weakref.ref[ConnectionPoolEntry], int] = field(default_factory=dict)
+    ticks: int = 0
+    running: threading.Lock = field(default_factory=threading.Lock)
+    closing: threading.RLock = field(default_factory=threading.RLock)
+
+
+class Watchdog:
+    """The enforcer of a deadline of `seconds` on each round trip of one engine. Its thread runs while a connection is open."""
+
+    def __init__(self, seconds: float) -> None:
+        self.seconds = seconds
+        self._own = ProcessLocal(_Watched)
+
+    def install(self, engine: Engine) -> None:
+        """Watch the connections of `engine`, whose pool must hand out the most recently used connection first."""
+        dialect: Any = engine.dialect
+        for name in ("do_execute", "do_execute_no_params", "do_executemany"):
+            setattr(dialect, name, self._guard_statement(getattr(dialect, name)))
+        for name in ("do_commit", "do_rollback", "set_isolation_level"):
+            setattr(dialect, name, self._guard_call(getattr(dialect, name)))
+        event.listen(engine, "connect", self._on_connect, insert=True)
+        event.listen(engine, "checkout", self._on_checkout)
+        event.listen(engine, "checkin", self._on_return)  # codespell:ignore checkin
+        event.listen(engine, "close", self._on_close)
+        event.listen(engine, "close_detached", self.forget)
+
+    def watch(self, connection: object, descriptor: int) -> SocketWatch:
+        """Watch the socket `descriptor` of a driver's connection, until `forget` or until the connection is collected."""
+        own = self._own.get()
+        watch = own.watches[id(connection)] = SocketWatch(descriptor, self.seconds)
+        weakref.finalize(connection, _forget, own, id(connection)).atexit = False
+        if own.running.acquire(blocking=False):
+            threading.Thread(
+                target=_run, args=(own,), name="holdfast: deadlines", daemon=True
+            ).start()
+        return watch
+
+    def forget(self, connection: object) -> None:
+        """Stop watching a driver's connection that is about to be closed."""
+        _forget(self._own.get(), id(connection))
+
+    def get_watch(self, connection: object) -> contextlib.AbstractContextManager[None]:
+        """Return the context manager for a round trip of a driver's connection."""
+        return self._own.get().watches.get(id(connection)) or contextlib.nullcontext()
+
+    def close_idle_connections(self) -> None:
+        """Close every connection that is not in use, because they may all lead to a server that hangs."""
+        own = self._own.get()
+        _close_idle(own, list(own.idle.copy()))
+
+    def _guard_statement(self, execute: Callable[..., None]) -> Callable[..., None]:
+        def guarded(cursor: Any, *arguments: Any, **named: Any) -> None:
+            watch = self._own.get().watches.get(id(cursor.connection))
+            if watch is None:
+                return execute(cursor, *arguments, **named)
+            context = named.get("context", arguments[-1])
+            options = getattr(context, "execution_options", {})
+            watch.seconds = options.get(DEADLINE_OPTION, self.seconds)
+            try:
+                with watch:
+                    return execute(cursor, *arguments, **named)
+            finally:
+                watch.seconds = self.seconds
+
+        return guarded
+
+    def _guard_call(self, call: Callable[..., None]) -> Callable[..., None]:
+        def guarded(connection: Any, *arguments: Any) -> None:
+            with self.get_watch(getattr(connection, "dbapi_connection", connection)):
+                call(connection, *arguments)
+
+        return guarded
+
+    def _on_connect(self, connection: Any, entry: ConnectionPoolEntry) -> None:
+        """Start one deadline for everything that the connection runs before its first use."""
+        if hasattr(connection, "fileno"):
+            self.watch(connection, connection.fileno())
+        entry.info[self] = setup = self.get_watch(connection)
+        setup.__enter__()
+
+    def _on_checkout(self, connection: object, entry: ConnectionPoolEntry, _proxy: object) -> None:
+        own = self._own.get()
+        with own.closing:
+            own.idle.pop(weakref.ref(entry), None)
+        if connection is None or entry.dbapi_connection is not connection:
+            raise DisconnectionError("the idle connection has just been closed")
+        if (setup := entry.info.pop(self, None)) is not None:
+            setup.__exit__(None, None, None)
+
+    def _on_return(self, connection: object, entry: ConnectionPoolEntry) -> None:
+        own = self._own.get()
+        if id(connection) in own.watches:
+            own.idle[weakref.ref(entry)] = own.ticks
+
+    def _on_close(self, connection: object, entry: ConnectionPoolEntry) -> None:
+        own = self._own.get()
+        with own.closing:
+            own.idle.pop(weakref.ref(entry), None)
+        self.forget(connection)
+
+
+def _forget(own: _Watched, connection_id: int) -> None:
+    if (watch := own.watches.pop(connection_id, None)) is not None:
+        watch.close()
+
+
+def _run(own: _Watched) -> None:
+    while True:
+        time.sleep(TICK_SECONDS)  # waiting on a lock is unsafe at a fork (`work_queue.py`)
+        own.ticks += 1
+        _count_tick(own)
+        if not own.watches:
+            own.running.release()
+            if not own.watches or not own.running.acquire(blocking=False):
+                return
+
+
+def _count_tick(own: _Watched) -> None:
+    for watch in own.watches.copy().values():
+        watch.count_tick()
+    oldest = own.ticks - IDLE_SECONDS / TICK_SECONDS
+    _close_idle(own, [each for each, since in list(own.idle.copy().items())[:-1] if since < oldest])
+
+
+def _close_idle(own: _Watched, references: list[weakref.ref[ConnectionPoolEntry]]) -> None:
+    """Close pooled connections that are still unused. No driver waits for the server when it closes."""
+    for reference in references:
+        with own.closing:
+            if own.idle.pop(reference, None) is not None and (entry := reference()) is not None:
+                entry.close()

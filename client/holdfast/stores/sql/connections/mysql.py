@@ -1,0 +1,219 @@
+"""SQLAlchemy engines for MySQL and MariaDB through PyMySQL, shared by the lock store and the ledger.
+
+Invariants:
+* A session has Holdfast's settings, whatever the server's defaults are: READ COMMITTED, which takes no gap locks, a strict
+  `sql_mode`, which truncates nothing, UTF-8 and UTC.
+* A server that is too old, read-only, or one of several writers is refused when connecting, also if the account could write to it.
+* The server ends a transaction whose client has been silent for `idle_seconds`, so a frozen worker keeps no row locked. MySQL has
+  no timeout for idle transactions, so `wait_timeout` is short during each transaction, and long between them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import math
+import re
+import socket
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import pymysql
+from pymysql.constants import CLIENT, ER
+from sqlalchemy import create_engine, event
+from sqlalchemy.util import asbool
+
+from holdfast.errors import Unsuitable
+from holdfast.stores.sql.connections import borrowing, driver_errors, engines
+
+if TYPE_CHECKING:
+    from sqlalchemy import URL, Connection, Engine
+    from sqlalchemy.pool import ConnectionPoolEntry
+
+    from holdfast.stores.sql.connections.deadlines import Watchdog
+
+VERSIONS_MIN: Final = {"MySQL": (8, 0), "MariaDB": (10, 11)}
+POOLED_SECONDS_MAX: Final = 8 * 3600
+"""The `wait_timeout` between transactions."""
+
+_SERVER: Final = "holdfast_server"
+_BOOLEAN_OPTIONS: Final = ("ssl_disabled", "ssl_verify_cert", "ssl_verify_identity")
+_OWN_OPTIONS: Final = {
+    "charset": "utf8mb4",
+    "collation": "utf8mb4_bin",
+    "use_unicode": True,
+    "autocommit": None,
+    "defer_connect": True,
+    "client_flag": CLIENT.FOUND_ROWS | CLIENT.MULTI_STATEMENTS,
+}
+_SETTINGS: Final = (
+    "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED;"
+    " SET sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', time_zone = '+00:00', autocommit = 0,"
+    " completion_type = 'NO_CHAIN', sql_safe_updates = 0, sql_auto_is_null = 0, sql_select_limit = 18446744073709551615,"
+    " unique_checks = 1, foreign_key_checks = 1, innodb_lock_wait_timeout = %(lock)s, lock_wait_timeout = %(lock)s,"
+    " net_write_timeout = %(idle)s, net_read_timeout = %(idle)s, wait_timeout = %(pooled)s"
+)
+_VARIABLES: Final = (
+    "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('version', 'read_only', 'innodb_read_only', 'server_id', 'server_uuid',"
+    " 'wsrep_on', 'group_replication_group_name', 'group_replication_single_primary_mode')"
+)
+_STARTED: Final = (
+    "SELECT UNIX_TIMESTAMP() - variable_value FROM {}.global_status WHERE variable_name = 'Uptime'"
+)
+
+
+class ServerRun(NamedTuple):
+    """One run of a server. `name` is its `server_uuid`, or on MariaDB its `server_id`."""
+
+    name: str
+    started_seconds: int
+
+
+def open_mysql(
+    url: URL,
+    given: Engine | None,
+    watchdog: Watchdog,
+    *,
+    connect_seconds: float,
+    lock_seconds: float,
+    idle_seconds: float,
+    **options: Any,
+) -> Engine:
+    """Create an engine for MySQL or MariaDB, which connects like the application's engine `given` if there is one.
+
+    `lock_seconds` limits the wait for a row lock. Connecting raises `Unsuitable` for a server that cannot be used safely.
+
+    Raises:
+        ValueError: The address has an unknown option.
+    """
+    known = inspect.signature(pymysql.Connection).parameters.keys() | {
+        "ssl_capath",
+        "ssl_cipher",
+        "ssl_check_hostname",
+    }
+    if unknown := sorted(url.query.keys() - known):
+        raise ValueError(
+            f"a MySQL address has no option {unknown[0]}=; its options are fence_floor and PyMySQL's connection "
+            "parameters, such as ssl_ca= and unix_socket="
+        )
+    engine = create_engine(
+        url.set(drivername="mysql+pymysql"),  # the dialect recognizes MariaDB by itself
+        hide_parameters=True,
+        pool_use_lifo=True,
+        pool_reset_on_return=None,
+        **options,
+    )
+    idle = math.ceil(idle_seconds)
+    timeouts = {"lock": math.ceil(lock_seconds), "idle": idle, "pooled": POOLED_SECONDS_MAX}
+    borrowed: dict[str, Any] = {}
+
+    @event.listens_for(engine, "do_connect")
+    def on_connecting(
+        _dialect: object, entry: ConnectionPoolEntry, _arguments: object, named: dict[str, Any]
+    ) -> Any:
+        if given is not None and not borrowed:
+            borrowed.update(borrowing.read_mysql_parameters(given))
+        defaults = {"connect_timeout": connect_seconds, "program_name": engines.APPLICATION_NAME}
+        parameters = defaults | (borrowed or named) | _OWN_OPTIONS
+        parameters |= {
+            name: asbool(parameters[name]) for name in _BOOLEAN_OPTIONS if name in parameters
+        }
+        try:
+            connection, entry.info[_SERVER] = _connect(parameters, watchdog, timeouts)
+        except pymysql.OperationalError as error:
+            if error.args[0] == ER.ACCESS_DENIED_ERROR:
+                borrowed.clear()  # a hook of the engine may have a newer password
+            raise
+        return connection
+
+    @event.listens_for(engine, "begin")
+    def on_begin(connection: Connection) -> None:
+        connection.exec_driver_sql(f"SET wait_timeout = {idle}")
+        if connection.get_execution_options().get(engines.READ_ONLY_OPTION):
+            connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+
+    @event.listens_for(engine, "reset")
+    def on_reset(connection: Any, *_: object) -> None:
+        with watchdog.get_watch(connection), connection.cursor() as cursor:
+            cursor.execute(f"ROLLBACK; SET wait_timeout = {POOLED_SECONDS_MAX}")
+
+    watchdog.install(engine)
+    event.listen(engine, "handle_error", driver_errors.disconnect_if_read_only)
+    return engine
+
+
+def _connect(
+    parameters: dict[str, Any], watchdog: Watchdog, timeouts: dict[str, int]
+) -> tuple[Any, ServerRun]:
+    """Open a connection under a deadline, apply Holdfast's settings, and check the server."""
+    connection = pymysql.Connection(**parameters)
+    with contextlib.ExitStack() as failure:
+        line = failure.enter_context(_open_socket(connection))
+        watch = watchdog.watch(connection, line.fileno())
+        failure.callback(watchdog.forget, connection)
+        watch.seconds = connection.connect_timeout or watchdog.seconds
+        with watch:
+            connection.connect(line)
+        failure.callback(connection.close)
+        watch.seconds = watchdog.seconds
+        with watch, connection.cursor() as cursor:
+            run = _identify_suitable_server(cursor)
+            cursor.execute(_SETTINGS, timeouts)
+        failure.pop_all()
+    return connection, run
+
+
+def _open_socket(connection: Any) -> socket.socket:
+    """Open the socket for a connection, because PyMySQL does not expose one that it has opened itself."""
+    if connection.unix_socket:
+        with contextlib.ExitStack() as failure:
+            line = failure.enter_context(socket.socket(socket.AF_UNIX))
+            line.settimeout(connection.connect_timeout)
+            line.connect(connection.unix_socket)
+            failure.pop_all()
+        return line
+    source = (connection.bind_address, 0) if connection.bind_address else None
+    line = socket.create_connection(
+        (connection.host, connection.port), connection.connect_timeout, source
+    )
+    line.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return line
+
+
+def _identify_suitable_server(cursor: Any) -> ServerRun:
+    """Return the identity of the server. Raise `Unsuitable`, or an error that is retried, if it must not be written to."""
+    cursor.execute(_VARIABLES)
+    variables = dict(cursor.fetchall())
+    version = variables["version"]
+    product = "MariaDB" if "MariaDB" in version else "MySQL"
+    if tuple(map(int, re.findall(r"\d+", version)[:2])) < (least := VERSIONS_MIN[product]):
+        raise Unsuitable(
+            f"the server is {product} {version}; Holdfast needs {least[0]}.{least[1]} or later"
+        )
+    if {variables["read_only"], variables["innodb_read_only"]} != {"OFF"}:
+        raise pymysql.OperationalError(ER.OPTION_PREVENTS_STATEMENT, driver_errors.READ_ONLY_SERVER)
+    if _has_several_writers(cursor, variables):
+        raise Unsuitable(
+            "the server is one of several writers (Galera, or Group Replication with several primaries). Their row locks "
+            "are not shared, so a lock could have two holders; use a single primary with replicas, or a Holdfast cluster"
+        )
+    cursor.execute(
+        _STARTED.format("information_schema" if product == "MariaDB" else "performance_schema")
+    )
+    return ServerRun(
+        variables.get("server_uuid") or variables["server_id"], int(cursor.fetchone()[0])
+    )
+
+
+def _has_several_writers(cursor: Any, variables: dict[str, str]) -> bool:
+    """Return whether other servers accept writes to the same tables. Every node of a Galera cluster does."""
+    if variables.get("wsrep_on") == "ON":
+        cursor.execute("SHOW GLOBAL STATUS LIKE 'wsrep_cluster_size'")
+        return any(int(size) > 1 for _, size in cursor.fetchall())
+    is_grouped = bool(variables.get("group_replication_group_name"))
+    return is_grouped and variables["group_replication_single_primary_mode"] == "OFF"
+
+
+def get_server_run(connection: Connection) -> ServerRun:
+    """Return the identity of the server's run, which changes on a restart or failover."""
+    run: ServerRun = connection.info[_SERVER]
+    return run

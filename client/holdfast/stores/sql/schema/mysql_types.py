@@ -1,0 +1,36 @@
+"""Column types and table options with which MySQL and MariaDB store text exactly. The lock store and the ledger use them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import sqlalchemy as sa
+
+if TYPE_CHECKING:
+    from sqlalchemy import Dialect
+
+TABLE_OPTIONS: Final[dict[str, Any]] = {
+    "mysql_engine": "InnoDB",
+    "mysql_charset": "utf8mb4",
+    "mysql_collate": "utf8mb4_bin",
+    "mysql_row_format": "DYNAMIC",
+}
+"""The options of every table, so that none depends on the defaults of the server or the database."""
+
+
+class ExactText(sa.TypeDecorator[str]):
+    """Text that is stored as VARBINARY of the given length, so that it compares and sorts by its UTF-8 bytes.
+
+    The two servers share no collation that respects both case and trailing spaces.
+    """
+
+    impl = sa.VARBINARY
+    cache_ok = True
+
+    def process_bind_param(self, value: str | None, dialect: Dialect) -> bytes | None:
+        """Encode a value for the database."""
+        return None if value is None else value.encode()
+
+    def process_result_value(self, value: bytes | None, dialect: Dialect) -> str | None:
+        """Decode a value from the database."""
+        return None if value is None else value.decode()
