@@ -56,7 +56,7 @@ FAST_PATHS: Final = {
             "lambda data, ws=import_module('websockets.frames'): ws.Frame(ws.BINARY, data).serialize(mask=True)"
         ),
     },
-    "sql-pipeline": {"holdfast.stores.sql.connections.pipeline.enable_pipelines": "lambda _: None"},
+    "sql-pipeline": {"holdfast.stores.sql.connections.pipeline.enable_pipelines": "lambda *_: None"},
     "sql-direct": {"holdfast.stores.threads.StoreThreadPool.is_ready": "False"},
     "http": {"holdfast_coordinator.http.server.connections.can_use_fast_path": "lambda: False"},
 }

@@ -29,13 +29,12 @@ if TYPE_CHECKING:
 
     from holdfast.stores.capabilities import Capabilities
 
-STORES = ("memory", "sqlite", "postgres", "redis", "cluster", "plain")
+STORES = ("memory", "sqlite", "postgres", "mysql", "mariadb", "redis", "cluster", "plain")
 """`cluster` is asked over the stream, as by default; `plain` is the same cluster, asked by a request for each call."""
-NETWORKED = ("postgres", "redis", "cluster", "plain")
+NETWORKED = ("postgres", "mysql", "mariadb", "redis", "cluster", "plain")
 CLUSTERS = ("cluster", "plain")
 NEEDS = {
-    "postgres": "postgres_server",
-    "redis": "redis_server",
+    **{each: f"{each}_server" for each in ("postgres", "mysql", "mariadb", "redis")},
     **dict.fromkeys(CLUSTERS, "node_processes"),
 }
 COLUMNS = (*STORES, "testing")
@@ -78,7 +77,7 @@ def address(store: str, request: pytest.FixtureRequest, tmp_path: Path) -> str:
         return f"memory://{secrets.token_hex(4)}"
     if store == "sqlite":
         return f"sqlite:///{tmp_path / 'locks.db'}"
-    name = {"postgres": "postgres_url", "redis": "redis_url"}.get(store, "cluster_endpoints")
+    name = "cluster_endpoints" if store in CLUSTERS else f"{store}_url"
     found: str = request.getfixturevalue(name)
     return found
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     Clients = Callable[..., holdfast.AsyncClient]
     QueueIs = Callable[[str, int], Awaitable[None]]
 
-STORES = ("memory", "sqlite", "postgres", "cluster")
+STORES = ("memory", "sqlite", "postgres", "mysql", "mariadb", "cluster")
 FIRST = {"digest": "d", "recover": False}
 RECOVER = {"digest": "d", "recover": True}
 LOOKUP = {**RECOVER, "lookup": True}

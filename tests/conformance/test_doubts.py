@@ -22,7 +22,7 @@ from .sites import Stall
 if TYPE_CHECKING:
     from .sites import Handler, Site
 
-STORES = ("memory", "testing", "sqlite", "postgres", "cluster")
+STORES = ("memory", "testing", "sqlite", "postgres", "mysql", "mariadb", "cluster")
 OPERATOR: dict[str, Any] = {"operator": "on-call", "reason": "checked with the provider"}
 NOW = {"older_than": 0}
 

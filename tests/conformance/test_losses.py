@@ -17,6 +17,7 @@ from sqlalchemy import NullPool, create_engine, make_url
 
 import holdfast
 from holdfast.portable import PortableDoubt, PortableRecord
+from holdfast.stores.sql.calls import lost_leases
 from holdfast.stores.sql.losses import detection
 from holdfast.stores.sql.schema import tables
 from holdfast_jepsen.servers.postgres import PostgresServer
@@ -69,7 +70,10 @@ class Shop(contextlib.ExitStack):
 
 
 @pytest.fixture
-def shop(caplog):
+def shop(caplog, monkeypatch):
+    monkeypatch.setattr(
+        lost_leases, "_find_pause_left", lambda *_: 0
+    )  # test_lost_leases.py has the pause
     with Shop(caplog) as made:
         yield made
 
@@ -462,13 +466,10 @@ def test_logical_replica_starts_one_period_although_it_lacks_the_sequence(shop, 
     shop.assert_one_period(shop.connect(replica), replica, "restore")
 
 
-def test_restart_and_crash_start_no_period_but_an_older_data_folder_does(shop, primary):
+def test_clean_restart_starts_no_period_but_an_older_data_folder_does(shop, primary):
     """Only the live client can know, and it does although a new one has moved the sequence first."""
     url, data = as_worker(primary.new_database()), primary._directory / "data"
     shop.assert_no_period(client := shop.connect(url))
-    primary.crash()
-    primary.start()
-    shop.assert_no_period(client)
     stop_cleanly(primary)
     run("cp", "-a", data, data.with_name("older"))
     primary.start()

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import holdfast
+from kit.mysql import SERVERS
 from kit.proxy import Proxy
 from kit.waiting import until
 
@@ -21,6 +22,8 @@ pytestmark = pytest.mark.timeout(90)
 
 DECIDES = {
     "postgres": b"COMMIT\0",
+    "mysql": b"COMMIT",
+    "mariadb": b"COMMIT",
     "redis": b"EVALSHA",
     "cluster": b"",  # frames are masked: the next one, and nothing else is asked then
     "plain": b"/v1/locks/acquire",
@@ -36,6 +39,7 @@ async def proxied(address: str) -> AsyncIterator[tuple[Proxy, str]]:
     match = re.search(r"127\.0\.0\.1:(\d+)", first)
     if match is None:
         pytest.fail(f"the proxy knows servers on 127.0.0.1 only, not {first}")
+    first += "?ssl_disabled=true" * first.startswith(tuple(SERVERS))  # the proxy reads the requests
     async with Proxy(int(match[1])) as proxy:
         yield proxy, first.replace(match[0], f"127.0.0.1:{proxy.port}")
 

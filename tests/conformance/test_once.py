@@ -18,11 +18,13 @@ import holdfast.testing
 from holdfast.fencing.idempotency import idempotency_uuid
 from holdfast.stores.memory import node as memory_node
 from holdfast.table.limits.definitions import Limits
+from holdfast_jepsen.servers.mysql import MysqlServer
+from kit.mysql import SERVERS
 from kit.waiting import until
 
 from .sites import STYLES, Site, Stall
 
-STORES = ("memory", "testing", "sqlite", "postgres", "cluster")
+STORES = ("memory", "testing", "sqlite", "postgres", "mysql", "mariadb", "cluster")
 OPERATOR: dict[str, Any] = {"operator": "on-call", "reason": "checked with the provider"}
 
 pytestmark = pytest.mark.timeout(120)
@@ -279,6 +281,14 @@ def fill_postgres(address: str) -> None:
     engine.dispose()
 
 
+def fill_mysql(server: MysqlServer, address: str) -> None:
+    """Make the server report a full table for every further record."""
+    refusal = "IF new.key <> '' THEN SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1114; END IF"
+    server.query(
+        f"CREATE TRIGGER no_room BEFORE INSERT ON holdfast_records FOR EACH ROW {refusal}", address
+    )
+
+
 def limit_pages(connection: Any) -> None:
     """Keep a SQLite file from growing."""
     connection.exec_driver_sql("PRAGMA max_page_count = 1")
@@ -300,6 +310,8 @@ async def test_decorated_function_does_not_run_when_result_storage_is_full(
         receipts = [await site.once(style, provider.charge)(style, 5) for style in STYLES]
         if store == "postgres":
             fill_postgres(address)
+        elif store in SERVERS:
+            fill_mysql(request.getfixturevalue(f"{store}_server"), address)
         elif store == "sqlite":
             event.listen(Engine, "begin", limit_pages)
             stack.callback(event.remove, Engine, "begin", limit_pages)

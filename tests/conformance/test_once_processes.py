@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     Clients = Callable[..., holdfast.AsyncClient]
     Start = Callable[..., Awaitable[Process]]
 
-STORES = ("sqlite", "postgres", "cluster")
+STORES = ("sqlite", "postgres", "mysql", "mariadb", "cluster")
 WORKER = Path(__file__).with_name("once_worker.py")
 
 pytestmark = pytest.mark.timeout(180)

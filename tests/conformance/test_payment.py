@@ -15,7 +15,7 @@ from kit.payments import PAID, Shop
 
 from .sites import Handler, Stall, in_style
 
-STORES = ("memory", "sqlite", "postgres", "cluster")
+STORES = ("memory", "sqlite", "postgres", "mysql", "mariadb", "cluster")
 OPERATOR = {"operator": "on-call", "reason": "checked with the provider"}
 NOW = {"older_than": 0}
 

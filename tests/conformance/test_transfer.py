@@ -15,7 +15,7 @@ from holdfast.stores.memory.counter_file import CounterFile
 from .payments import Provider
 from .sites import Site, Stall
 
-STORES = ("memory", "sqlite", "postgres", "cluster")
+STORES = ("memory", "sqlite", "postgres", "mysql", "mariadb", "cluster")
 OPERATOR = {"operator": "on-call", "reason": "checked"}
 HOUR_MS = 3_600_000
 DOUBT = PortableDoubt("expired")

@@ -12,7 +12,7 @@ from kit.waiting import until
 
 from .payments import Provider
 
-STORES = ("memory", "sqlite", "postgres", "cluster")
+STORES = ("memory", "sqlite", "postgres", "mysql", "mariadb", "cluster")
 OPERATOR = {"operator": "on-call", "reason": "restored größe"}
 
 pytestmark = pytest.mark.timeout(120)

@@ -25,6 +25,7 @@ from holdfast.connection.credentials import (
     build_credentials,
 )
 from holdfast.stores.address import mask_passwords, parse_store_address
+from holdfast.stores.capabilities import SQL_STORES
 
 ENDPOINTS_DEFAULT: Final = "http://127.0.0.1:7601,http://127.0.0.1:7602,http://127.0.0.1:7603"
 """URLs of the default local cluster that `holdfast up` starts."""
@@ -177,14 +178,14 @@ def announce_new_store(endpoints: str) -> None:
 def _lacks_store(endpoints: str) -> bool:
     """Return whether a SQL database certainly lacks Holdfast's tables; False if the database cannot be queried."""
     kind = find_store_kind(endpoints)
-    address = parse_store_address(endpoints) if kind in ("sqlite", "postgresql") else None
+    address = parse_store_address(endpoints) if kind in SQL_STORES else None
     if address is None:
         return False
     try:
         from holdfast.stores.sql.schema import presence
 
         file = find_sqlite_file(endpoints)
-        found = presence.probe_postgres(address) if file is None else presence.probe_sqlite(file)
+        found = presence.probe_server(address) if file is None else presence.probe_sqlite(file)
     except (ModuleNotFoundError, ValueError):  # `connect` explains these
         return False
     return found is False

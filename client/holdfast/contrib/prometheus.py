@@ -20,6 +20,7 @@ from prometheus_client.registry import Collector
 from holdfast.errors import HoldfastError
 from holdfast.fencing import REFUSED_TOTAL
 from holdfast.once.heartbeat import read_store_summary
+from holdfast.stores.capabilities import SQL_STORES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -105,7 +106,7 @@ class ClientMetrics:
 
 
 class ReconcilerMetrics(Collector):
-    """A Prometheus collector for `reconcile` activity on SQLite or PostgreSQL, with the same metric names as a cluster node.
+    """A Prometheus collector for `reconcile` activity on a SQL store, with the same metric names as a cluster node.
 
     Each scrape reads the store. Create the collector in a process that outlives `reconcile`, such as a worker or web server.
 
@@ -114,15 +115,15 @@ class ReconcilerMetrics(Collector):
         registry: The registry to add the metrics to. Create only one instance per registry.
 
     Raises:
-        ValueError: The client's store is neither SQLite nor PostgreSQL.
+        ValueError: The client's store is not a SQL store.
     """
 
     def __init__(self, client: Client, registry: CollectorRegistry = REGISTRY) -> None:
         address = client._settings.store  # noqa: SLF001 - our own client
         store = "a cluster" if address is None else address.capabilities.store
-        if store not in ("sqlite", "postgresql"):
+        if store not in SQL_STORES:
             raise ValueError(
-                f"ReconcilerMetrics needs SQLite or PostgreSQL, not {store}; the nodes of a cluster have these metrics at /metrics"
+                f"ReconcilerMetrics needs a SQL store, not {store}; the nodes of a cluster have these metrics at /metrics"
             )
         self._client = client
         registry.register(self)

@@ -92,7 +92,7 @@ def check_store_and_key(settings: Settings, key: object) -> None:
     if store is not None and store.capabilities.calls is SupportedOperations.LOCKS:
         raise Unsuitable(
             f"once is not supported by the {store.capabilities.store} store, which cannot keep attempts and results; "
-            "use a cluster, PostgreSQL or SQLite"
+            "use a cluster, PostgreSQL, MySQL or SQLite"
         )
 
 

@@ -30,8 +30,15 @@ _Job: TypeAlias = "tuple[Callable[[], Any], asyncio.Future[Any] | queue.SimpleQu
 class StoreThreadPool:
     """A bounded pool of lazily started threads whose results are awaited on an event loop."""
 
-    def __init__(self, name: str, count: int, at_end: Callable[[], object]) -> None:
-        """Create the pool. After `close`, the last thread to exit calls `at_end`; without threads, `close` calls it."""
+    def __init__(
+        self, name: str, count: int, at_end: Callable[[], object], *, is_on_demand: bool = False
+    ) -> None:
+        """Create the pool. After `close`, the last thread to exit calls `at_end`; without threads, `close` calls it.
+
+        Each call starts a thread until there are `count`; with `is_on_demand`, only a call that finds no idle thread does.
+        """
+        self._is_on_demand = is_on_demand
+        self._unfinished: set[object] = set()
         self._name = name
         self._count = count
         self._at_end = at_end
@@ -51,7 +58,8 @@ class StoreThreadPool:
         """Queue `work` and return its future. A full queue raises `Refusal`, a closed pool `ClientClosed`."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
-        if self._started < self._count:
+        has_idle_thread = self._is_on_demand and len(self._unfinished) < self._started
+        if self._started < self._count and not has_idle_thread:
             self._started += 1
             with self._counting:
                 self._running += 1
@@ -62,6 +70,7 @@ class StoreThreadPool:
                 f"{QUEUED_CALLS_MAX} calls of this client are waiting for the store"
             )
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._unfinished.add(done)
         self._queue.put((work, done))
         return done
 
@@ -93,7 +102,7 @@ class StoreThreadPool:
                 self._queue.put(None)
 
     def _run_worker(self) -> None:
-        _process_queue(self._queue)
+        _process_queue(self._queue, self._unfinished)
         with self._counting:
             self._running -= 1
             is_last = self._running == 0
@@ -101,15 +110,17 @@ class StoreThreadPool:
             self._at_end()
 
 
-def _process_queue(pending: WorkQueue[_Job | None]) -> None:
+def _process_queue(pending: WorkQueue[_Job | None], unfinished: set[object]) -> None:
     while (item := pending.get()) is not None:
         work, done = item
         if isinstance(done, asyncio.Future) and done.cancelled():
+            unfinished.discard(done)
             continue
         try:
             result, error = work(), None
         except BaseException as caught:  # noqa: BLE001 - handed to the caller, whatever it is
             result, error = None, caught
+        unfinished.discard(done)
         try:
             if isinstance(done, asyncio.Future):
                 done.get_loop().call_soon_threadsafe(_resolve_future, done, result, error)

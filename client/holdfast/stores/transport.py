@@ -74,7 +74,9 @@ STILL_HELD_MESSAGE: Final = "nothing was recorded, and the lock is still held"
 UNSUPPORTED_CALL_MESSAGE: Final = (
     "has exclusive locks, but no history, explanations or forced release"
 )
-RECORD_STORES_HINT: Final = "Use SQLite, PostgreSQL, a cluster or memory://; require='calls=once' checks this when connecting"
+RECORD_STORES_HINT: Final = (
+    "Use a SQL database, a cluster or memory://; require='calls=once' checks this when connecting"
+)
 FULL_STORES_HINT: Final = (
     "Use a cluster or memory://; require='calls=all' checks this when connecting"
 )

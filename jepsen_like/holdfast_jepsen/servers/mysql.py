@@ -78,9 +78,8 @@ class MysqlServer:
     def drop_database(self, url: str) -> None:
         """Drop the database at `url`, terminating its open connections."""
         name = url.rpartition("/")[2]
-        for (number,) in self.query(
-            f"SELECT id FROM information_schema.processlist WHERE db = '{name}'"
-        ):  # noqa: S608
+        listing = f"SELECT id FROM information_schema.processlist WHERE db = '{name}'"  # noqa: S608 - a name of `new_database`
+        for (number,) in self.query(listing):
             try:
                 self.query(f"KILL {number}")
             except pymysql.OperationalError as error:
@@ -90,7 +89,11 @@ class MysqlServer:
 
     def connect(self, url: str = "", **options: Any) -> pymysql.Connection[Any]:
         """Open a connection as the superuser, with autocommit, to the database at `url` or to none."""
-        where = {"host": "127.0.0.1", "port": self.port, "database": url.rpartition("/")[2] or None}
+        where: dict[str, Any] = {
+            "host": "127.0.0.1",
+            "port": self.port,
+            "database": url.rpartition("/")[2] or None,
+        }
         usual: dict[str, Any] = {
             "user": SUPERUSER,
             "autocommit": True,

@@ -17,8 +17,10 @@ from holdfast.runtime.clock import BootClock
 from holdfast.stores.memory.node import MemoryNode
 from holdfast.stores.memory.transport import MemoryTransport
 from holdfast.stores.sql import sweeping
+from holdfast.stores.sql.connections import pipeline
 from holdfast.testing.clock import VirtualClock, VirtualTime
 from holdfast_jepsen.raw_calls import raw_call
+from kit.mysql import SERVERS
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
@@ -238,6 +240,13 @@ def install_clock(url: str, engine: Any, read_ms: Callable[[], int]) -> Callable
             )
 
         return lambda: None
+    if url.startswith(tuple(SERVERS)):
+
+        @event.listens_for(engine, "begin")
+        def set_time(connection: Any) -> None:
+            connection.exec_driver_sql(f"SET timestamp = {read_ms() // 1000}")
+
+        return lambda: None
 
     @event.listens_for(engine, "begin")
     def prefer_public_functions(connection: Any) -> None:
@@ -271,6 +280,9 @@ MET_BY_PAYMENTS = {
         *(("sqlite", seed) for seed in range(3)),
         pytest.param("postgres", 3, marks=pytest.mark.needs("postgres_server")),
         pytest.param("psycopg2", 4, marks=pytest.mark.needs("postgres_server")),  # has no pipeline
+        pytest.param("mysql", 5, marks=pytest.mark.needs("mysql_server")),
+        pytest.param("mariadb", 6, marks=pytest.mark.needs("mariadb_server")),
+        pytest.param("mariadb without a pipeline", 7, marks=pytest.mark.needs("mariadb_server")),
     ],
 )
 async def test_random_attempts_marks_and_crashes_give_the_responses_of_the_lock_table(
@@ -284,7 +296,10 @@ async def test_random_attempts_marks_and_crashes_give_the_responses_of_the_lock_
     """With an odd seed every new session sweeps, which must change no response."""
     monkeypatch.setattr(sweeping, "SWEEP_EVERY_MS", 1_000 if seed % 2 else START_MS)
     url = f"sqlite:///{tmp_path / 'locks.db'}"
-    url = url if store == "sqlite" else request.getfixturevalue("postgres_url")
+    if store.endswith("without a pipeline"):
+        monkeypatch.setattr(pipeline, "enable_pipelines", lambda *_: None)
+    if (server := store.split()[0].replace("psycopg2", "postgres")) != "sqlite":
+        url = request.getfixturevalue(f"{server}_url")
     url = url.replace("+psycopg:", "+psycopg2:") if store == "psycopg2" else url
     time = VirtualTime()
     origin = time.now()

@@ -18,15 +18,6 @@ from holdfast.stores.threads import StoreThreadPool
 from kit.waiting import block_until
 
 
-@pytest.fixture(
-    params=["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))]
-)
-def url(request, tmp_path):
-    if request.param == "sqlite":
-        return f"sqlite:///{tmp_path / 'locks.db'}"
-    return request.getfixturevalue("postgres_url")
-
-
 @pytest.fixture
 def responses(monkeypatch):
     """The names of the responses of the fast path."""

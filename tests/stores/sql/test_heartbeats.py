@@ -17,15 +17,6 @@ from holdfast.stores.sql.schema.tables import sessions
 AGE, UNCOVERED = "holdfast_reconciler_age_seconds", "holdfast_keys_without_reconciler"
 
 
-@pytest.fixture(
-    params=["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))]
-)
-def url(request, tmp_path):
-    if request.param == "sqlite":
-        return f"sqlite:///{tmp_path}/locks.db"
-    return request.getfixturevalue("postgres_url")
-
-
 @pytest.fixture
 def hf(url):
     with holdfast.connect_sync(url) as client:

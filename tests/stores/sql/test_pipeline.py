@@ -10,6 +10,7 @@ from sqlalchemy.exc import IntegrityError, OperationalError
 
 import holdfast
 from holdfast.stores.sql.connections import pipeline
+from holdfast.stores.sql.connections.deadlines import Watchdog
 from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
 from kit.proxy import Proxy
 
@@ -29,7 +30,7 @@ END_BACKEND = sa.select(sa.func.pg_terminate_backend(sa.func.pg_backend_pid()))
 @pytest.fixture
 def engine(postgres_url):
     made = sa.create_engine(postgres_url)
-    pipeline.enable_pipelines(made)
+    pipeline.enable_pipelines(made, Watchdog(5), LibpqPipeline)
     NOTES.create(made)
     yield made
     made.dispose()
@@ -107,10 +108,8 @@ def test_interrupted_pipeline_does_not_return_its_connection_to_the_pool(engine,
 
 def test_statements_run_without_poll_as_under_eventlet(postgres_url, monkeypatch):
     monkeypatch.delattr(select, "poll")
-    made = sa.create_engine(postgres_url, poolclass=sa.NullPool)
-    pipeline.enable_pipelines(made)
-    with made.connect() as connection:
-        assert len(list(pipeline.send(connection, sa.select(sa.func.pg_sleep(0.01)), {}))) == 1
+    with holdfast.connect_sync(postgres_url) as hf, hf.lock("k") as grant:
+        assert [each.token for each in hf.read_lock("k").holders] == [grant.token]
 
 
 async def test_once_takes_four_round_trips_also_with_keep_verify_and_a_further_lock(

@@ -370,14 +370,14 @@ def test_missing_column_is_reported_as_such(url):
 def test_only_the_check_after_a_loss_may_outlast_the_statement_timeout(postgres_url, monkeypatch):
     seen, read = [], inspection.read_highest_stored_token
 
-    def note_timeout(connection):
+    def note_timeout(connection, **named):
         seen.append(connection.exec_driver_sql("SHOW statement_timeout").scalar_one())
-        return read(connection)
+        return read(connection, **named)
 
     monkeypatch.setattr(inspection, "read_highest_stored_token", note_timeout)
     assert pay(postgres_url)
     execute(postgres_url, "TRUNCATE holdfast_records")
-    database = Database(parse_store_address(postgres_url), lambda _: 1)
+    database = Database(parse_store_address(postgres_url))
     database.transact(note_timeout)
     database.engine.dispose()
     assert seen == ["1h", "5s"]
@@ -499,7 +499,7 @@ def show_commit_mode(connection):
 def test_own_transactions_commit_synchronously_and_keep_remote_apply(postgres_url, driver):
     for given in ("off", "local", "remote_write", "on", "remote_apply"):
         url = f"{postgres_url.replace('psycopg', driver)}?options=-csynchronous_commit%3D{given}"
-        store = Database(parse_store_address(url), lambda _: 1)
+        store = Database(parse_store_address(url))
         with Ledger(url) as ledger:
             modes = {store.transact(show_commit_mode), ledger._database.write_txn(show_commit_mode)}
         store.engine.dispose()
@@ -508,7 +508,7 @@ def test_own_transactions_commit_synchronously_and_keep_remote_apply(postgres_ur
 
 def test_synchronous_commit_behind_pgbouncer_ends_with_the_transaction(pooled):
     execute(pooled, "SET synchronous_commit = off")
-    store = Database(parse_store_address(pooled), lambda _: 1)
+    store = Database(parse_store_address(pooled))
     with Ledger(pooled) as ledger:
         assert store.transact(show_commit_mode) == "on"
         assert ledger._database.write_txn(show_commit_mode) == "on"
@@ -521,7 +521,7 @@ def test_reloaded_configuration_can_only_strengthen_commits_and_fsync_off_is_rep
 ):
     with PostgresServer(["fsync=off"]) as server:
         url = server.url()
-        store = Database(parse_store_address(url), lambda _: 1)
+        store = Database(parse_store_address(url))
         assert store.transact(show_commit_mode) == "on"
         for configured, used in (("off", "on"), ("remote_apply", "remote_apply")):
             execute(url, f"ALTER SYSTEM SET synchronous_commit = {configured}")

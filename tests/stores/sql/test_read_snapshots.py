@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from sqlalchemy import create_engine, event, update
+from sqlalchemy import NullPool, create_engine, event, update
 
 import holdfast
 from holdfast.stores.base import DoneResult, StoreAcquireRequest
@@ -11,6 +11,7 @@ from holdfast.stores.sql.calls import acquires, endings, reads, session_calls
 from holdfast.stores.sql.rows import once_rows
 from holdfast.stores.sql.schema import tables
 from holdfast.table.operations import Attempt
+from kit.mysql import BOTH, SERVERS
 from stores.sql.sweeps import run_batch
 
 SESSION = "the-holder-session"
@@ -22,11 +23,14 @@ ON_POSTGRES = pytest.mark.needs("postgres_server")
         "sqlite",
         pytest.param("psycopg", marks=ON_POSTGRES),
         pytest.param("psycopg2", marks=ON_POSTGRES),
+        *BOTH,
     ]
 )
 async def store(request, tmp_path):
     url = f"sqlite:///{tmp_path / 'locks.db'}"
-    if request.param != "sqlite":
+    if request.param in SERVERS:
+        url = request.getfixturevalue(f"{request.param}_url")
+    elif request.param != "sqlite":
         url = request.getfixturevalue("postgres_url").replace("+psycopg:", f"+{request.param}:")
     async with holdfast.connect(url) as client:
         await client.read_lock("k")
@@ -51,7 +55,7 @@ def commit_before_records_are_read(store, change):
     @event.listens_for(store._engine, "after_cursor_execute")
     def interleave(_connection, _cursor, statement, *_):
         if "left_ms" in statement and pending:
-            other = create_engine(store._engine.url)
+            other = create_engine(store._engine.url, poolclass=NullPool)
             with other.begin() as connection:
                 pending.pop()(connection)
             other.dispose()

@@ -13,10 +13,11 @@ from sqlalchemy.exc import OperationalError
 
 import holdfast
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
-from holdfast.stores.sql import obsolete_rows, sweeping
+from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import acquires, endings, session_calls
+from holdfast.stores.sql.dialects import DIALECTS, get_dialect
 from holdfast.stores.sql.rows import generations, once_rows
-from holdfast.stores.sql.schema import migration, tables
+from holdfast.stores.sql.schema import tables
 from holdfast.table.operations import Attempt
 from holdfast.table.outcomes import Granted
 from kit.waiting import until
@@ -24,28 +25,17 @@ from stores.sql.sweeps import run_batch
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from pathlib import Path
 
     from sqlalchemy import Connection, Select, TextClause
 
 SESSION = "the-holder-session"
 
 
-@pytest.fixture(
-    params=["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))]
-)
-def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    if request.param == "sqlite":
-        return f"sqlite:///{tmp_path / 'locks.db'}"
-    return str(request.getfixturevalue("postgres_url"))
-
-
 @pytest.fixture
 def engine(url: str) -> Iterator[Engine]:
     made = create_engine(url)
     with made.begin() as connection:
-        tables.prepare_database(connection)
-        migration.create_records_table(connection)
+        get_dialect(connection).prepare_tables(connection)
         session_calls.open_session(connection, SESSION, 3_600_000, None)
     yield made
     made.dispose()
@@ -118,7 +108,7 @@ def test_cleanup_deletes_expired_results_in_bounded_batches_and_keeps_unresolved
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each batch of the sweep deletes a limited number of expired records, and nothing else."""
-    monkeypatch.setitem(obsolete_rows.ROWS_PER_BATCH, engine.name, 5)
+    monkeypatch.setattr(type(DIALECTS[engine.name]), "rows_per_batch", 5)
     monkeypatch.setattr(sweeping, "PREVIOUS_HOLDS_RETAINED", 0)
     expired = select(func.count()).where(tables.records.c.expires_ms == 1)
     with engine.begin() as connection:

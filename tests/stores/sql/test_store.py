@@ -16,8 +16,9 @@ from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.sql import sweeping
 from holdfast.stores.sql.calls import acquires, endings, session_calls
 from holdfast.stores.sql.calls import reads as looking
+from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import outcomes
-from holdfast.stores.sql.schema import migration, tables
+from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.store import SqlStore
 from holdfast.table.outcomes import Granted, Previous
 from kit.waiting import block_until, until
@@ -32,22 +33,11 @@ if TYPE_CHECKING:
 HOLDER, OTHER = "the-holder-session", "the-other-session"
 
 
-@pytest.fixture(
-    params=["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))]
-)
-def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    if request.param == "sqlite":
-        return f"sqlite:///{tmp_path / 'locks.db'}"
-    found: str = request.getfixturevalue("postgres_url")
-    return found
-
-
 @pytest.fixture
 def postgres(postgres_url: str) -> Iterator[Engine]:
     engine = create_engine(postgres_url, isolation_level="READ COMMITTED")
     with engine.begin() as connection:
-        tables.prepare_database(connection)
-        migration.create_records_table(connection)
+        get_dialect(connection).prepare_tables(connection)
     yield engine
     engine.dispose()
 
@@ -214,8 +204,7 @@ def test_row_count_stays_bounded_after_many_locks(
         monkeypatch.setattr(module, "PREVIOUS_HOLDS_RETAINED", 3)
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:
-        tables.prepare_database(connection)
-        migration.create_records_table(connection)
+        get_dialect(connection).prepare_tables(connection)
         session_calls.open_session(connection, HOLDER, 3_600_000, None)
         session_calls.open_session(connection, OTHER, 3_600_000, None)
         assert isinstance(acquires.acquire(connection, ask(HOLDER, 1, "held"), True), Granted)
@@ -244,8 +233,7 @@ def test_number_of_responses_stored_for_retries_stays_bounded_per_session(tmp_pa
     """However many locks one client takes and releases, settled outcomes go."""
     engine = create_engine(f"sqlite:///{tmp_path / 'locks.db'}")
     with engine.begin() as connection:
-        tables.prepare_database(connection)
-        migration.create_records_table(connection)
+        get_dialect(connection).prepare_tables(connection)
         session_calls.open_session(connection, HOLDER, 3_600_000, None)
         for number in range(1, 400):
             one = StoreAcquireRequest(HOLDER, number, ("k",), 0, number - 1, None, None)

@@ -13,7 +13,8 @@ from holdfast.stores.address import parse_store_address
 from holdfast.stores.base import StoreAcquireRequest
 from holdfast.stores.sql import obsolete_rows, sweeping
 from holdfast.stores.sql.calls import session_calls
-from holdfast.stores.sql.schema import migration, tables
+from holdfast.stores.sql.dialects import DIALECTS, get_dialect
+from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
 from holdfast.stores.sql.store import SqlStore
 from holdfast.testing.clock import VirtualClock, VirtualTime
@@ -25,15 +26,6 @@ LIVE = "the-live-session"
 only_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
 
 
-@pytest.fixture(
-    params=["sqlite", pytest.param("postgres", marks=pytest.mark.needs("postgres_server"))]
-)
-def url(request, tmp_path):
-    if request.param == "sqlite":
-        return f"sqlite:///{tmp_path / 'locks.db'}"
-    return request.getfixturevalue("postgres_url")
-
-
 @pytest.fixture
 def connection(url, monkeypatch):
     """A connection to new tables, whose sweep has small limits."""
@@ -41,10 +33,9 @@ def connection(url, monkeypatch):
     monkeypatch.setattr(obsolete_rows, "SEARCHED_ROWS", 12)
     monkeypatch.setattr(obsolete_rows, "SURVEYED_ROWS", 7)
     engine = create_engine(url)
-    monkeypatch.setitem(obsolete_rows.ROWS_PER_BATCH, engine.name, ROWS)
+    monkeypatch.setattr(type(DIALECTS[engine.name]), "rows_per_batch", ROWS)
     with engine.connect() as connection:
-        tables.prepare_database(connection)
-        migration.create_records_table(connection)
+        get_dialect(connection).prepare_tables(connection)
         session_calls.open_session(connection, LIVE, 3_600_000, None)
         yield connection
     engine.dispose()

@@ -45,6 +45,7 @@ from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import ClusterView
 from holdfast.results.reports import view_of
 from holdfast.runtime.clock import BootClock
+from holdfast.stores.capabilities import SQL_STORES
 
 POLL_INTERVAL_SECONDS_DEFAULT: Final = 3.0
 """Default time between the two polls; enough to measure clock drift to 0.1 % on a local network."""
@@ -56,7 +57,6 @@ PROBE_BYTES: Final = 4096
 _sync_file: Final = getattr(os, "fdatasync", os.fsync)
 """The call that flushes a file to disk: fdatasync, or fsync on macOS."""
 SEVERITY_LABELS: Final = {"ok": "ok", "warning": "warning", "bad": "BAD"}
-SQL_STORES: Final = ("sqlite", "postgresql")
 
 
 class _Diagnosis(NamedTuple):
@@ -90,7 +90,7 @@ def doctor(seconds: float, data_dir: Path | None, endpoints: str, as_json: bool)
     replication lag, quorum, disk latency and space, clock drift, versions and format levels, certificate expiry,
     differing settings, keys in doubt, reconcilers, backups, verification periods, and every limit that is 80 % used.
 
-    For SQLite and PostgreSQL, they cover reachability, keys in doubt, reconcilers and verification periods.
+    For a SQL store, they cover reachability, keys in doubt, reconcilers and verification periods.
 
     \b
     Exit codes:

@@ -58,7 +58,7 @@ _OUTCOMES: Final[dict[ImportOutcome, str]] = {
 
 @click.group(short_help="Move the records of `once` to another store.")
 def records() -> None:
-    """Move results, digests, doubts, kept arguments and the fence floor between clusters, PostgreSQL and SQLite.
+    """Move results, digests, doubts, kept arguments and the fence floor between clusters and SQL stores.
 
     \b
       holdfast records export --endpoints postgresql://db/locks records.jsonl

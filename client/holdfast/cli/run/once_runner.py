@@ -112,7 +112,7 @@ class _OnceRun:
             async with connect(lock.endpoints, ttl=lock.ttl, owner=lock.owner) as client:
                 if find_store_kind(lock.endpoints) == "redis":
                     raise holdfast.Unsuitable(
-                        "--endpoints: Redis cannot keep attempts and results; use a cluster's HTTP URLs, PostgreSQL or SQLite"
+                        "--endpoints: Redis cannot keep attempts and results; use a cluster's HTTP URLs, or a SQL database"
                     )
                 await self._attempt(client)
         except asyncio.CancelledError:

@@ -15,9 +15,10 @@ from sqlalchemy import and_, case, delete, func, or_, select, tuple_, update
 from holdfast.stores.base import ENDED_SESSION_SECONDS
 from holdfast.stores.sql.calls import attempts
 from holdfast.stores.sql.calls.reads import read_clock_ms
+from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import generations, key_rows, once_codec
+from holdfast.stores.sql.rows.access import can_use_records_table
 from holdfast.stores.sql.rows.statements import session_is_alive
-from holdfast.stores.sql.schema.migration import can_use_records_table
 from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
 from holdfast.wire import MS_PER_SECOND
 
@@ -26,8 +27,6 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Column, ColumnElement, Connection, Select
 
-ROWS_PER_BATCH: Final = {"postgresql": 2_000, "sqlite": 1_000}
-"""The most rows that one statement removes, by dialect. On SQLite it holds the only write lock meanwhile."""
 KEYS_PER_BATCH: Final = 25
 """The most abandoned attempts or expired generations in one transaction. Each takes statements of its own."""
 SEARCHED_ROWS: Final = 20_000
@@ -92,10 +91,13 @@ def _search(
 
 
 def _select_unlocked(
-    key: Column[str], keys: list[str], condition: ColumnElement[bool]
+    connection: Connection, key: Column[str], keys: list[str], condition: ColumnElement[bool]
 ) -> ColumnElement[bool]:
-    """Build a SQL filter for the rows of `keys` that still meet `condition`, skipping rows that another transaction has locked."""
-    return key.in_(select(key).where(key.in_(keys), condition).with_for_update(skip_locked=True))
+    """Lock the rows of `keys` that no other transaction has locked, and build a filter for those that still meet `condition`."""
+    locked = connection.scalars(
+        select(key).where(key.in_(keys)).with_for_update(skip_locked=True)
+    ).all()
+    return key.in_(connection.scalars(select(key).where(key.in_(locked), condition)).all())
 
 
 # -- ended holds
@@ -130,7 +132,9 @@ def _find_ended_holds(connection: Connection, batch: Batch, after: str) -> Found
 
 def _delete_ended_holds(connection: Connection, batch: Batch, keys: list[str]) -> None:
     evictable = _is_evictable(connection, batch)
-    connection.execute(delete(locks).where(_select_unlocked(locks.c.key, keys, evictable)))
+    connection.execute(
+        delete(locks).where(_select_unlocked(connection, locks.c.key, keys, evictable))
+    )
 
 
 # -- old sessions, with their requests and waiters
@@ -156,6 +160,7 @@ def _delete_requests(connection: Connection, batch: Batch, ids: list[str]) -> bo
     counts = []
     for table in (queue, requests):
         some = select(*table.primary_key).where(table.c.session.in_(ids)).limit(batch.rows)
+        some = get_dialect(connection).select_for_write(connection, some)
         statement = delete(table).where(tuple_(*table.primary_key).in_(some))
         counts.append(connection.execute(statement).rowcount)
     return batch.rows in counts
@@ -174,7 +179,7 @@ def _find_old_sessions(connection: Connection, batch: Batch, after: str) -> Foun
 
 
 def _delete_sessions(connection: Connection, batch: Batch, ids: list[str]) -> None:
-    old = _select_unlocked(sessions.c.id, ids, _is_old_session(batch))
+    old = _select_unlocked(connection, sessions.c.id, ids, _is_old_session(batch))
     connection.execute(delete(sessions).where(old))
 
 
@@ -201,7 +206,9 @@ def _find_expired_results(connection: Connection, batch: Batch, _after: str) -> 
 
 def _delete_expired_results(connection: Connection, batch: Batch, keys: list[str]) -> None:
     # The addition keeps the planner from the index on the expiry, in which it would read the whole backlog.
-    expired = _select_unlocked(records.c.key, keys, records.c.expires_ms + 0 <= batch.now_ms)
+    expired = _select_unlocked(
+        connection, records.c.key, keys, records.c.expires_ms + 0 <= batch.now_ms
+    )
     connection.execute(delete(records).where(expired))
 
 
@@ -229,14 +236,14 @@ def _date_found_doubts(connection: Connection, _batch: Batch, keys: list[str]) -
 
 def date_first_doubts(connection: Connection) -> None:
     """Timestamp the first batch of in-doubt keys that older versions stored without a time, so their age starts counting."""
-    batch = Batch(read_clock_ms(connection), 0, ROWS_PER_BATCH[connection.dialect.name])
+    batch = Batch(read_clock_ms(connection), 0, get_dialect(connection).rows_per_batch)
     if keys := _find_undated_doubts(connection, batch, "").keys:
         date_doubts(connection, keys)
 
 
 def date_doubts(connection: Connection, keys: list[str]) -> None:
     """Record the current time as the start of the in-doubt state, for any of `keys` that an older version stored without a time."""
-    undated = _select_unlocked(records.c.key, keys, _IS_UNDATED)
+    undated = _select_unlocked(connection, records.c.key, keys, _IS_UNDATED)
     details = once_codec.encode_age(read_clock_ms(connection))
     connection.execute(update(records).where(undated).values(result=details))
 
@@ -257,6 +264,14 @@ def _delete_expired_generations(connection: Connection, batch: Batch, keys: list
     generations.delete_expired_generations(connection, keys, batch.now_ms)
 
 
+def _find_token_rows(connection: Connection, _batch: Batch, _after: str) -> Found:
+    return Found([""] * get_dialect(connection).has_token_rows, None)
+
+
+def _delete_token_rows(connection: Connection, batch: Batch, _keys: list[str]) -> bool:
+    return get_dialect(connection).delete_token_rows(connection, batch.rows)
+
+
 KINDS: Final = {
     "expired results": RowKind(_find_expired_results, _delete_expired_results),
     "abandoned attempts": RowKind(_find_abandoned_attempts, _end_abandoned_attempts),
@@ -265,5 +280,6 @@ KINDS: Final = {
     "ended holds": RowKind(_find_ended_holds, _delete_ended_holds),
     "old requests": RowKind(_find_sessions_with_requests, _delete_requests),
     "old sessions": RowKind(_find_old_sessions, _delete_sessions),
+    "drawn tokens": RowKind(_find_token_rows, _delete_token_rows),
 }
 """The kinds of obsolete rows by name, in the order of their removal. The names are stored with the sweep's progress."""

@@ -4,7 +4,8 @@ Invariants:
 * Every call is one short transaction on a thread of a small pool. A waiter has neither a connection nor a transaction.
 * If a hold is missing while its session lives, the next renewal ends the session (`granted_holds.py`).
 * No session-level advisory locks: a pooler in front of the database would give them to other clients.
-* Renewals have a thread of their own, so that acquires never delay them. The row cleanup (`sweeping.py`) has its own too.
+* Renewals have threads of their own, so that neither an acquire nor a renewal that hangs delays them. The row cleanup
+  (`sweeping.py`) has its own thread too.
 """
 
 from __future__ import annotations
@@ -51,26 +52,28 @@ log = logging.getLogger("holdfast")
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
-THREADS: Final = {"postgresql": 8, "sqlite": 2}
-"""Worker threads per client, by dialect, besides those for renewals and the sweep. SQLite allows only one writer at a time."""
+RENEWAL_THREADS_MAX: Final = 8
+"""The most threads for renewals. Another one starts only while all are busy."""
 CLOSE_SECONDS: Final = 2.0
 """How long closing the store waits for running transactions. Hung threads are left to die with the process."""
 
 
 class SqlStore:
-    """The PostgreSQL and SQLite implementation of `Store` and `OnceResultStore`, for one client."""
+    """The SQL implementation of `Store` and `OnceResultStore`, for one client."""
 
     def __init__(self, address: StoreAddress, clock: Clock, draw: Callable[[], float]) -> None:
         """Create the store without connecting to the database."""
-        self._database = Database(address, lambda dialect: THREADS[dialect] + 2)
+        self._database = Database(address)
         self._engine = self._database.engine
         self._transact = self._database.transact
-        self.name: str = self._engine.dialect.name
+        self.name: str = address.capabilities.store
         self._shown = address.shown
         self._clock = clock
         self._draw = draw
-        self._work = StoreThreadPool("store", THREADS[self.name], self._on_pool_closed)
-        self._renewals = StoreThreadPool("renew", 1, self._on_pool_closed)
+        self._work = StoreThreadPool("store", self._database.dialect.threads, self._on_pool_closed)
+        self._renewals = StoreThreadPool(
+            "renew", RENEWAL_THREADS_MAX, self._on_pool_closed, is_on_demand=True
+        )
         sweep_thread = StoreThreadPool("sweep", 1, self._on_pool_closed)
         self._sweeper = sweeping.Sweeper(self._transact, sweep_thread, clock, address.shown)
         self._pools_left = 3
@@ -112,6 +115,9 @@ class SqlStore:
                 raise base.session_gone_refusal("expired")
         except Refusal:
             self._granted.forget_session(session)
+            raise
+        except asyncio.CancelledError:  # it has timed out, so the next try needs a new connection
+            self._database.watchdog.close_idle_connections()
             raise
         self._sweeper.start_if_due()
         return left_ms

@@ -18,7 +18,7 @@ import math
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar, TypeVarTuple
 
 import msgspec
-from sqlalchemy import func, select, update
+from sqlalchemy import select, update
 from sqlalchemy.exc import SQLAlchemyError
 
 from holdfast.connection.transport import NoResponse, NotSent
@@ -26,8 +26,8 @@ from holdfast.errors import Unsuitable
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal
 from holdfast.stores.sql import obsolete_rows
 from holdfast.stores.sql.calls.reads import read_clock_ms
+from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.obsolete_rows import Batch
-from holdfast.stores.sql.rows.statements import insert_into
 from holdfast.stores.sql.schema.tables import locks, now_ms, requests, store
 from holdfast.wire import MS_PER_SECOND
 
@@ -63,10 +63,6 @@ FAILURES: Final = (NotSent, NoResponse, Refusal, SQLAlchemyError, Unsuitable)
 
 _SURVEY: Final = "tokens"
 _PASSES: Final = (_SURVEY, *obsolete_rows.KINDS)
-_USE_INDEXES: Final = select(
-    *(func.set_config(name, "off", True) for name in ("enable_seqscan", "enable_bitmapscan", "jit"))
-)
-"""The statement that forces index scans and disables JIT, because PostgreSQL's statistics lead to slow plans during a backlog."""
 
 
 class Transact(Protocol):
@@ -227,8 +223,7 @@ class Sweeper:
         read_only: bool = False,
     ) -> T:
         def run_with_indexes(connection: Connection) -> T:
-            if connection.dialect.name == "postgresql":
-                connection.execute(_USE_INDEXES)
+            get_dialect(connection).tune_for_sweep(connection)
             return work(connection, *args)
 
         return self._transact(run_with_indexes, read_only=read_only)
@@ -255,9 +250,9 @@ def _has_lock_rows(connection: Connection) -> bool:
 
 def _reschedule(connection: Connection, swept_ms: int, wait_ms: int) -> int | None:
     """Schedule the next cleanup batch in `wait_ms`, by compare-and-swap on `swept_ms`. Return the new value (None on conflict)."""
-    statement = update(store).where(store.c.swept_ms == swept_ms)
-    statement = statement.values(swept_ms=now_ms() + (HOLD_OFF_MS + wait_ms))
-    return connection.execute(statement.returning(store.c.swept_ms)).scalar()
+    due_ms = read_clock_ms(connection) + HOLD_OFF_MS + wait_ms
+    statement = update(store).where(store.c.swept_ms == swept_ms).values(swept_ms=due_ms)
+    return due_ms if connection.execute(statement).rowcount else None
 
 
 def _claim_batch(connection: Connection, swept_ms: int) -> tuple[int, Progress, Batch] | None:
@@ -271,7 +266,7 @@ def _claim_batch(connection: Connection, swept_ms: int) -> tuple[int, Progress, 
     except msgspec.DecodeError as error:
         log.warning("the sweep starts over, because its saved progress is unreadable: %s", error)
         progress = Progress()
-    rows = obsolete_rows.ROWS_PER_BATCH[connection.dialect.name]
+    rows = get_dialect(connection).rows_per_batch
     return claimed_ms, progress, Batch(read_clock_ms(connection), progress.evicted_token, rows)
 
 
@@ -281,10 +276,6 @@ def _save_progress(
     """Save the cleanup's `progress` and schedule the next batch in `wait_ms`, unless another client has taken over the cleanup."""
     if _reschedule(connection, claimed_ms, wait_ms) is None:
         return
-    saved = {"outcome": msgspec.json.encode(progress).decode()}
-    statement = insert_into(connection.dialect.name, requests).values(
-        session=PROGRESS_SESSION, request_id=0, names="[]", state="done", **saved
-    )
-    connection.execute(
-        statement.on_conflict_do_update(index_elements=list(requests.primary_key), set_=saved)
-    )
+    row = {"session": PROGRESS_SESSION, "request_id": 0, "names": "[]", "state": "done"}
+    row["outcome"] = msgspec.json.encode(progress).decode()
+    connection.execute(get_dialect(connection).build_upsert(requests, row, "outcome"))

@@ -1,6 +1,6 @@
 """The SQL transactions for acquire and cancel.
 
-How there is one holder at a time (PostgreSQL; on SQLite every transaction locks the whole file):
+How there is one holder at a time (on a server; on SQLite every transaction locks the whole file):
 * An acquire first locks the rows of its keys, in the order of the keys, and creates missing ones. The unique key decides which of
   two transactions is first. The second one then reads, in new statements, what the first has committed.
 * A hold whose session is past its deadline may be taken over only after that session was ENDED in the same transaction.
@@ -21,32 +21,27 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import and_, delete, func, insert, select, update
 
 from holdfast.stores import base
 from holdfast.stores.base import PREVIOUS_HOLDS_RETAINED, Refusal, StoreAcquireRequest
-from holdfast.stores.sql.calls import attempts, endings
+from holdfast.stores.sql.calls import attempts, endings, lost_leases
 from holdfast.stores.sql.calls.session_calls import require_live_session
-from holdfast.stores.sql.connections.notify import notify_first_waiters
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, first_value, send
+from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import generations, key_rows, once_rows, outcomes
-from holdfast.stores.sql.rows.periods import (
-    DRAW_TOKEN_AND_READ_PERIODS,
-    STORED_PERIODS,
-    decode_periods,
-)
+from holdfast.stores.sql.rows.access import can_use_added_tables, require_records_table
+from holdfast.stores.sql.rows.key_rows import notify_first_waiters
+from holdfast.stores.sql.rows.periods import decode_periods
 from holdfast.stores.sql.rows.statements import (
     COUNT_WAITERS,
     COUNT_WAITERS_AHEAD,
-    DRAW_TOKEN_IF_UNUSED,
     GRANT_KEYS,
-    NEXT_COUNTER_VALUE,
     SELECT_REQUEST,
     session_is_alive,
 )
-from holdfast.stores.sql.schema.migration import can_use_added_tables, require_records_table
 from holdfast.stores.sql.schema.tables import locks, now_ms, queue, requests, sessions
 from holdfast.stores.waiting import QueuedAcquireState
 
@@ -58,23 +53,23 @@ if TYPE_CHECKING:
     from holdfast.stores.sql.rows.once_codec import KeyRecord
     from holdfast.table.outcomes import Granted, Previous
 
-_DRAW_IF_UNUSED: Final = DRAW_TOKEN_IF_UNUSED.add_columns(STORED_PERIODS)
-
 # -- acquire
 
 
 class _KeyReads:
     """The first queries of an acquire. They lock the keys' rows, and read `once` records, waiters and the idempotency key version.
 
-    On PostgreSQL a single query first checks whether any such data exists, because most keys have none.
+    On a server a single query first checks whether any such data exists, because most keys have none.
     """
 
     def __init__(self, connection: Connection, request: StoreAcquireRequest) -> None:
         keys = request.keys
         self.locked = key_rows.send_row_locks(connection, keys)
         self.drawn = None
-        if connection.dialect.name == "postgresql" and can_use_added_tables(connection):
-            self.drawn = first_row(send(connection, _DRAW_IF_UNUSED, {"some_keys": keys}))
+        if can_use_added_tables(connection):
+            self.drawn = first_row(
+                get_dialect(connection).send_token_draw_if_unused(connection, keys)
+            )
         self.records: Rows = ()
         self.waiters: Rows = ()
         self.generations: Rows = ()
@@ -193,9 +188,9 @@ def _grant_acquire(
     session: Row[Any],
     reads: _KeyReads,
 ) -> Granted:
-    draw = DRAW_TOKEN_AND_READ_PERIODS[connection.dialect.name]
-    drawn = reads.drawn or next(iter(send(connection, draw, {})))
+    drawn = reads.drawn or next(iter(get_dialect(connection).send_token_draw(connection)))
     token, periods = int(drawn[0]), decode_periods(connection, drawn.periods)
+    lost_leases.require_lost_leases_ended(connection, request.keys, session, periods)
     holder = {"a_session": request.session, "an_owner": owner, "a_token": token}
     send(connection, GRANT_KEYS, {"some_keys": request.keys, **holder})
     previous = tuple(free[key] for key in request.keys)
@@ -234,7 +229,7 @@ def _store_outcome(
 
 
 def _enqueue_waiter(connection: Connection, request: StoreAcquireRequest, owner: str | None) -> int:
-    number = int(connection.scalars(NEXT_COUNTER_VALUE[connection.dialect.name, "number"]).one())
+    number = get_dialect(connection).draw_waiter_number(connection)
     names = json.dumps(request.keys, ensure_ascii=False)
     common = {"number": number, "session": request.session, "owner": owner, "names": names}
     rows = [

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
-from holdfast.stores.sql.connections.notify import notify_all_waiters
 from holdfast.stores.sql.connections.pipeline import Rows
 from holdfast.stores.sql.rows import generations, key_rows, once_rows
+from holdfast.stores.sql.rows.key_rows import notify_all_waiters
 from holdfast.stores.sql.rows.once_codec import (
     DatabaseMoment,
     KeyRecord,

@@ -1,7 +1,7 @@
 """The SQL transactions that release a lock, record a `once` attempt's progress, store a result, or resolve an in-doubt key.
 
 Invariant: before a holder changes a record, it locks its keys and then checks its session in a new statement. Otherwise, on
-PostgreSQL:
+a server:
 
     time 0   complete takes its snapshot, in which the session is alive, and waits for the key's row
     time 1   the lease ends; resolve, which has that row, ends the session and stores the operator's result
@@ -21,12 +21,13 @@ from holdfast.stores.sql.calls.session_calls import (
     require_live_session,
     send_session_query,
 )
-from holdfast.stores.sql.connections.notify import notify_all_waiters, notify_first_waiters
 from holdfast.stores.sql.connections.pipeline import first_row, send
+from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import generations, key_rows, once_rows, outcomes
+from holdfast.stores.sql.rows.access import can_use_records_table, require_records_table
+from holdfast.stores.sql.rows.key_rows import notify_all_waiters, notify_first_waiters
 from holdfast.stores.sql.rows.once_codec import DatabaseMoment, encode_closure
-from holdfast.stores.sql.rows.statements import LOCK_HOLD, NEXT_COUNTER_VALUE, RELEASE_ONE_HOLD
-from holdfast.stores.sql.schema.migration import can_use_records_table, require_records_table
+from holdfast.stores.sql.rows.statements import LOCK_HOLD
 from holdfast.table.entities import Closure
 from holdfast.table.once import doubts
 from holdfast.table.once.resolution import decide_resolution
@@ -60,8 +61,10 @@ def release_hold(
 ) -> None:
     """Release a hold. A retry succeeds without effect."""
     if outcome is None:
-        end = RELEASE_ONE_HOLD[can_use_records_table(connection)]
-        freed = list(send(connection, end, {"a_session": session, "a_token": token}))
+        has_records = can_use_records_table(connection)
+        freed = get_dialect(connection).release_holds(
+            connection, session, token, has_records=has_records
+        )
         if freed:
             attempts.end_attempts_without_outcome(connection, freed)
             notify_first_waiters(connection, [each.key for each in freed])
@@ -113,6 +116,7 @@ def mark_attempt(connection: Connection, operation: MarkAttempt) -> None:
     if refused := check_mark_fits(attempt.hold, operation):
         raise convert_table_refusal(refused)
     attempts.write_mark(connection, attempt, operation)
+    get_dialect(connection).flush_earlier_commits(connection)  # a repeated mark changes no row
 
 
 def complete_hold(
@@ -189,8 +193,8 @@ def resolve_closed_key(
         else:
             generations.extend_generations(connection, [key])
     else:
-        draw = NEXT_COUNTER_VALUE[connection.dialect.name, "token"]
-        new_token, now_ms = connection.execute(draw).scalar_one(), reads.read_clock_ms(connection)
+        (new_token,) = get_dialect(connection).draw_tokens(connection, 1)
+        now_ms = reads.read_clock_ms(connection)
         closure = doubts.record_operator_result(
             DatabaseMoment(now_ms), record, done.result, new_token
         )

@@ -89,7 +89,7 @@ def keys_in_use(connection: Connection, prefix: str, after: str | None, limit: i
     """Return a sorted page of the keys that are held or waited for."""
 
     def page_conditions(column: ColumnElement[str]) -> list[ColumnElement[bool]]:
-        wanted = [func.substr(column, 1, len(prefix)) == prefix] if prefix else []
+        wanted = [_starts_with(column, prefix)] if prefix else []
         return wanted if after is None else [*wanted, column > after]
 
     holding = (
@@ -112,11 +112,16 @@ def read_session_ages(connection: Connection, owner_prefix: str) -> dict[str, in
     """Map each owner name that starts with `owner_prefix` to the milliseconds since that owner last renewed a live session."""
     rows = connection.execute(
         select(sessions.c.owner, func.min(now_ms() - sessions.c.deadline_ms + sessions.c.ttl_ms))
-        .where(func.substr(sessions.c.owner, 1, len(owner_prefix)) == owner_prefix)
+        .where(_starts_with(sessions.c.owner, owner_prefix))
         .where(session_is_alive())
         .group_by(sessions.c.owner)
     )
     return {owner: int(age_ms) for owner, age_ms in rows}
+
+
+def _starts_with(column: ColumnElement[str], prefix: str) -> ColumnElement[bool]:
+    """Build an exact test for a prefix. The database measures it, because MySQL counts these columns in bytes."""
+    return func.substr(column, 1, func.length(prefix)) == prefix
 
 
 def read_clock_ms(connection: Connection) -> int:

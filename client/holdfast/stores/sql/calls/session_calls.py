@@ -12,15 +12,14 @@ from sqlalchemy import delete, select, update
 
 from holdfast.stores.base import Refusal, session_gone_refusal
 from holdfast.stores.sql.calls.attempts import end_attempts_without_outcome
-from holdfast.stores.sql.connections.notify import notify_first_waiters
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
+from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.rows.access import can_use_records_table
+from holdfast.stores.sql.rows.key_rows import notify_first_waiters
 from holdfast.stores.sql.rows.statements import (
-    RELEASE_ALL_HOLDS,
     SELECT_SESSIONS,
-    insert_into,
     session_is_alive,
 )
-from holdfast.stores.sql.schema.migration import can_use_records_table
 from holdfast.stores.sql.schema.tables import locks, now_ms, queue, requests, sessions
 from holdfast.wire import Code
 
@@ -33,10 +32,9 @@ if TYPE_CHECKING:
 def open_session(connection: Connection, session: str, ttl_ms: int, owner: str | None) -> int:
     """Open a session, idempotently, and return the milliseconds left of its lease."""
     row = {"id": session, "ttl_ms": ttl_ms, "owner": owner, "settled": -1}
-    statement = insert_into(connection.dialect.name, sessions).values(
-        **row, deadline_ms=now_ms() + ttl_ms
+    connection.execute(
+        get_dialect(connection).build_upsert(sessions, {**row, "deadline_ms": now_ms() + ttl_ms})
     )
-    connection.execute(statement.on_conflict_do_nothing())
     found = require_live_session(read_session(connection, session))
     if found.ttl_ms != ttl_ms:
         raise Refusal(
@@ -48,18 +46,19 @@ def open_session(connection: Connection, session: str, ttl_ms: int, owner: str |
 def renew_session(connection: Connection, session: str) -> int:
     """Restart the lease of a session and return the milliseconds left.
 
-    This is one statement, so it waits for any transaction that is ending the session and then sees that end.
+    The update is one statement, so it waits for any transaction that is ending the session and then sees that end.
     """
     statement = (
         update(sessions)
         .where(sessions.c.id == session, session_is_alive())
         .values(deadline_ms=now_ms() + sessions.c.ttl_ms)
-        .returning(sessions.c.ttl_ms)
     )
-    ttl_ms = connection.execute(statement).scalar()
-    if ttl_ms is None:
+    get_dialect(connection).require_writable(connection)
+    if connection.execute(statement).rowcount == 0:
         _raise_session_gone(connection, session)
-    return int(ttl_ms or 0)
+    return int(
+        connection.execute(select(sessions.c.ttl_ms).where(sessions.c.id == session)).scalar_one()
+    )
 
 
 def find_lost_holds(
@@ -85,13 +84,13 @@ def expire_session(connection: Connection, session: str) -> None:
 
 def close_session(connection: Connection, session: str) -> list[int]:
     """Close a session, remove its waiters, and return the tokens that were released."""
-    freed = connection.execute(
-        RELEASE_ALL_HOLDS[can_use_records_table(connection)], {"a_session": session}
-    ).all()
+    has_records = can_use_records_table(connection)
+    freed = get_dialect(connection).release_holds(
+        connection, session, None, has_records=has_records
+    )
     end_attempts_without_outcome(connection, freed)
-    left = connection.execute(
-        delete(queue).where(queue.c.session == session).returning(queue.c.key)
-    ).scalars()
+    if left := connection.scalars(select(queue.c.key).where(queue.c.session == session)).all():
+        connection.execute(delete(queue).where(queue.c.session == session))
     changed = {each.key for each in freed} | set(left)
     ended = connection.execute(
         update(sessions)

@@ -6,7 +6,8 @@ Invariants:
   because the outcome is unknown, unless the database reports a rollback.
 * The tables are checked whenever the store is at a new place: another file under the same path, a restarted server, or a server
   after a failover. A new file has lost data, and such a server may have (`detection.py`). The check also runs for a missing table,
-  and after a connection to PostgreSQL was lost.
+  and after a connection to a server was lost.
+* No wait is unbounded: every round trip has a deadline (`deadlines.py`), and a check that hangs holds up others only briefly.
 * All statements of a read-only transaction see one snapshot, so a response never mixes the states before and after a commit.
 * On PostgreSQL, work gets a connection whose `schema_translate_map` names the schema of the tables (`namespaces.py`).
 """
@@ -21,7 +22,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, TypeVarTuple
 from sqlalchemy import event
 from sqlalchemy.engine import make_url
 from sqlalchemy.exc import (
-    ArgumentError,
     DBAPIError,
     IntegrityError,
     InvalidRequestError,
@@ -35,25 +35,26 @@ from holdfast.stores import base
 from holdfast.stores.base import Refusal
 from holdfast.stores.sql import obsolete_rows
 from holdfast.stores.sql.connections import (
-    borrowing,
     deadlines,
     driver_errors,
     engines,
     pipeline,
-    poolers,
 )
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error
 from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
+from holdfast.stores.sql.dialects import DIALECTS
+from holdfast.stores.sql.dialects.base import CONNECT_SECONDS, ROUND_TRIP_SECONDS
 from holdfast.stores.sql.losses.detection import LossDetector
-from holdfast.stores.sql.losses.markers import LossSuspected, read_marker
-from holdfast.stores.sql.schema import migration, namespaces, tables
+from holdfast.stores.sql.losses.markers import LossSuspected
+from holdfast.stores.sql.rows.reserved_rows import read_marker
+from holdfast.stores.sql.schema import namespaces
 from holdfast.stores.waiting import WaiterWakeups
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from sqlalchemy import URL, Connection, Engine
+    from sqlalchemy import Connection, Engine
 
     from holdfast.runtime.clock import Clock
     from holdfast.stores.store_address import StoreAddress
@@ -63,24 +64,10 @@ log = logging.getLogger("holdfast")
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
-CONNECT_SECONDS: Final = 2
-LOCK_SECONDS: Final = 3
-"""How long a transaction waits for a database lock. Transactions are short, so a timeout indicates a fault."""
-STATEMENT_SECONDS: Final = 5
-IDLE_TIMEOUT_SECONDS: Final = 5
-"""The timeout for unacknowledged TCP data and for idle transactions."""
-SETTINGS: Final = {
-    "lock_timeout": f"{LOCK_SECONDS}s",
-    "statement_timeout": f"{STATEMENT_SECONDS}s",
-    "idle_in_transaction_session_timeout": f"{IDLE_TIMEOUT_SECONDS}s",
-    # A plan that was prepared while a table was small would scan all of it until the next ANALYZE.
-    "enable_seqscan": "off",
-    "jit": "off",  # or the penalty for an unavoidable scan would have its statement compiled
-}
+CHECK_WAIT_SECONDS: Final = 1.0
+"""How long a thread waits for another thread's check of the tables, before it runs its own."""
 TRANSACTION_TRIES_MAX: Final = 3
 """The maximum number of tries per transaction. An insert conflict normally needs a single retry."""
-TRANSIENT_SQLSTATES: Final = frozenset({"40001", "40P01", "55P03", "57014"})
-"""The retryable PostgreSQL SQLSTATEs: serialization failure, deadlock, lock not available and statement canceled."""
 
 
 _PREPARED: Final = "holdfast_prepared"
@@ -109,26 +96,22 @@ class DiskFull(Refusal):
 
 
 class Database:
-    """The connections of one client to PostgreSQL or SQLite."""
+    """The connections of one client to its database."""
 
-    def __init__(self, address: StoreAddress, pool_size: Callable[[str], int]) -> None:
-        """Create the engine without connecting. `pool_size` maps the name of a SQL dialect to the size of the connection pool."""
+    def __init__(self, address: StoreAddress) -> None:
+        """Create the engine without connecting."""
         url = make_url(address.url)
         engines.require_driver(url)
         self._address = address
         self._shown = address.shown
-        self._pool_size = pool_size(url.get_backend_name())
-        self._arguments = engines.default_libpq_parameters(
-            url, connect_seconds=CONNECT_SECONDS, silence_ms=IDLE_TIMEOUT_SECONDS * 1000
-        )
+        self.dialect: Final = DIALECTS[url.get_backend_name()]
+        self.watchdog: Final = deadlines.Watchdog(ROUND_TRIP_SECONDS)
         self._lost_connections = 0
         self._kept: list[tuple[Connection, _Prepared | None]] = []
-        is_postgres = url.get_backend_name() == "postgresql"
-        self.engine: Engine = (
-            self._open_postgres(url, self._arguments) if is_postgres else self._open_sqlite(url)
+        self.engine: Engine = self.dialect.open_engine(
+            address, self.watchdog, pool_size=self.dialect.threads + 2, pool_timeout=CONNECT_SECONDS
         )
-        if address.engine is not None:
-            borrowing.connect_like(self.engine, address.engine)
+        event.listen(self.engine, "invalidate", self._count_lost_connection)
         self._prepared: _Prepared | None = None
         self._placement: namespaces.Placement | None = None
         """The latest choice of a schema, even if its preparation failed."""
@@ -137,54 +120,11 @@ class Database:
         self._losses = LossDetector(address.shown, address.fence_floor)
 
     def create_listener(self, wakes: WaiterWakeups, clock: Clock) -> Any:
-        """Create the PostgreSQL LISTEN client that wakes waiting acquires, or return None if the driver is not psycopg."""
-        engine, direct = self.engine, self._address.direct
-        if engine.driver != "psycopg":
-            return None
-        from holdfast.stores.sql.connections.listener import NotificationListener
-
-        arguments = {**engine.dialect.create_connect_args(engine.url)[1], **self._arguments}
-        if direct is not None:
-            arguments["host"] = direct.host
-            arguments["port"] = direct.port or str(arguments.get("port", "")).partition(",")[0]
-            arguments["dbname"] = direct.database or arguments.get("dbname")
-        return NotificationListener(arguments, wakes, clock, self._address.engine)
-
-    # -- connections
-
-    def _open_postgres(self, url: URL, arguments: dict[str, Any]) -> Engine:
-        options: dict[str, Any] = {}
-        if url.get_driver_name() == "psycopg":
-            options["use_native_hstore"] = False  # saves a catalog query per connection
-        try:
-            engine = engines.open_postgres(
-                url, arguments, deadlines.Watchdog(7), **self._pool_options(), **options
-            )
-        except ArgumentError as error:
-            raise ValueError(f"{self._shown} is not a valid address: {error}") from error
-        poolers.apply_connection_settings(engine, SETTINGS)
-        pipeline.enable_pipelines(engine)
-        event.listen(engine, "invalidate", self._count_lost_connection)
-        self._identify_database: Callable[[Connection], object] = poolers.get_server_start_time
-        return engine
+        """Create the receiver of the notifications that wake waiting acquires, or return None if they have to poll."""
+        return self.dialect.create_listener(self._address, self.engine, self.watchdog, wakes, clock)
 
     def _count_lost_connection(self, *_: object) -> None:
         self._lost_connections += 1
-
-    def _open_sqlite(self, url: URL) -> Engine:
-        self._identify_database = engines.get_file_identity
-        return engines.open_sqlite(
-            url,
-            lock_ms=LOCK_SECONDS * 1000,
-            refuse=lambda why: Refusal(Code.CONFLICT, why, field="endpoints"),
-            on_replaced=lambda: log.warning(
-                "%s was removed or replaced; locks that were held in it may be lost", self._shown
-            ),
-            **self._pool_options(),
-        )
-
-    def _pool_options(self) -> dict[str, Any]:
-        return {"pool_size": self._pool_size, "pool_timeout": CONNECT_SECONDS}
 
     # -- on a thread
 
@@ -213,90 +153,85 @@ class Database:
             f"the transaction conflicted with others {TRANSACTION_TRIES_MAX} times; retry"
         )
 
-    def has_postgres_store(self) -> bool:
+    def has_store(self) -> bool:
         """Return whether the database has Holdfast's lock tables, or objects left over from dropping them. This creates nothing."""
         return self._run_transaction_once(
-            lambda c: namespaces.has_any_object(c, tables.TABLE_SET, self._address.schema), None
+            lambda c: self.dialect.has_store(c, self._address.schema), None
         )
 
     def _prepare_once(self, outdated: _Prepared | None) -> _Prepared:
         """Check or create the tables and cache the result, unless another thread has already replaced the result `outdated`."""
-        with self._preparing:
-            if self._prepared is None or self._prepared is outdated:
-                try:
-                    found = None
-                    if self.engine.dialect.name == "postgresql":
-                        found = self._run_transaction_once(self._prepare_without_queueing, None)
-                    prepared, report = found or self._run_transaction_once(
-                        self._prepare_database, None
-                    )
-                except Unsuitable as error:
-                    raise self._build_lasting_error(str(error)) from None
+        is_first = self._preparing.acquire(timeout=CHECK_WAIT_SECONDS)
+        try:
+            if (prepared := self._prepared) is None or prepared is outdated:
+                found = self._run_transaction_once(self._prepare_without_queueing, None)
+                prepared, report = found or self._run_transaction_once(self._prepare_database, None)
                 report()
                 self._prepared = prepared
-            return self._prepared
+        except Unsuitable as error:
+            raise self._build_lasting_error(str(error)) from None
+        finally:
+            if is_first:
+                self._preparing.release()
+        return prepared
 
     def _prepare_without_queueing(self, connection: Connection) -> _Preparation | None:
-        """Check the PostgreSQL tables, and take the table creation lock only if they need changes, so clients start in parallel.
+        """Check the tables, and lock out other clients only if they need changes, so clients start in parallel.
 
         If another client has that lock, wait for it to finish. Return None if the tables still need changes after that.
         """
+        known = None if self._prepared is None else self._prepared.database_id
+        is_new_place = self.dialect.identify_place(connection) != known
+        self.dialect.check_server(connection, self._address, is_new_place=is_new_place)
         if found := self._confirm_database(connection):
             return found
-        if namespaces.lock_or_await_creator(connection):
+        if self.dialect.lock_or_await_creator(connection):
             return self._prepare_database(connection)
         return self._confirm_database(connection)
 
     def _confirm_database(self, connection: Connection) -> _Preparation | None:
-        """Check the PostgreSQL tables without locking or writing. Return None if `_prepare_database` must change anything."""
-        database_id, lost = self._identify_database(connection), self._lost_connections
-        placement = self._placement = namespaces.find_placement(
-            connection, tables.TABLE_SET, self._address.schema, self._get_earlier_placement()
+        """Check the tables without locking or writing. Return None if `_prepare_database` must change anything."""
+        dialect = self.dialect
+        database_id, lost = dialect.identify_place(connection), self._lost_connections
+        placement = self._placement = dialect.find_placement(
+            connection, self._address.schema, self._get_earlier_placement()
         )
-        if not placement.exists:
+        if placement is not None:
+            if not placement.exists:
+                return None
+            namespaces.enter_schema(connection, placement)
+        if (
+            not dialect.are_tables_ready(connection)
+            or (report := self._losses.confirm(connection)) is None
+        ):
             return None
-        namespaces.enter_schema(connection, placement)
-        is_ready = migration.are_tables_ready(connection)
-        if not is_ready or (report := self._losses.confirm(connection, database_id)) is None:
-            return None
-        placement.log_warning()
-        self._warn_if_not_flushing(connection)
-        return _Prepared(database_id, lost, placement, migration.read_access(connection)), report
+        if placement is not None:
+            placement.log_warning()
+        return _Prepared(database_id, lost, placement, dialect.read_access(connection)), report
 
     def _get_earlier_placement(self) -> namespaces.Placement | None:
         return None if self._prepared is None else self._prepared.placement
 
     def _prepare_database(self, connection: Connection) -> _Preparation:
         """Create missing tables, check for lost data and adjust the fencing token counter, while other clients are locked out."""
-        database_id, lost = self._identify_database(connection), self._lost_connections
-        placement = None
-        if connection.dialect.name == "postgresql":
-            placement = self._placement = namespaces.choose_schema(
-                connection, tables.TABLE_SET, self._address.schema, self._get_earlier_placement()
-            )
+        dialect = self.dialect
+        database_id, lost = dialect.identify_place(connection), self._lost_connections
+        placement = self._placement = dialect.choose_placement(
+            connection, self._address.schema, self._get_earlier_placement()
+        )
+        if placement is not None:
             namespaces.enter_schema(connection, placement)
-            self._warn_if_not_flushing(connection)
-        is_new, created = migration.prepare_tables(connection)
+        is_new, created = dialect.prepare_tables(connection)
         is_upgrade = not is_new and read_marker(connection) is None
         is_displaced = placement is not None and placement.is_displaced
         report = self._losses.check(
-            connection, database_id, is_new=is_new, created=created, is_displaced=is_displaced
+            connection, is_new=is_new, created=created, is_displaced=is_displaced
         )
         if is_upgrade:
             obsolete_rows.date_first_doubts(connection)
         if placement is not None:
             placement = replace(placement, exists=True)
-        return _Prepared(database_id, lost, placement, migration.read_access(connection)), report
-
-    def _warn_if_not_flushing(self, connection: Connection) -> None:
-        known = None if self._prepared is None else self._prepared.database_id
-        is_required = self._address.requires_disk and self._identify_database(connection) != known
-        if is_required and connection.exec_driver_sql("SHOW fsync").scalar_one() == "off":
-            log.warning(
-                "%s runs with fsync=off, which no client can override, so durability=disk does not hold if its machine "
-                "crashes; turn fsync on",
-                self._shown,
-            )
+        return _Prepared(database_id, lost, placement, dialect.read_access(connection)), report
 
     def _run_transaction_once(
         self,
@@ -349,12 +284,14 @@ class Database:
 
     def _connect(self, prepared: _Prepared | None, *, read_only: bool) -> Connection:
         options: dict[str, Any] = {READ_ONLY_OPTION: read_only}
-        if read_only and self.engine.dialect.name == "postgresql":
-            options["isolation_level"] = "REPEATABLE READ"
+        if read_only:
+            options.update(self.dialect.read_options)
         if prepared is not None and prepared.placement is not None:
             options["schema_translate_map"] = {None: prepared.placement.schema}
         try:
             return self.engine.connect().execution_options(**options)
+        except Unsuitable as error:
+            raise self._build_lasting_error(f"{self._shown} cannot be used: {error}") from None
         except (DBAPIError, PoolTimeoutError, InvalidRequestError, OSError) as error:
             if driver_errors.is_invalid_option(error):
                 raise Refusal(
@@ -374,7 +311,7 @@ class Database:
         """Begin a transaction and run `work`. Return its result, and the error of the COMMIT if that was pipelined and failed."""
         try:
             if connection.in_transaction():  # a kept one, whose commit SQLAlchemy has not seen
-                poolers.begin_transaction(connection)
+                pipeline.begin_next_transaction(connection)
             else:
                 connection.begin()
             if prepared is not None:
@@ -391,8 +328,7 @@ class Database:
                     "restore its definition, which `holdfast sql-schema` prints"
                 ) from error
             placement = self._placement if prepared is None else prepared.placement
-            if placement is not None and driver_errors.get_sqlstate(error) in namespaces.DDL_DENIED:
-                denial = placement.explain_denial(describe_driver_error(error))
+            if denial := self.dialect.explain_lasting_error(error, placement):
                 raise self._build_lasting_error(denial) from error
             raise self._classify_error(error) from error
 
@@ -409,7 +345,7 @@ class Database:
             ) from error
 
     def _require_checked_tables(self, connection: Connection, prepared: _Prepared) -> None:
-        now = self._identify_database(connection), self._lost_connections
+        now = self.dialect.identify_place(connection), self._lost_connections
         if now != (prepared.database_id, prepared.lost_connections):
             raise _TablesNotChecked
         # A table that was there at the check is taken for granted, so that its loss is an error and leads to the next check.
@@ -431,15 +367,13 @@ class Database:
         if driver_errors.is_disk_full(error):
             full = f"the disk of {self._shown} is full: {describe_driver_error(error)}"
             return DiskFull(Code.OVERLOADED, full, retry_after_ms=base.RETRY_AFTER_MS, lasting=True)
-        if _is_transient(error):
+        if driver_errors.is_value_refused(error):
+            refused = f"{self._shown} cannot store this text ({describe_driver_error(error)}); use a database in UTF-8"
+            return Refusal(Code.BAD_REQUEST, refused)
+        if driver_errors.is_transient(error):
             return base.overloaded_refusal(describe_driver_error(error))
         reason = engines.diagnose_open_failure(self.engine.url)
         return NotSent(
             f"{self._shown}: {reason or describe_driver_error(error)}",
             is_lasting=reason is not None,
         )
-
-
-def _is_transient(error: DBAPIError) -> bool:
-    state = driver_errors.get_sqlstate(error)
-    return state in TRANSIENT_SQLSTATES or "database is locked" in str(error.orig)

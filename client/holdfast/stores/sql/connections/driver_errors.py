@@ -24,6 +24,7 @@ _MYSQL_STATES: Final = {
     **dict.fromkeys((1205, 1412), "55P03"),  # a lock timeout, or a table that has just been rebuilt
     **dict.fromkeys((1317, 1969, 3024), "57014"),  # the statement was canceled
     **dict.fromkeys((1264, 1366, 1406), "22001"),  # a value does not fit its column
+    1304: "42723",  # the procedure exists
     1054: "42703",
     1665: "0A000",  # binlog_format=STATEMENT cannot log a READ COMMITTED transaction
 }
@@ -69,9 +70,14 @@ def _get_mysql_number(error: BaseException | None) -> int | None:
     return number if type(number) is int and not isinstance(error, OSError) else None
 
 
+def is_read_only(error: BaseException) -> bool:
+    """Return whether a driver's error says that the server is read-only."""
+    return _get_driver_sqlstate(error) == READ_ONLY_STATE
+
+
 def disconnect_if_read_only(context: ExceptionContext) -> None:
     """Make SQLAlchemy discard a connection, and its whole pool, if its server has become read-only."""
-    if _get_driver_sqlstate(context.original_exception) == READ_ONLY_STATE:
+    if is_read_only(context.original_exception):
         context.is_disconnect = True
 
 

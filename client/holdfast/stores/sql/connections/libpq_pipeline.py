@@ -9,10 +9,8 @@ the first statement whose result is missing, although the server may have run th
 
 from __future__ import annotations
 
-import functools
 import select
-from collections import namedtuple
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Final
 
 import psycopg
 from psycopg import pq
@@ -20,16 +18,24 @@ from psycopg.adapt import PyFormat, Transformer
 from sqlalchemy.dialects.postgresql import psycopg as psycopg_dialect
 from sqlalchemy.exc import DBAPIError
 
+from holdfast.stores.sql.connections import poolers
 from holdfast.stores.sql.connections.driver_errors import READ_ONLY_STATE
 from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
+from holdfast.stores.sql.connections.prebuilt import (
+    Compiled,
+    QueuedStatement,
+    bind_values,
+    build_row_maker,
+    wrap_error,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
+    from contextlib import AbstractContextManager
 
     from psycopg.pq.abc import PGconn, PGresult
-    from sqlalchemy import ClauseElement, Connection, Executable
+    from sqlalchemy import Connection, Executable
 
-COMPILED_STATEMENTS_MAX: Final = 1_024
 PREPARED_STATEMENTS_MAX: Final = 100
 """The maximum number of prepared statements per connection. A statement with a list of keys counts once for each list length."""
 
@@ -44,63 +50,18 @@ def is_supported() -> bool:
     return psycopg.capabilities.has_pipeline() and hasattr(select, "poll")
 
 
-class _Compiled(NamedTuple):
-    """A compiled SQL statement. Each entry of `parameters` has a name, an index if the named value is a list, and a default."""
-
-    text: bytes
-    parameters: tuple[tuple[str, int | None, object], ...] = ()
-    has_plan: bool = True
-
-
-_BEGIN: Final = _Compiled(b"BEGIN ISOLATION LEVEL READ COMMITTED", has_plan=False)
-_BEGIN_READ: Final = _Compiled(b"BEGIN ISOLATION LEVEL REPEATABLE READ", has_plan=False)
-_COMMIT: Final = _Compiled(b"COMMIT", has_plan=False)
-
-
-@functools.lru_cache(COMPILED_STATEMENTS_MAX)
-def _compile(
-    statement: ClauseElement, schema: str | None, lists: tuple[tuple[str, int], ...]
-) -> _Compiled:
-    """Compile `statement` to SQL for `schema`. `lists` has the name and length of each list parameter, to expand placeholders."""
-    translation: Any = {"schema_translate_map": {None: schema}, "render_schema_translate": True}
-    compiled: Any = statement.compile(dialect=_DIALECT, **(translation if schema else {}))
-    required = {name: None for name, each in compiled.binds.items() if each.required}
-    items = {name: [(name, at) for at in range(length)] for name, length in lists}
-    expanded = compiled.construct_expanded_state(required | items)
-    values = zip(expanded.positiontup, expanded.positional_parameters, strict=True)
-    return _Compiled(
-        expanded.statement.encode(),
-        tuple(
-            (*value, None) if type(value) is tuple else (name, None, value)
-            for name, value in values
-        ),
-    )
-
-
-class _QueuedStatement:
-    """A statement queued in a pipeline. Iterating over it runs the pipeline if necessary, and yields the statement's rows."""
-
-    __slots__ = ("compiled", "connection", "pipeline", "result", "values")
-
-    def __init__(
-        self, pipeline: LibpqPipeline, connection: Connection, compiled: _Compiled, values: Any
-    ) -> None:
-        self.pipeline, self.connection = pipeline, connection
-        self.compiled, self.values = compiled, values
-        self.result: PGresult | None = None
-
-    def __iter__(self) -> Iterator[Any]:
-        if self.result is None:
-            self.pipeline.run(self.connection)
-        if self.result is None:
-            raise RuntimeError("the rows of a failed transaction were read")
-        return iter(self.pipeline.load_rows(self.compiled, self.result))
+_BEGIN: Final = Compiled(b"BEGIN ISOLATION LEVEL READ COMMITTED", has_plan=False)
+_BEGIN_READ: Final = Compiled(b"BEGIN ISOLATION LEVEL REPEATABLE READ", has_plan=False)
+_COMMIT: Final = Compiled(b"COMMIT", has_plan=False)
 
 
 class LibpqPipeline:
-    """A queue of SQL statements that one psycopg connection sends to PostgreSQL in a single round trip."""
+    """The `Pipeline` of one psycopg connection."""
 
-    def __init__(self, connection: psycopg.Connection[Any]) -> None:
+    def __init__(
+        self, connection: psycopg.Connection[Any], deadline: AbstractContextManager[None]
+    ) -> None:
+        self._deadline = deadline
         self._pgconn: PGconn = connection.pgconn
         self._transformer = Transformer(connection)
         self._may_prepare = connection.prepare_threshold is not None  # not behind a pooler
@@ -109,21 +70,22 @@ class LibpqPipeline:
         self._names: dict[bytes, bytes] = {}
         self._named = 0
         self._row_makers: dict[bytes, Callable[[Sequence[Any]], Any]] = {}
-        self._queue: list[_QueuedStatement] = []
+        self._queue: list[QueuedStatement] = []
+
+    def begin(self, connection: Connection) -> None:
+        """Begin another transaction after one that `run` has committed."""
+        poolers.begin_transaction(connection)
 
     def send(
         self, connection: Connection, statement: Executable, values: Mapping[str, Any]
-    ) -> _QueuedStatement:
+    ) -> QueuedStatement:
         """Queue a statement and return its rows lazily: reading them sends all queued statements."""
         schemas = connection.get_execution_options().get("schema_translate_map")
-        lists = [(name, len(each)) for name, each in values.items() if type(each) in (list, tuple)]
-        compiled = _compile(statement, schemas and schemas.get(None), tuple(lists))
-        ordered = [
-            values.get(name, default) if at is None else values[name][at]
-            for name, at, default in compiled.parameters
-        ]
+        compiled, ordered = bind_values(statement, _DIALECT, schemas and schemas.get(None), values)
+        # psycopg would escape bytes for a string literal, which depends on `standard_conforming_strings`.
+        ordered = [rf"\x{each.hex()}" if type(each) is bytes else each for each in ordered]
         encoded = self._transformer.dump_sequence(ordered, [PyFormat.TEXT] * len(ordered))
-        queued = _QueuedStatement(self, connection, compiled, encoded)
+        queued = QueuedStatement(self, connection, compiled, encoded)
         self._queue.append(queued)
         return queued
 
@@ -136,22 +98,19 @@ class LibpqPipeline:
         """Drop the statements of an abandoned transaction."""
         self._queue = []
 
-    def load_rows(self, compiled: _Compiled, result: PGresult) -> list[Any]:
-        """Convert a result to named tuples."""
+    def load_rows(self, queued: QueuedStatement) -> list[Any]:
+        """Convert the result of a statement to named tuples."""
+        compiled, result = queued.compiled, queued.result
         if not result.ntuples:
             return []
         if (make_row := self._row_makers.get(compiled.text)) is None:
             names = [(result.fname(at) or b"").decode() for at in range(result.nfields)]
-            row_type = namedtuple("row_type", names, rename=True)  # type: ignore[misc]
-            make_row = self._row_makers[compiled.text] = functools.partial(tuple.__new__, row_type)
+            make_row = self._row_makers[compiled.text] = build_row_maker(names)
         self._transformer.set_pgresult(result)
         return self._transformer.load_rows(0, result.ntuples, make_row)
 
     def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:
-        """Send all queued statements, followed by COMMIT if `commits`, and read their results.
-
-        An error that certainly rolled the transaction back is raised. A failed or unanswered COMMIT is returned as an error.
-        """
+        """Send all queued statements, followed by COMMIT if `commits`. See `Pipeline.run`."""
         queue, self._queue = self._queue, []
         if not queue:
             return None
@@ -159,17 +118,18 @@ class LibpqPipeline:
             begin = (
                 _BEGIN_READ if connection.get_execution_options().get(READ_ONLY_OPTION) else _BEGIN
             )
-            queue.insert(0, _QueuedStatement(self, connection, begin, None))
+            queue.insert(0, QueuedStatement(self, connection, begin, None))
         if commits:
-            queue.append(_QueuedStatement(self, connection, _COMMIT, None))
+            queue.append(QueuedStatement(self, connection, _COMMIT, None))
         results: list[PGresult] = []
         try:
-            steps = self._send_all(queue)
-            self._receive_all(results)
+            with self._deadline:
+                steps = self._send_all(queue)
+                self._receive_all(results)
         except (psycopg.OperationalError, OSError) as lost:
             reported = next((each for each in results if each.status == _FAILED), None)
             cause = lost if reported is None else _build_driver_error(reported)
-            error = _wrap_error(connection, cause, is_disconnect=True)
+            error = wrap_error(connection, cause, is_disconnect=True)
             if commits:
                 return error
             raise error from cause
@@ -180,7 +140,7 @@ class LibpqPipeline:
             if result.status == _FAILED:
                 cause = _build_driver_error(result)
                 is_read_only = cause.sqlstate == READ_ONLY_STATE
-                error = _wrap_error(connection, cause, is_disconnect=is_read_only)
+                error = wrap_error(connection, cause, is_disconnect=is_read_only)
                 if queued.compiled is _COMMIT:
                     return error
                 raise error from cause
@@ -190,12 +150,10 @@ class LibpqPipeline:
                 self._names[queued.compiled.text] = name
         return None
 
-    def _send_all(
-        self, queue: list[_QueuedStatement]
-    ) -> list[tuple[_QueuedStatement, bytes | None]]:
+    def _send_all(self, queue: list[QueuedStatement]) -> list[tuple[QueuedStatement, bytes | None]]:
         """Send the statements in `queue`. Return one (statement, name) pair per expected result; only a PREPARE step has a name."""
         pgconn, names = self._pgconn, self._names
-        steps: list[tuple[_QueuedStatement, bytes | None]] = []
+        steps: list[tuple[QueuedStatement, bytes | None]] = []
         new_names: dict[bytes, bytes] = {}
         pgconn.enter_pipeline_mode()
         for queued in queue:
@@ -216,7 +174,7 @@ class LibpqPipeline:
         return steps
 
     def _receive_all(self, results: list[PGresult]) -> None:
-        """Read all results of the pipeline into `results`. Raise if the connection breaks or its TCP timeout expires."""
+        """Read all results of the pipeline into `results`. Raise if the connection breaks or is shut down at its deadline."""
         pgconn = self._pgconn
         while pgconn.flush():
             self._wait(select.POLLIN | select.POLLOUT)
@@ -248,16 +206,3 @@ def _build_driver_error(result: PGresult) -> psycopg.Error:
     except KeyError:
         kind = psycopg.OperationalError
     return kind(message.decode(errors="replace"))
-
-
-def _wrap_error(connection: Connection, cause: Exception, *, is_disconnect: bool) -> DBAPIError:
-    """Wrap a driver error in SQLAlchemy's `DBAPIError`. After a disconnect, also discard the connection and its whole pool."""
-    if is_disconnect:
-        connection.invalidate(cause)
-        connection.engine.dispose()
-    if not isinstance(cause, psycopg.Error):
-        cause = psycopg.OperationalError(str(cause))
-    error = DBAPIError.instance(
-        None, None, cause, psycopg.Error, connection_invalidated=is_disconnect
-    )
-    return cast("DBAPIError", error)

@@ -3,6 +3,7 @@
 Notifications are only an optimization: while the connection is down, waiters poll. The listener uses the engine's settings.
 Behind a pooler it needs `?direct=` with the server's address, because LISTEN would otherwise stay on a shared connection.
 psycopg cannot listen on the proactor event loop, which is the default of Windows, so waiters on that loop always poll.
+The connection is tested regularly, under a deadline, and is closed when nobody waits.
 """
 
 from __future__ import annotations
@@ -20,12 +21,15 @@ if TYPE_CHECKING:
     from sqlalchemy import Engine
 
     from holdfast.runtime.clock import Clock
+    from holdfast.stores.sql.connections.deadlines import Watchdog
     from holdfast.stores.waiting import WaiterWakeups
 
 log = logging.getLogger("holdfast")
 
 RECONNECT_SECONDS: Final = 1.0
 """The delay between tries to open the LISTEN connection. Waiters poll in the meantime."""
+REVIEW_SECONDS: Final = 10.0
+"""The time between two tests of the connection."""
 
 
 class NotificationListener:
@@ -34,12 +38,14 @@ class NotificationListener:
     def __init__(
         self,
         arguments: dict[str, Any],
+        watchdog: Watchdog,
         wakes: WaiterWakeups,
         clock: Clock,
         given: Engine | None = None,
     ) -> None:
         """Create a listener that will connect with the `psycopg.connect` `arguments`, or with the settings of engine `given`."""
         self._arguments = arguments
+        self._watchdog = watchdog
         self._given = given
         self._wakes = wakes
         self._clock = clock
@@ -65,37 +71,52 @@ class NotificationListener:
     async def _listen_with_reconnect(self) -> None:
         while True:
             try:
-                if not await self._listen():
-                    log.info(
-                        "LISTEN is unavailable behind a pooler, so waiters poll; add ?direct=host:port with the "
-                        "server's own address"
-                    )
-                    self._connect_attempted.set()
-                    return
+                await self._listen()
             except (psycopg.Error, OSError) as error:
                 log.warning("PostgreSQL LISTEN failed, so waiters poll instead: %s", error)
+            else:
+                return
             self._is_listening = False
             self._connect_attempted.set()
             self._wakes.wake_all()
             await self._clock.sleep_until(self._clock.now() + RECONNECT_SECONDS)
 
-    async def _listen(self) -> bool:
-        """Deliver notifications until the connection breaks, or return False at once if it leads to a pooler."""
+    async def _listen(self) -> None:
+        """Deliver notifications until nobody waits or the connection breaks. Behind a pooler, give up for good."""
         arguments = self._arguments
         if self._given is not None:
             arguments = arguments | await asyncio.to_thread(read_connection_parameters, self._given)
         connection = await psycopg.AsyncConnection.connect(**arguments, autocommit=True)
-        async with connection:
-            if not await _bypasses_pooler(connection):
-                return False
-            await connection.execute(f"LISTEN {CHANNEL}")
-            self._is_listening = True
+        deadline = self._watchdog.watch(connection, connection.fileno())
+        try:
+            with deadline:
+                if await _bypasses_pooler(connection):
+                    await connection.execute(f"LISTEN {CHANNEL}")
+                    self._is_listening = True
             self._connect_attempted.set()
+            if not self._is_listening:
+                log.info(
+                    "LISTEN is unavailable behind a pooler, so waiters poll; add ?direct=host:port with the server's own address"
+                )
+                return
             self._wakes.wake_all()  # earlier notifications were missed
-            async for message in connection.notifies():
-                if message.payload.isdecimal():
-                    self._wakes.wake(int(message.payload))
-        return True
+            while await self._deliver_for_a_while(connection):
+                with deadline:
+                    await connection.execute("SELECT")
+            self._is_listening, self._task = False, None
+            self._connect_attempted.clear()
+        finally:
+            self._watchdog.forget(connection)
+            await connection.close()
+
+    async def _deliver_for_a_while(self, connection: psycopg.AsyncConnection[Any]) -> bool:
+        """Deliver notifications for `REVIEW_SECONDS`, and return whether the client had a waiter in that time."""
+        is_needed = False
+        async for message in connection.notifies(timeout=REVIEW_SECONDS):
+            if message.payload.isdecimal():
+                is_needed |= int(message.payload) in self._wakes.by_number
+                self._wakes.wake(int(message.payload))
+        return is_needed or bool(self._wakes.by_number)
 
 
 async def _bypasses_pooler(connection: psycopg.AsyncConnection[Any]) -> bool:

@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import pymysql
 from pymysql.constants import CLIENT, ER
-from sqlalchemy import create_engine, event
+from sqlalchemy import bindparam, create_engine, event, text
 from sqlalchemy.util import asbool
 
 from holdfast.errors import Unsuitable
-from holdfast.stores.sql.connections import borrowing, driver_errors, engines
+from holdfast.stores.sql.connections import borrowing, driver_errors, engines, pipeline
 
 if TYPE_CHECKING:
     from sqlalchemy import URL, Connection, Engine
@@ -34,8 +34,12 @@ if TYPE_CHECKING:
 VERSIONS_MIN: Final = {"MySQL": (8, 0), "MariaDB": (10, 11)}
 POOLED_SECONDS_MAX: Final = 8 * 3600
 """The `wait_timeout` between transactions."""
+END_OF_TRANSACTION: Final = f"SET wait_timeout = {POOLED_SECONDS_MAX}"
 
 _SERVER: Final = "holdfast_server"
+_IDLE_SECONDS: Final = "holdfast_idle_seconds"
+_BEGIN: Final = text("SET wait_timeout = :idle").bindparams(bindparam("idle"))
+_BEGIN_READ: Final = text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
 _BOOLEAN_OPTIONS: Final = ("ssl_disabled", "ssl_verify_cert", "ssl_verify_identity")
 _OWN_OPTIONS: Final = {
     "charset": "utf8mb4",
@@ -98,6 +102,7 @@ def open_mysql(
     engine = create_engine(
         url.set(drivername="mysql+pymysql"),  # the dialect recognizes MariaDB by itself
         hide_parameters=True,
+        paramstyle="format",
         pool_use_lifo=True,
         pool_reset_on_return=None,
         **options,
@@ -123,22 +128,26 @@ def open_mysql(
             if error.args[0] == ER.ACCESS_DENIED_ERROR:
                 borrowed.clear()  # a hook of the engine may have a newer password
             raise
+        entry.info[_IDLE_SECONDS] = idle
         return connection
 
-    @event.listens_for(engine, "begin")
-    def on_begin(connection: Connection) -> None:
-        connection.exec_driver_sql(f"SET wait_timeout = {idle}")
-        if connection.get_execution_options().get(engines.READ_ONLY_OPTION):
-            connection.exec_driver_sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-
     @event.listens_for(engine, "reset")
-    def on_reset(connection: Any, *_: object) -> None:
-        with watchdog.get_watch(connection), connection.cursor() as cursor:
-            cursor.execute(f"ROLLBACK; SET wait_timeout = {POOLED_SECONDS_MAX}")
+    def on_reset(connection: Any, entry: ConnectionPoolEntry | None, _state: object) -> None:
+        if entry is not None and not pipeline.has_committed(entry):
+            with watchdog.get_watch(connection), connection.cursor() as cursor:
+                cursor.execute(f"ROLLBACK; {END_OF_TRANSACTION}")
 
+    event.listen(engine, "begin", begin_transaction)
     watchdog.install(engine)
     event.listen(engine, "handle_error", driver_errors.disconnect_if_read_only)
     return engine
+
+
+def begin_transaction(connection: Connection) -> None:
+    """Apply the settings of a transaction, which its first statement then begins."""
+    pipeline.send(connection, _BEGIN, {"idle": connection.info[_IDLE_SECONDS]})
+    if connection.get_execution_options().get(engines.READ_ONLY_OPTION):
+        pipeline.send(connection, _BEGIN_READ, {})
 
 
 def _connect(

@@ -2,7 +2,8 @@
 
 `send` may only queue its statement. The queue is run, in order, before a result is read, before any other statement of the
 connection, and with the commit. So a transaction behaves as if each statement had run when it was sent, except that its error
-is raised later. Only psycopg has a queue (`libpq_pipeline.py`); with other drivers `send` executes at once.
+is raised later. psycopg and PyMySQL have a queue (`libpq_pipeline.py`, `mysql_pipeline.py`); with other drivers `send` executes
+at once.
 """
 
 from __future__ import annotations
@@ -12,13 +13,14 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from sqlalchemy import event
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from sqlalchemy import Connection, Engine, Executable, Row
     from sqlalchemy.exc import DBAPIError
-    from sqlalchemy.pool import ConnectionPoolEntry
+    from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
-    from holdfast.stores.sql.connections.libpq_pipeline import LibpqPipeline
+    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.connections.prebuilt import Pipeline
 
 Rows: TypeAlias = "Iterable[Row[Any]]"
 
@@ -27,7 +29,7 @@ _PIPELINE: Final = "holdfast_pipeline"
 
 def send(connection: Connection, statement: Executable, values: Mapping[str, Any]) -> Rows:
     """Execute or queue `statement`, and return its rows. Pass a prebuilt statement, because compiled SQL is cached per object."""
-    pipeline: LibpqPipeline | None = connection.info.get(_PIPELINE)
+    pipeline: Pipeline | None = connection.info.get(_PIPELINE)
     if pipeline is not None:
         return pipeline.send(connection, statement, values)
     result = connection.execute(statement, values)
@@ -50,28 +52,27 @@ def send_commit(connection: Connection) -> DBAPIError | None:
     Raises:
         DBAPIError: A statement has failed, and the commit was certainly not run.
     """
-    pipeline: LibpqPipeline | None = connection.info.get(_PIPELINE)
+    pipeline: Pipeline | None = connection.info.get(_PIPELINE)
     return None if pipeline is None else pipeline.run(connection, commits=True)
 
 
-def has_committed(connection: Connection) -> bool:
+def has_committed(connection: Connection | PoolProxiedConnection | ConnectionPoolEntry) -> bool:
     """Return whether `send_commit` has already committed the transaction, so that no separate COMMIT is needed."""
-    pipeline: LibpqPipeline | None = connection.info.get(_PIPELINE)
+    pipeline: Pipeline | None = connection.info.get(_PIPELINE)
     return pipeline is not None and pipeline.is_idle
 
 
-def enable_pipelines(engine: Engine) -> None:
-    """Enable statement pipelining on a psycopg engine, if libpq has it. Call this after `poolers.apply_connection_settings`."""
-    if engine.driver != "psycopg":
-        return
-    from holdfast.stores.sql.connections import libpq_pipeline
+def begin_next_transaction(connection: Connection) -> None:
+    """Begin another transaction on a connection for which `has_committed` is true."""
+    connection.info[_PIPELINE].begin(connection)
 
-    if not libpq_pipeline.is_supported():
-        return
+
+def enable_pipelines(engine: Engine, watchdog: Watchdog, create: Callable[..., Pipeline]) -> None:
+    """Give each connection of `engine` a pipeline from `create`. Call this after adding the hooks that set up a connection."""
 
     @event.listens_for(engine, "connect")
     def on_connect(connection: Any, entry: ConnectionPoolEntry) -> None:
-        entry.info[_PIPELINE] = libpq_pipeline.LibpqPipeline(connection)
+        entry.info[_PIPELINE] = create(connection, watchdog.get_watch(connection))
 
     @event.listens_for(engine, "checkout")
     def on_checkout(_connection: object, entry: ConnectionPoolEntry, _proxy: object) -> None:
@@ -81,3 +82,7 @@ def enable_pipelines(engine: Engine) -> None:
     @event.listens_for(engine, "commit")
     def run_queue(connection: Connection, *_: object) -> None:
         connection.info[_PIPELINE].run(connection)
+
+    dialect: Any = engine.dialect
+    commit = dialect.do_commit
+    dialect.do_commit = lambda connection: has_committed(connection) or commit(connection)

@@ -2,7 +2,7 @@
 
 A pooler reports a made-up backend process id, so each new connection compares that id with the real one. A direct connection
 applies its settings once. A pooled one applies them per transaction, so that they do not leak to other clients, and does not
-prepare statements. Timeouts from the address or the database are never overridden; `synchronous_commit` is only ever raised.
+prepare statements. A timeout is only ever shortened, and `synchronous_commit` is only ever raised.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from sqlalchemy import event
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from sqlalchemy import Connection, Engine
     from sqlalchemy.pool import ConnectionPoolEntry
@@ -44,15 +44,18 @@ def build_synchronous_commit(*, is_local: bool) -> str:
     )
 
 
-def apply_connection_settings(engine: Engine, settings: Mapping[str, str]) -> None:
-    """Apply `settings` to each connection, or each transaction behind a pooler. Only settings now at 0 or `on` are overridden."""
-    values = ", ".join(f"('{name}', '{value}')" for name, value in settings.items())
+def apply_connection_settings(
+    engine: Engine, timeouts: Mapping[str, int], switched_off: Iterable[str]
+) -> None:
+    """Limit `timeouts` to their seconds and turn the other settings off, per connection or per transaction behind a pooler."""
+    values = ", ".join(f"('{name}', '{seconds}s')" for name, seconds in timeouts.items())
 
     def set_all(is_local: bool) -> str:
+        texts = [f"set_config('{name}', 'off', {is_local})" for name in switched_off]
         return (
             f"(SELECT count(set_config(name, value, {is_local})) FROM (VALUES {values}) AS ours (name, value)"  # noqa: S608
-            " WHERE current_setting(name) IN ('0', 'on'))"
-            f" + length({build_synchronous_commit(is_local=is_local)})"
+            " WHERE CAST(current_setting(name) AS interval) NOT BETWEEN '1ms' AND CAST(value AS interval))"
+            f" + length({' || '.join([*texts, build_synchronous_commit(is_local=is_local)])})"
         )
 
     @event.listens_for(engine, "connect")

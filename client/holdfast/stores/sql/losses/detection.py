@@ -2,20 +2,19 @@
 
 A client checks before its first transaction on a server or file, after losing a connection, and whenever a transaction raises
 `LossSuspected`. The marker, a row that records the database's identity (`markers.py`), is compared with the actual database
-(`inspection.py`, `origin.py`). The latest token is compared with copies kept outside the database (`witnesses.py`).
+(`dialects/`). The latest token is compared with copies kept outside the database (`witnesses.py`).
 
 Invariants:
 * Checks that write exclude each other, and one transaction writes the period and the new marker. So a loss starts one period,
   however many clients notice it.
 * A client whose check has not committed grants nothing.
-* Tokens skip ahead after every PostgreSQL restart, because a restored disk snapshot cannot be told from crash recovery.
+* Tokens skip ahead after every restart of a server, because it may have been started from an older copy of its disk.
 """
 
 from __future__ import annotations
 
 import logging
 import secrets
-import threading
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -25,10 +24,19 @@ from msgspec.structs import replace
 from holdfast.errors import Unsuitable
 from holdfast.stores.fence_recovery import next_fence
 from holdfast.stores.sql.calls.reads import read_clock_ms
-from holdfast.stores.sql.losses import inspection, markers, origin
-from holdfast.stores.sql.losses.markers import LossSuspected, Marker, Server, StoredMarker
-from holdfast.stores.sql.losses.witnesses import Witness, WitnessFile
-from holdfast.stores.sql.rows import periods, token_counter
+from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.losses import inspection, markers
+from holdfast.stores.sql.losses.markers import (
+    RECORDS_LOST,
+    TABLES_LOST,
+    Loss,
+    LossSuspected,
+    Marker,
+    StoredMarker,
+)
+from holdfast.stores.sql.losses.witnesses import Witness, Witnesses
+from holdfast.stores.sql.rows import periods, reserved_rows
+from holdfast.stores.sql.rows.access import can_use_records_table
 from holdfast.stores.sql.schema import tables
 from holdfast.stores.sql.schema.tables import store
 from holdfast.table.once import verification
@@ -39,30 +47,12 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection
 
-    from holdfast.wire import VerificationCause
-
 log = logging.getLogger("holdfast")
 
 FENCES_LOST_MAX: Final = 100_000
 """The number of tokens skipped after a restart or loss, which protects a counter that cannot follow the clock."""
 
-_SQLITE_STATE: Final = (
-    f"SELECT (SELECT token FROM {store.name}), ({inspection.HAS_TAG_SQL}),"  # noqa: S608 - constants
-    f" (SELECT outcome FROM {tables.requests.name}"
-    f" WHERE session = '{markers.RESERVED_SESSION}' AND request_id = {markers.MARKER_ROW})"
-)
-
-
-class Loss(NamedTuple):
-    """A sign that `once` records may have been lost. `cause` is a code such as `restore`, and `reason` explains it to operators."""
-
-    cause: VerificationCause
-    reason: str
-
-
-_TABLES_LOST: Final = Loss("missing_tables", "the tables were dropped or emptied")
 _DISPLACED: Final = Loss("missing_tables", "the tables were dropped from another schema")
-_RECORDS_LOST: Final = Loss("missing_tables", "holdfast_records was dropped or emptied")
 
 
 class _Findings(NamedTuple):
@@ -81,66 +71,37 @@ class LossDetector:
     def __init__(self, shown: str, fence_floor: int) -> None:
         self._shown = shown
         self._fence_floor = fence_floor
-        self._mutex = threading.Lock()
         self._checked: Marker | None = None
-        self._seen: Witness | None = None
-        self._file: WitnessFile | None = None
+        self._witnesses = Witnesses()
 
     # -- in every transaction
 
     def watch(self, connection: Connection) -> None:
         """Make a new transaction raise `LossSuspected` if the database's identity has changed since the last check for lost data.
 
-        On SQLite the comparison runs at once. On PostgreSQL it is part of a later statement, which saves a round trip.
+        On SQLite the comparison runs at once. On a server it is part of a later statement, which saves a round trip.
         """
-        checked, file = self._checked, self._file
+        checked = self._checked
         if checked is None:
             raise LossSuspected
-        if connection.dialect.name == "postgresql":
-            connection.info[markers.CHECKED_STAMP] = checked.stamp
-            return
-        witnesses = self._read_witnesses()  # before the snapshot, which must not be older
-        if file is not None:
-            version = file.read_database_version()
-            if connection.info.get(file.path) != version:
-                # After a copy over the file, the cache would still show the former pages.
-                connection.exec_driver_sql("PRAGMA shrink_memory")
-                connection.info[file.path] = version
-        token, records, marker = connection.exec_driver_sql(_SQLITE_STATE).one()
-        if (
-            token is None
-            or (records, marker) != (checked.records, markers.encode_marker(checked))
-            or any(each.token > token for each in witnesses)
-            or (file is not None and checked.has_witness_file and not file.path.exists())
-        ):
-            raise LossSuspected
+        connection.info[markers.CHECKED_LOSS_MS] = checked.loss_ms
+        get_dialect(connection).watch(connection, checked, self._witnesses)
 
     def note_outcome(self, outcome: object) -> None:
         """Save the token of a committed grant or import outside the database, to detect a later restore of an older copy."""
         if self._checked is not None and isinstance(outcome, Granted | Imported):
             token = outcome.token if isinstance(outcome, Granted) else outcome.floor
-            self._note(Witness(self._checked.id, token))
-
-    def _note(self, witness: Witness) -> None:
-        with self._mutex:
-            if self._seen is None or self._seen.id != witness.id or self._seen < witness:
-                self._seen = witness
-            if self._file is not None:
-                self._file.write(witness)
-
-    def _read_witnesses(self) -> list[Witness]:
-        found = (self._seen, None if self._file is None else self._file.read())
-        return [each for each in found if each is not None]
+            self._witnesses.note(Witness(self._checked.id, token))
 
     # -- while the database is prepared
 
-    def confirm(self, connection: Connection, database_id: object) -> Callable[[], None] | None:
-        """Check PostgreSQL for lost data without writing. Return a callback to run after the commit, or None if `check` must run.
+    def confirm(self, connection: Connection) -> Callable[[], None] | None:
+        """Check for lost data without writing. Return a callback to run after the commit, or None if `check` must run.
 
         No lock is needed: if another client records a loss meanwhile, this client's next grant notices and checks again.
         """
-        witnesses = self._read_witnesses()
-        found = _inspect(connection, database_id, is_new=False, created=frozenset())
+        witnesses = self._witnesses.read()
+        found = _inspect(connection, is_new=False, created=frozenset())
         if (
             found.stored != StoredMarker(found.here, is_copy=False)
             or found.last_token < self._fence_floor
@@ -152,7 +113,6 @@ class LossDetector:
     def check(
         self,
         connection: Connection,
-        database_id: object,
         *,
         is_new: bool,
         created: frozenset[str] = frozenset(),
@@ -162,17 +122,15 @@ class LossDetector:
 
         Args:
             connection: The transaction that sets up the tables. Only one client at a time runs such a transaction.
-            database_id: On PostgreSQL, the server's start time.
             is_new: Whether the row of `holdfast_store` was missing.
             created: The names of the tables that were missing.
             is_displaced: Whether the address may have led to tables in another schema, which were dropped.
         """
-        inspection.allow_scans(connection)
-        if connection.dialect.name == "sqlite":
-            path = connection.exec_driver_sql("PRAGMA database_list").all()[0].file
-            self._file = WitnessFile(path) if path else None
-        witnesses = self._read_witnesses()  # first, because other threads may go on granting
-        found = _inspect(connection, database_id, is_new=is_new, created=created)
+        dialect = get_dialect(connection)
+        dialect.allow_scans(connection)
+        self._witnesses.file = dialect.find_witness_file(connection)
+        witnesses = self._witnesses.read()  # first, because other threads may go on granting
+        found = _inspect(connection, is_new=is_new, created=created)
         loss = (
             _find_loss(connection, found)
             or _find_step_back(found, witnesses)
@@ -180,35 +138,31 @@ class LossDetector:
             or (_DISPLACED if is_new and is_displaced else None)
         )
         marker, warning = _raise_tokens(connection, found, witnesses, is_lost=loss is not None)
-        if not token_counter.raise_token_floor(connection, self._fence_floor):
-            raise Unsuitable(token_counter.describe_denied_floor(connection, self._fence_floor))
+        if denial := dialect.raise_token_floor(connection, self._fence_floor):
+            raise Unsuitable(denial)
         if loss is not None:
             start = partial(verification.start_after_loss, cause=loss.cause, reason=loss.reason)
             token, now = periods.change_periods(connection, start), read_clock_ms(connection)
             marker = replace(marker, loss_token=token, loss_ms=now, skipped=(0, 0))
-        proven = marker.loss_token
-        if connection.dialect.name == "sqlite":
-            inspection.tag_records_table(connection)
-            has_file = self._file is not None and self._file.create(marker.id)
-            marker = replace(marker, records=1, has_witness_file=has_file)
-            proven = token_counter.read_last_token(connection)  # a sequence may be ahead of its log
+        marker, proven = dialect.seal_store(connection, marker, self._witnesses)
         if found.stored != StoredMarker(marker, is_copy=False):
-            marker = markers.write_marker(connection, marker)
+            marker = reserved_rows.write_marker(connection, marker)
         return partial(self._accept, marker, proven, loss, warning)
 
     def _find_missing_witness_file(self, found: _Findings) -> Loss | None:
-        if self._file is None or not found.here.has_witness_file or self._file.path.exists():
+        file = self._witnesses.file
+        if file is None or not found.here.has_witness_file or file.path.exists():
             return None
-        reason = f"the database may be a copy, because {self._file.path.name} is missing beside it"
+        reason = f"the database may be a copy, because {file.path.name} is missing beside it"
         return Loss("restore", reason)
 
     def _accept(self, marker: Marker, token: int, loss: Loss | None, warning: str | None) -> None:
-        self._note(Witness(marker.id, token))
+        self._witnesses.note(Witness(marker.id, token))
         self._checked = marker
         if loss is not None:
             log.warning(
                 "%s may have lost records: %s. A verification period has started, in which functions with verify=True "
-                "look before their first attempt; see `holdfast verification`",
+                "look before their first attempt. New grants wait for one lease; see `holdfast verification`",
                 self._shown,
                 loss.reason,
             )
@@ -216,75 +170,57 @@ class LossDetector:
             log.warning("%s may repeat fences: %s", self._shown, warning)
 
 
-def _inspect(
-    connection: Connection, database_id: object, *, is_new: bool, created: frozenset[str]
-) -> _Findings:
-    stored = markers.read_marker(connection)
-    here = Marker(secrets.token_hex(8)) if stored is None else stored.marker
-    records, file, path = inspection.identify_records_table(connection)
-    here = replace(here, records=records, records_file=file, records_path=path)
-    if isinstance(database_id, int):
-        here = replace(here, database=inspection.identify_database(connection))
-        if here.server is None or here.server.started_us != database_id:
-            here = replace(here, server=inspection.describe_server(connection, database_id))
-    else:
-        here = replace(here, server=None, database=None)
-    return _Findings(stored, here, token_counter.read_last_token(connection), is_new, created)
+def _inspect(connection: Connection, *, is_new: bool, created: frozenset[str]) -> _Findings:
+    dialect, stored = get_dialect(connection), reserved_rows.read_marker(connection)
+    here = dialect.identify_store(
+        connection, Marker(secrets.token_hex(8)) if stored is None else stored.marker
+    )
+    return _Findings(stored, here, dialect.read_last_token(connection), is_new, created)
 
 
 def _find_loss(connection: Connection, found: _Findings) -> Loss | None:
     """Compare the database's saved identity with its current identity. Return a `Loss` if they suggest lost data, or else None."""
     if found.stored is None:
         return _find_loss_without_marker(connection, found)
-    (before, is_copy), here = found.stored, found.here
-    if is_copy:
+    dialect, before, here = get_dialect(connection), found.stored.marker, found.here
+    if dialect.is_restored_copy(connection, found.stored, here):
         return Loss("restore", "the tables were restored from a dump, or are a logical replica")
     if before.server and here.server and before.server != here.server:
-        loss = _find_loss_of_server(connection, before.server, here.server)
+        loss = dialect.find_loss_of_server(connection, before.server, here.server)
         if loss is not None:
             return loss
     if before.database not in (None, here.database):
         return Loss("restore", "the database is a copy of another one")
     if found.is_new:
-        return _TABLES_LOST
+        return TABLES_LOST
     if before.records is None:
         return None
-    is_lost = before.records != here.records or (
-        before.records_file != here.records_file
-        and inspection.was_records_table_truncated(connection)
-    )
-    if is_lost:
-        return _RECORDS_LOST
-    return _TABLES_LOST if found.created & tables.metadata.tables.keys() else None
-
-
-def _find_loss_of_server(connection: Connection, before: Server, now: Server) -> Loss | None:
-    if before.system and now.system and before.system != now.system:
-        return Loss("restore", "the tables come from another PostgreSQL installation")
-    if before.timeline and now.timeline and before.timeline != now.timeline:
-        return Loss("failover", "PostgreSQL was promoted, or recovered to a point in time")
-    if inspection.has_started_from_base_backup(connection):
-        return Loss("restore", "PostgreSQL was started from a base backup")
-    return None
+    if before.records != here.records:
+        return dialect.loss_of_records
+    if before.records_file != here.records_file and (
+        loss := dialect.find_loss_in_rewritten_records(connection)
+    ):
+        return loss
+    return TABLES_LOST if found.created & tables.metadata.tables.keys() else None
 
 
 def _find_loss_without_marker(connection: Connection, found: _Findings) -> Loss | None:
     """Return a `Loss` for a store whose identity row is missing, or None if the store is new or predates that row."""
     created = found.created
-    has_keys = inspection.has_key_rows(connection)
+    has_keys = inspection.has_rows(connection, tables.locks)
     if found.here.server is not None:
         row = connection.execute(sa.select(store.c.token, store.c.number)).one()
         # The sequence outlasts DROP TABLE and TRUNCATE.
         if row.number or (found.last_token and not row.token and not has_keys):
-            return _TABLES_LOST
-        if origin.were_tables_replaced(connection):
+            return TABLES_LOST
+        if get_dialect(connection).were_tables_replaced(connection):
             return Loss("missing_tables", "the tables were dropped, or restored without their rows")
     if has_keys and (found.is_new or created & tables.metadata.tables.keys()):
-        return _TABLES_LOST
+        return TABLES_LOST
     if tables.records.name in created and (
         tables.generations.name not in created or inspection.has_completed_key(connection)
     ):
-        return _RECORDS_LOST
+        return RECORDS_LOST
     return None
 
 
@@ -310,7 +246,7 @@ def _raise_tokens(
 
     Return the updated `Marker`, and a warning if the database role lacks the privilege to advance the counter far enough.
     """
-    here, last = found.here, found.last_token
+    dialect, here, last = get_dialect(connection), found.here, found.last_token
     is_new_run = here.server is not None and (
         found.stored is None or found.stored.marker.server != here.server
     )
@@ -323,17 +259,20 @@ def _raise_tokens(
         may_lack_tokens |= known not in (0, here.server.started_us)
         connection.execute(sa.update(store).values(token=here.server.started_us, number=1))
     if is_lost:
-        last = max(last, inspection.read_highest_stored_token(connection))
+        last = max(
+            last,
+            inspection.read_highest_stored_token(
+                connection, has_records=can_use_records_table(connection)
+            ),
+        )
         last = max([last, *[each.token for each in witnesses]])
     is_skipping = may_lack_tokens and here.server is not None and last > 0
     least = last + FENCES_LOST_MAX * is_skipping
     by_clock = next_fence(last, read_clock_ms(connection)) - 1
     # A counter that skipped past the clock would not be overtaken by it after the next loss.
     floor = by_clock if by_clock > last else least
-    warning = None
-    if not token_counter.raise_token_floor(connection, floor):
-        if is_lost:
-            warning = token_counter.describe_denied_floor(connection, floor)
-        floor = min(least, found.last_token + token_counter.DRAWN_MAX)
-        token_counter.raise_token_floor(connection, floor)
+    if denial := dialect.raise_token_floor(connection, floor):
+        floor = min(least, found.last_token + markers.TOKENS_DRAWN_MAX)
+        dialect.raise_token_floor(connection, floor)
+    warning = denial if is_lost else None
     return replace(here, skipped=(found.last_token, floor)) if is_new_run else here, warning

@@ -7,7 +7,8 @@ session, so they neither list nor sweep them.
 
 On PostgreSQL, the marker's stamp is the id of the transaction that wrote its row, with the path of `holdfast_records`. It changes
 if the row or its database is copied or replaced, and if that table is emptied, dropped or rewritten. Every grant compares the
-current stamp with the stamp that the client saw at its last check for lost data.
+current stamp with the stamp that the client saw at its last check for lost data. On MySQL, the stamp has the sentinel row and the
+creation time of `holdfast_records`, and the server's settings.
 """
 
 from __future__ import annotations
@@ -19,11 +20,12 @@ import sqlalchemy as sa
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
 
-from holdfast.stores.sql.rows.statements import insert_into
 from holdfast.stores.sql.schema.tables import requests
 
 if TYPE_CHECKING:
-    from sqlalchemy import ColumnElement, Connection, FromClause, Insert
+    from sqlalchemy import ColumnElement, FromClause
+
+    from holdfast.wire import VerificationCause
 
 RESERVED_SESSION: Final = "!store"
 """The `session` of the reserved rows. No session can have this id."""
@@ -31,18 +33,46 @@ MARKER_ROW: Final = 0
 PERIODS_ROW: Final = 1
 CHECKED_STAMP: Final = "holdfast_stamp"
 """The key in `Connection.info` of the marker's stamp that the client has last checked."""
+CHECKED_LOSS_MS: Final = "holdfast_loss_ms"
+"""The key in `Connection.info` of the `loss_ms` of the marker that the client has last checked."""
+TOKENS_DRAWN_MAX: Final = 1_000_000
+"""The most tokens that a role without the right to set the counter skips by drawing them, which takes less than a second."""
+
+MYSQL_HAS_SENTINEL: Final = "EXISTS (SELECT 1 FROM holdfast_records WHERE `key` = '')"
+MYSQL_RECORDS_CREATED: Final = (
+    "(SELECT TIMESTAMPDIFF(SECOND, '1970-01-01', create_time) FROM information_schema.tables"
+    " WHERE table_schema = DATABASE() AND table_name = 'holdfast_records')"
+)
+MYSQL_IS_DURABLE: Final = (
+    "(@@innodb_flush_log_at_trx_commit IN (1, 3) AND (@@sync_binlog = 1 OR @@log_bin = 0))"
+)
+
+
+class Loss(NamedTuple):
+    """A sign that `once` records may have been lost. `cause` is a code such as `restore`, and `reason` explains it to operators."""
+
+    cause: VerificationCause
+    reason: str
+
+
+TABLES_LOST: Final = Loss("missing_tables", "the tables were dropped or emptied")
+RECORDS_LOST: Final = Loss("missing_tables", "holdfast_records was dropped or emptied")
 
 
 class LossSuspected(Exception):
     """The database may have lost data since the client last checked it. The caller must roll back, check again, and retry."""
 
 
-class Server(msgspec.Struct, frozen=True):
-    """The identity of one run of a PostgreSQL server. `system` and `timeline` are None if the server does not report them."""
+class Server(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The identity of one run of a server. `system` and `timeline` are None if the server does not report them.
+
+    On MySQL, `timeline` is the server's id, and `is_durable` tells whether it flushes each commit.
+    """
 
     started_us: int
     system: int | None = None
     timeline: str | None = None
+    is_durable: bool = True
 
 
 class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -52,12 +82,12 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
         id: A random name of the store.
         loss_token: The token that was drawn when a loss was last found, or 0.
         loss_ms: The time at which a loss was last found. The row's column `number` repeats it, for `LAST_LOSS_MS`.
-        records: The oid of `holdfast_records`, if that table exists. On SQLite it is 1.
-        records_file: The file number of `holdfast_records` (PostgreSQL).
+        records: The oid of `holdfast_records`, if that table exists. On SQLite and MySQL it is 1.
+        records_file: The file number of `holdfast_records` (PostgreSQL), or its creation time (MySQL).
         records_path: The file path of `holdfast_records`, which contains the oid of the database (PostgreSQL).
         database: The oid of the database (PostgreSQL).
         writer: The transaction that wrote the marker (PostgreSQL).
-        server: The server on which the marker was written (PostgreSQL).
+        server: The server on which the marker was written (PostgreSQL and MySQL).
         skipped: The range of tokens that was skipped when `server` started: above the first number, up to the second.
         has_witness_file: Whether a witness file was put beside the database (SQLite).
     """
@@ -73,11 +103,6 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
     server: Server | None = None
     skipped: tuple[int, int] = (0, 0)
     has_witness_file: bool = False
-
-    @property
-    def stamp(self) -> str:
-        """A fingerprint of this marker's row and the `holdfast_records` file. If `current_stamp` differs, data may be lost."""
-        return f"{self.writer}/{self.records_path or ''}"
 
 
 class StoredMarker(NamedTuple):
@@ -97,6 +122,18 @@ class current_stamp(FunctionElement[str]):
 @compiles(current_stamp, "postgresql")
 def _stamp_postgresql(element: object, compiler: object, **options: Any) -> str:
     return "concat(marker.xmin, '/', pg_relation_filepath(CAST(marker.token AS oid)), ' ')"
+
+
+@compiles(current_stamp, "mysql")
+def _stamp_mysql(element: object, compiler: object, **options: Any) -> str:
+    parts = (
+        "coalesce(marker.number, 0)",
+        MYSQL_HAS_SENTINEL,
+        MYSQL_RECORDS_CREATED,
+        "@@read_only + 0",
+        MYSQL_IS_DURABLE,
+    )
+    return f"concat(concat_ws('/', {', '.join(parts)}), ' ')"
 
 
 @compiles(current_stamp, "sqlite")
@@ -121,41 +158,20 @@ LAST_LOSS_MS: Final = (
 """A SQL expression for the time at which a loss was last found, or null."""
 
 
-def build_reserved_upsert(dialect: str, number: int, /, **values: object) -> Insert:
-    """Build the upsert that writes `values` to the store's metadata row `number` in `holdfast_requests`, locking that row."""
-    values = {"state": "reserved", **values}
-    return (
-        insert_into(dialect, requests)
-        .values(session=RESERVED_SESSION, request_id=number, names="[]", **values)
-        .on_conflict_do_update(index_elements=requests.primary_key, set_=values)
-    )
+def _or_default(query: sa.Select[Any], default: str) -> ColumnElement[str]:
+    found = query.correlate(None).scalar_subquery()
+    return sa.func.coalesce(found, sa.literal_column(f"'{default}'"), type_=sa.Text)
 
 
-def read_marker(connection: Connection) -> StoredMarker | None:
-    """Read the marker, the row that records the store's identity for detecting restores. Return None if the row is missing."""
-    writer = sa.null() if connection.dialect.name == "sqlite" else _WRITER
-    query = sa.select(requests.c.outcome, writer).where(is_reserved_row(requests, MARKER_ROW))
-    row = connection.execute(query).first()
-    if row is None:
-        return None
-    marker = msgspec.json.decode(row[0], type=Marker)
-    return StoredMarker(marker, is_copy=row[1] != marker.writer)
+_STAMP: Final = sa.select(current_stamp()).where(is_reserved_row(MARKER, MARKER_ROW))
+_PERIODS: Final = sa.select(requests.c.outcome).where(is_reserved_row(requests, PERIODS_ROW))
+STORED_PERIODS: Final = (_or_default(_STAMP, " ") + _or_default(_PERIODS, "{}")).label("periods")
+"""A SQL expression for the marker's current stamp followed by the verification periods, as text for `decode_periods`.
 
-
-def write_marker(connection: Connection, marker: Marker) -> Marker:
-    """Save `marker` as the store's identity, and return it. On PostgreSQL, its `writer` is set to the current transaction id."""
-    dialect = connection.dialect.name
-    if dialect == "postgresql":
-        locking = build_reserved_upsert(dialect, MARKER_ROW).returning(_WRITER)
-        marker = msgspec.structs.replace(marker, writer=connection.execute(locking).scalar_one())
-    values = {"token": marker.records, "number": marker.loss_ms, "outcome": encode_marker(marker)}
-    connection.execute(build_reserved_upsert(dialect, MARKER_ROW, **values))
-    return marker
+Run it after reading `holdfast_records`, which blocks a TRUNCATE.
+"""
 
 
 def encode_marker(marker: Marker) -> str:
     """Encode a marker as the JSON text that its row stores."""
     return msgspec.json.encode(marker).decode()
-
-
-_WRITER: Final = sa.literal_column("CAST(xmin AS text)", sa.Text)

@@ -13,8 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
 from holdfast.stores.sql.connections.driver_errors import get_sqlstate
-from holdfast.stores.sql.rows.token_counter import qualify_name
-from holdfast.stores.sql.schema.namespaces import DDL_DENIED, quote
+from holdfast.stores.sql.schema.namespaces import DDL_DENIED, qualify_name, quote
 from holdfast.stores.sql.schema.tables import ORIGIN, store
 
 if TYPE_CHECKING:

@@ -9,6 +9,7 @@ import contextlib
 import logging
 import os
 import stat
+import threading
 import zlib
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -100,6 +101,28 @@ class WitnessFile:
                 self.path,
                 error.strerror,
             )
+
+
+class Witnesses:
+    """One client's copies of the latest token: in its memory, and in `file` if the database has a place for one."""
+
+    def __init__(self) -> None:
+        self.file: WitnessFile | None = None
+        self._seen: Witness | None = None
+        self._mutex = threading.Lock()
+
+    def note(self, witness: Witness) -> None:
+        """Keep a token that has been committed, unless a later one of the same store is known."""
+        with self._mutex:
+            if self._seen is None or self._seen.id != witness.id or self._seen < witness:
+                self._seen = witness
+            if self.file is not None:
+                self.file.write(witness)
+
+    def read(self) -> list[Witness]:
+        """Return the copies that exist."""
+        found = (self._seen, None if self.file is None else self.file.read())
+        return [each for each in found if each is not None]
 
 
 def _encode(witness: Witness) -> bytes:

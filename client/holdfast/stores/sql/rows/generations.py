@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 from sqlalchemy import bindparam, delete, select, update
 
 from holdfast.stores.sql.connections.pipeline import Rows, first_value, send
-from holdfast.stores.sql.rows.statements import insert_into
-from holdfast.stores.sql.schema.migration import has_generations_table, require_generations_table
+from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.rows.access import has_generations_table, require_generations_table
 from holdfast.stores.sql.schema.tables import generations, now_ms
 from holdfast.table.once.generations import RETAIN_MS
 
@@ -55,9 +55,8 @@ def start_generation(connection: Connection, key: str, generation: int) -> None:
     """Store `generation` as the idempotency key version of `key`, so that later attempts send a new idempotency key."""
     require_generations_table(connection)
     values = {"generation": generation, "expires_ms": now_ms() + RETAIN_MS}
-    statement = insert_into(connection.dialect.name, generations).values(key=key, **values)
     connection.execute(
-        statement.on_conflict_do_update(index_elements=[generations.c.key], set_=values)
+        get_dialect(connection).build_upsert(generations, {"key": key, **values}, *values)
     )
 
 

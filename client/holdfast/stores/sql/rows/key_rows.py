@@ -13,18 +13,18 @@ from sqlalchemy import update
 
 from holdfast.stores.base import build_holder_view
 from holdfast.stores.sql.connections.pipeline import Rows, send
+from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows.statements import (
     FLAG_SEPARATOR,
     NEVER_HELD,
     SELECT_SESSIONS,
     SET_LAST_HOLD,
-    build_lock_upsert,
 )
 from holdfast.stores.sql.schema.tables import now_ms, sessions
 from holdfast.table.outcomes import Previous
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from sqlalchemy import Connection, Row
 
@@ -39,8 +39,7 @@ def create_and_lock_rows(connection: Connection, keys: Sequence[str]) -> dict[st
 
 def send_row_locks(connection: Connection, keys: Sequence[str]) -> Rows:
     """Send the upsert that creates or locks the `holdfast_locks` rows of the keys, in key order, and return the rows."""
-    values = {f"key_{at}": key for at, key in enumerate(sorted(keys))}
-    return send(connection, build_lock_upsert(connection.dialect.name, len(keys)), values)
+    return get_dialect(connection).send_row_locks(connection, sorted(keys))
 
 
 def read_holds_and_expire_sessions(
@@ -101,6 +100,17 @@ def free_keys(connection: Connection, holds: Mapping[str, Previous | None]) -> N
     """Mark each key in `holds` as free, and store its value as the key's previous holder. The caller must have locked the rows."""
     for key, hold in holds.items():
         send(connection, SET_LAST_HOLD, _encode_last_hold(key, hold))
+
+
+def notify_first_waiters(connection: Connection, keys: Iterable[str]) -> None:
+    """Notify the first waiter of each key when this transaction commits, unless waiters poll on this database."""
+    if names := list(keys):
+        get_dialect(connection).notify_waiters(connection, names, only_first=True)
+
+
+def notify_all_waiters(connection: Connection, keys: Iterable[str]) -> None:
+    """Notify every waiter of the keys, because a changed record may refuse any of them."""
+    get_dialect(connection).notify_waiters(connection, list(keys), only_first=False)
 
 
 def has_failed_or_expired(hold: Previous) -> bool:

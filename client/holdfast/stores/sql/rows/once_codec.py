@@ -14,11 +14,15 @@ of an attempt, but they keep the digest.
 
 Invariants:
 * A granted attempt whose hold has ended reads exactly as if its end had been recorded. So a crash needs no write.
+* A row with unreadable details is in doubt, like a row of an earlier release, so it affects no other key.
 * The age of an in-doubt key restarts when the store loses data, because the lost records may have included a later attempt.
 """
 
 from __future__ import annotations
 
+import json
+import logging
+import re
 from typing import TYPE_CHECKING, Any, Final, Literal, cast
 
 import msgspec
@@ -32,6 +36,8 @@ from holdfast.table.outcomes import Ended, Previous
 
 if TYPE_CHECKING:
     from sqlalchemy import Row
+
+log = logging.getLogger("holdfast")
 
 PENDING_PREFIX: Final = "\x01"
 """The prefix of a pending key's stored digest. No request has such a digest, so clients of earlier releases are refused the key."""
@@ -119,8 +125,10 @@ class _Details(msgspec.Struct, omit_defaults=True):
     running: _RunningAttempt | None = None
 
 
+_NO_DETAILS: Final = _Details()
 _encode: Final = msgspec.json.Encoder().encode
 _decode: Final = msgspec.json.Decoder(_Details).decode
+_ESCAPED: Final = re.compile(rb"\\x((?:[0-9a-f]{2})+)")
 
 
 def decode_record(row: Row[Any], *, is_held: bool) -> KeyRecord:
@@ -136,10 +144,13 @@ def _decode_as_stored(row: Row[Any], *, is_held: bool) -> KeyRecord:
     key, now_ms = row.key, row.now
     digest, note = _decode_digest(row.digest)
     if row.expires_ms is not None:
-        result = row.result.decode()
+        # Without a digest, the result is any text that a user has passed to `complete`.
+        result = (row.result if digest is None else _unescape(row.result)).decode(
+            errors="backslashreplace"
+        )
         done = Closure(key, "done", row.token, "completed", row.expires_ms, result, digest)
         return KeyRecord(key, now_ms, done, completed_by=row.session)
-    stored = _Details() if row.result is None else _decode(row.result)
+    stored = _decode_details(row)
     hold_ended: Ended = "released" if row.hold_ended == "released" else "expired"
     is_granted = is_held or stored.running is not None
     doubt, token = None, row.recovering if is_granted else row.token
@@ -149,7 +160,7 @@ def _decode_as_stored(row: Row[Any], *, is_held: bool) -> KeyRecord:
         if note and not (stored.running and stored.running.note):
             doubt.details = replace(doubt.details, note=note)
     if not is_granted:
-        return KeyRecord(key, now_ms, doubt, is_outdated=row.result is None)
+        return KeyRecord(key, now_ms, doubt, is_outdated=stored is _NO_DETAILS)
     running = stored.running or _RunningAttempt(digest or "", now_ms)
     hold = _decode_hold(row, running, doubt)
     if is_held:
@@ -164,6 +175,24 @@ def _decode_as_stored(row: Row[Any], *, is_held: bool) -> KeyRecord:
         is_outdated=True,
         restores_found=row.is_last_hold and doubts.leaves_key_as_found(end, hold, None),
     )
+
+
+def _decode_details(row: Row[Any]) -> _Details:
+    try:
+        return _NO_DETAILS if row.result is None else _decode(_unescape(row.result))
+    except ValueError as error:
+        log.warning(
+            "the stored details of %r are unreadable, so the key counts as in doubt: %s",
+            row.key,
+            error,
+        )
+        return _NO_DETAILS
+
+
+def _unescape(stored: bytes) -> bytes:
+    """Return the JSON in a `result` column. With `standard_conforming_strings=off`, release 0.2.0 stored its escaped text."""
+    escaped = _ESCAPED.fullmatch(stored)
+    return stored if escaped is None else bytes.fromhex(escaped[1].decode())
 
 
 def _decode_hold(row: Row[Any], running: _RunningAttempt, doubt: Closure | None) -> Hold:
@@ -246,7 +275,8 @@ def _encode_digest(digest: str | None, note: str | None, *, is_pending: bool) ->
 
 
 def _append_note(digest: str, note: str | None) -> str:
-    return f"{digest}{NOTE_SEPARATOR}{_encode(note).decode()}" if note else digest
+    # In ASCII, because the note is written after the payment, when a database in another encoding must not refuse it.
+    return f"{digest}{NOTE_SEPARATOR}{json.dumps(note)}" if note else digest
 
 
 def _decode_digest(column: str | None) -> tuple[str | None, str | None]:
@@ -254,4 +284,11 @@ def _decode_digest(column: str | None) -> tuple[str | None, str | None]:
     if column is None:
         return None, None
     digest, _, note = column.removeprefix(PENDING_PREFIX).partition(NOTE_SEPARATOR)
-    return digest, msgspec.json.decode(note, type=str) if note else None
+    try:
+        return digest, msgspec.json.decode(note, type=str) if note else None
+    except ValueError as error:
+        log.warning(
+            "the stored note of a payment is unreadable, so its outcome counts as unknown: %s",
+            error,
+        )
+        return digest, None

@@ -15,14 +15,15 @@ from sqlalchemy import and_, bindparam, case, delete, func, null, or_, select
 
 from holdfast.stores.base import convert_table_refusal
 from holdfast.stores.sql.connections.pipeline import Rows, send
+from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.losses.markers import LAST_LOSS_MS
 from holdfast.stores.sql.rows import once_codec
-from holdfast.stores.sql.rows.once_codec import KeyRecord, decode_record
-from holdfast.stores.sql.rows.statements import bind_all_columns, insert_into, session_is_alive
-from holdfast.stores.sql.schema.migration import (
+from holdfast.stores.sql.rows.access import (
     can_use_records_table,
     require_records_table,
 )
+from holdfast.stores.sql.rows.once_codec import KeyRecord, decode_record
+from holdfast.stores.sql.rows.statements import session_is_alive
 from holdfast.stores.sql.schema.tables import locks, now_ms, records, sessions
 from holdfast.table.once.attempts import check_closed_key_refusal
 from holdfast.table.once.closed_views import build_closed_key_view
@@ -33,7 +34,7 @@ from holdfast.table.rules.refusals import payload_mismatch
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
 
-    from sqlalchemy import Connection, Insert, Row, Select
+    from sqlalchemy import Column, ColumnElement, Connection, Row, Select
 
     from holdfast.stores.base import Refusal, StoreAcquireRequest
     from holdfast.table.outcomes import ClosedBy, ClosedView
@@ -71,15 +72,6 @@ _SELECT_BY_TOKEN: Final = _OWN.add_columns(null().label("hold_ended")).where(
 )
 _SELECT_BY_KEYS: Final = _CURRENT.where(records.c.key.in_(bindparam("some_keys", expanding=True)))
 _DELETE: Final = delete(records).where(records.c.key == bindparam("a_key"))
-
-
-def _build_upsert_statement(dialect: str) -> Insert:
-    statement = insert_into(dialect, records).values(bind_all_columns(records))
-    values = {each.name: each for each in statement.excluded if each.name != "key"}
-    return statement.on_conflict_do_update(index_elements=[records.c.key], set_=values)
-
-
-_UPSERT: Final = {each: _build_upsert_statement(each) for each in ("sqlite", "postgresql")}
 _BLANK: Final = dict.fromkeys(records.c.keys())
 
 
@@ -142,11 +134,16 @@ def list_closed_keys(
     return page
 
 
+def build_page_start(key: Column[str], prefix: str, after: str | None) -> ColumnElement[bool]:
+    """Build the condition that `key` sorts after `after`, and not before `prefix`. The empty key of a sentinel row never does."""
+    return key >= prefix if (after or "") < prefix else key > (after or "")
+
+
 def _scan_prefix(
     connection: Connection, query: Select[Any], prefix: str, after: str | None, count: int
 ) -> Iterator[Row[Any]]:
     """Yield the rows of `query` whose key starts with `prefix` and sorts after `after`, reading `count` rows at a time."""
-    start = records.c.key >= prefix if after is None or after < prefix else records.c.key > after
+    start = build_page_start(records.c.key, prefix, after)
     while True:
         rows = connection.execute(query.where(start).limit(count)).all()
         yield from (row for row in rows if row.key.startswith(prefix))
@@ -182,7 +179,7 @@ def acquire_refusal_from_record(
 def replace_records(connection: Connection, keys: Sequence[str], **columns: object) -> None:
     """Replace the records of the keys. Columns that are not given become null."""
     for key in keys:
-        send(connection, _UPSERT[connection.dialect.name], {**_BLANK, **columns, "key": key})
+        send(connection, get_dialect(connection).record_upsert, {**_BLANK, **columns, "key": key})
 
 
 def delete_record(connection: Connection, key: str) -> None:

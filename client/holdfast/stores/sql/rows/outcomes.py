@@ -16,7 +16,8 @@ from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.sql.calls.attempts import describe_repeated_grant
 from holdfast.stores.sql.calls.session_calls import require_live_session
 from holdfast.stores.sql.connections.pipeline import Rows, first_row, send
-from holdfast.stores.sql.rows.statements import SELECT_REQUEST_FOR_SHARE, bind_all_columns
+from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.rows.statements import bind_all_columns
 from holdfast.stores.sql.schema.tables import locks, requests, sessions
 from holdfast.table.outcomes import Previous
 from holdfast.wire import Code
@@ -61,7 +62,9 @@ def read_live_request(connection: Connection, session: str, request_id: int) -> 
 def send_request_query(connection: Connection, session: str, request_id: int) -> Rows:
     """Send the query for a session's row joined with the stored outcome of one of the session's requests."""
     return send(
-        connection, SELECT_REQUEST_FOR_SHARE, {"a_session": session, "a_request": request_id}
+        connection,
+        get_dialect(connection).request_query,
+        {"a_session": session, "a_request": request_id},
     )
 
 

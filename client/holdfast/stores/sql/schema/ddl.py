@@ -60,7 +60,7 @@ def build_script(
 
 def build_mysql_table(table: sa.Table) -> str:
     """Return the statement that creates a missing MySQL table with its indexes. It is one statement, because each commits."""
-    dialect = mysql.dialect(paramstyle="qmark")  # type: ignore[no-untyped-call]
+    dialect = mysql.dialect(paramstyle="qmark")
     columns, _, options = str(
         CreateTable(table, if_not_exists=True).compile(dialect=dialect)
     ).rpartition("\n)")

@@ -128,11 +128,17 @@ def quote(name: str) -> str:
 
 
 def get_schema(connection: Connection) -> str | None:
-    """Return the schema that qualifies the statements of a connection, or None on SQLite."""
+    """Return the schema that qualifies the statements of a connection, or None except on PostgreSQL."""
     schema: str | None = (connection.get_execution_options().get("schema_translate_map") or {}).get(
         None
     )
     return schema
+
+
+def qualify_name(connection: Connection, name: str) -> str:
+    """Prefix the table or sequence `name` with the store's schema, if there is one, for use in raw SQL."""
+    schema = get_schema(connection)
+    return name if schema is None else f"{quote(schema)}.{name}"
 
 
 def choose_schema(

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 from holdfast.connection.transport import NoResponse, NotSent
 from holdfast.errors import Unsuitable
 from holdfast.stores.base import Refusal
-from holdfast.stores.sql.connections.database import LOCK_SECONDS, Database
+from holdfast.stores.sql.connections.database import Database
+from holdfast.stores.sql.dialects.base import LOCK_SECONDS
 from holdfast.stores.sql.losses import witnesses
 from holdfast.stores.sql.schema import tables
 
@@ -21,11 +22,11 @@ if TYPE_CHECKING:
 log = logging.getLogger("holdfast")
 
 
-def probe_postgres(address: StoreAddress) -> bool | None:
-    """Return whether the PostgreSQL database at `address` contains a lock store, or None if the database cannot be queried."""
-    database = Database(address, lambda _: 1)
+def probe_server(address: StoreAddress) -> bool | None:
+    """Return whether the database server at `address` contains a lock store, or None if the database cannot be queried."""
+    database = Database(address)
     try:
-        return database.has_postgres_store()
+        return database.has_store()
     except (NotSent, NoResponse, Refusal, Unsuitable) as error:
         log.debug("could not look for a store in %s: %s", address.shown, error)
         return None

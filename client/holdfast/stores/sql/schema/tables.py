@@ -1,6 +1,6 @@
 """The table definitions of the SQL store, and their creation.
 
-Tables are created on first use, in one transaction that concurrent clients wait for. `holdfast_store` has the schema version.
+Tables are created on first use (`migration.py`, `mysql_tables.py`). `holdfast_store` has the schema version.
 Times are milliseconds of the database's clock, so clients need not agree on the time. `sweeping.py` keeps the tables bounded.
 """
 
@@ -9,12 +9,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 import sqlalchemy as sa
+from sqlalchemy.dialects import mysql
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
 
 from holdfast import wire
 from holdfast.stores.base import Refusal
-from holdfast.stores.sql.schema.namespaces import CREATION_LOCK, TableSet
+from holdfast.stores.sql.schema.mysql_types import TABLE_OPTIONS, ExactText
+from holdfast.stores.sql.schema.namespaces import TableSet
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -25,9 +27,15 @@ VERSION: Final = 1
 metadata = sa.MetaData()
 
 # The C collation matches Python's order, so keys are always locked in the same order.
-_KEY = sa.String(wire.KEY_BYTES_MAX).with_variant(
-    sa.String(wire.KEY_BYTES_MAX, collation="C"), "postgresql"
+_KEY = (
+    sa.String(wire.KEY_BYTES_MAX)
+    .with_variant(sa.String(wire.KEY_BYTES_MAX, collation="C"), "postgresql")
+    .with_variant(ExactText(wire.KEY_BYTES_MAX), "mysql")
 )
+_OWNER = sa.Text().with_variant(ExactText(wire.OWNER_BYTES_MAX), "mysql")
+# MySQL's TEXT and BLOB end at 64 KB.
+_TEXT = sa.Text().with_variant(mysql.MEDIUMTEXT(), "mysql")
+_BYTES = sa.LargeBinary().with_variant(mysql.MEDIUMBLOB(), "mysql")
 
 store = sa.Table(
     "holdfast_store",
@@ -37,10 +45,11 @@ store = sa.Table(
     sa.Column("token", sa.BigInteger, nullable=False),
     sa.Column("number", sa.BigInteger, nullable=False),
     sa.Column("swept_ms", sa.BigInteger, nullable=False),
+    **TABLE_OPTIONS,
 )
 """The single-row table of schema version and counters.
 
-On SQLite, `token` and `number` stand in for sequences. On PostgreSQL, `token` identifies the last server seen, or is 0.
+On SQLite, `token` and `number` stand in for sequences. On a server, `token` identifies the last server seen, or is 0.
 """
 
 sessions = sa.Table(
@@ -48,10 +57,11 @@ sessions = sa.Table(
     metadata,
     sa.Column("id", sa.String(wire.SESSION_ID_CHARS_MAX), primary_key=True),
     sa.Column("ttl_ms", sa.BigInteger, nullable=False),
-    sa.Column("owner", sa.Text),
+    sa.Column("owner", _OWNER),
     sa.Column("deadline_ms", sa.BigInteger, nullable=False),
     sa.Column("settled", sa.BigInteger, nullable=False),
     sa.Column("ended", sa.String(8)),
+    **TABLE_OPTIONS,
 )
 """The table of sessions. `ended` is null, `released`, or `expired` once another transaction has acted on the expiry."""
 
@@ -61,8 +71,9 @@ locks = sa.Table(
     sa.Column("key", _KEY, primary_key=True),
     sa.Column("token", sa.BigInteger, nullable=False),
     sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX)),
-    sa.Column("owner", sa.Text),
+    sa.Column("owner", _OWNER),
     sa.Column("ended", sa.String(8)),
+    **TABLE_OPTIONS,
 )
 """The table with the current or last hold of each key.
 
@@ -77,11 +88,12 @@ requests = sa.Table(
     sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX), primary_key=True),
     sa.Column("request_id", sa.BigInteger, primary_key=True, autoincrement=False),
     sa.Column("fingerprint", sa.String(32)),
-    sa.Column("names", sa.Text, nullable=False),
+    sa.Column("names", _TEXT, nullable=False),
     sa.Column("state", sa.String(8), nullable=False),
     sa.Column("token", sa.BigInteger),
     sa.Column("number", sa.BigInteger),
-    sa.Column("outcome", sa.Text),
+    sa.Column("outcome", _TEXT),
+    **TABLE_OPTIONS,
 )
 """The table of acquire outcomes, for answering retries.
 
@@ -95,9 +107,10 @@ queue = sa.Table(
     sa.Column("key", _KEY, primary_key=True),
     sa.Column("number", sa.BigInteger, primary_key=True, autoincrement=False),
     sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX), nullable=False),
-    sa.Column("owner", sa.Text),
-    sa.Column("names", sa.Text, nullable=False),
+    sa.Column("owner", _OWNER),
+    sa.Column("names", _TEXT, nullable=False),
     sa.Column("deadline_ms", sa.BigInteger, nullable=False),
+    **TABLE_OPTIONS,
 )
 """The table of waiters, with one row per awaited key, numbered in arrival order."""
 sa.Index("holdfast_queue_session", queue.c.session)
@@ -108,11 +121,12 @@ records = sa.Table(
     sa.MetaData(),  # not part of `metadata`: `migration.py` creates it, if the role may
     sa.Column("key", _KEY, primary_key=True),
     sa.Column("token", sa.BigInteger, nullable=False),
-    sa.Column("digest", sa.Text),
+    sa.Column("digest", _TEXT),
     sa.Column("recovering", sa.BigInteger),
     sa.Column("session", sa.String(wire.SESSION_ID_CHARS_MAX)),
-    sa.Column("result", sa.LargeBinary),
+    sa.Column("result", _BYTES),
     sa.Column("expires_ms", sa.BigInteger),
+    **TABLE_OPTIONS,
 )
 """The table of `once` attempts and doubts (`expires_ms` is null; see `once_codec.py`) and stored results.
 
@@ -127,6 +141,7 @@ generations = sa.Table(
     sa.Column("key", _KEY, primary_key=True),
     sa.Column("generation", sa.BigInteger, nullable=False),
     sa.Column("expires_ms", sa.BigInteger, nullable=False),
+    **TABLE_OPTIONS,
 )
 """The table of keys that an operator has given a new provider idempotency key."""
 sa.Index("holdfast_generations_expiry", generations.c.expires_ms)
@@ -181,6 +196,11 @@ def _now_postgresql(element: object, compiler: object, **options: Any) -> str:
     return "CAST(EXTRACT(EPOCH FROM clock_timestamp()) * 1000 AS BIGINT)"
 
 
+@compiles(now_ms, "mysql")
+def _now_mysql(element: object, compiler: object, **options: Any) -> str:
+    return "(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) DIV 1000)"
+
+
 @compiles(now_ms, "sqlite")
 def _now_sqlite(element: object, compiler: object, **options: Any) -> str:
     return "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
@@ -188,18 +208,22 @@ def _now_sqlite(element: object, compiler: object, **options: Any) -> str:
 
 def prepare_database(connection: Connection) -> bool:
     """Create missing tables, and return whether the store is new. Tables of another schema version raise `Refusal`."""
-    if connection.dialect.name == "postgresql":
-        connection.execute(sa.text("SELECT pg_advisory_xact_lock(:lock)"), {"lock": CREATION_LOCK})
     metadata.create_all(connection)
     found = connection.execute(sa.select(store.c.version)).first()
     if found is None:
         row = {"id": 1, "version": VERSION, "token": 0, "number": 0, "swept_ms": 0}
         connection.execute(sa.insert(store).values(row))
-    elif found.version != VERSION:
+    else:
+        require_version(found.version)
+    return found is None
+
+
+def require_version(version: int) -> None:
+    """Raise `Refusal` unless `version` is the schema version of this library."""
+    if version != VERSION:
         raise Refusal(
             Code.CONFLICT,
-            f"the store's tables have schema version {found.version}, but this library supports version {VERSION}; use "
+            f"the store's tables have schema version {version}, but this library supports version {VERSION}; use "
             "a matching Holdfast release",
             field="version",
         )
-    return found is None

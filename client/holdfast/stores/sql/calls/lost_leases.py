@@ -1,0 +1,54 @@
+"""The pause in granting after a loss of data, until the leases that may have been lost have ended.
+
+    time 0  a worker is granted a lock; then a standby without this grant becomes the primary
+    time 1  another worker gets the same lock at once, while the first one learns of its loss only at its next renewal
+
+The lost leases are unknown. They are assumed to be no longer than the requester's own, or than those of the sessions that the store
+still has. Another session's lease counts only up to `OTHER_LEASE_MS_MAX`, so that one long hold cannot stop all workers for hours.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from sqlalchemy import func, select
+
+from holdfast.stores.base import Refusal
+from holdfast.stores.sql.losses.markers import CHECKED_LOSS_MS
+from holdfast.stores.sql.schema.tables import sessions
+from holdfast.table.once.verification import find_period
+from holdfast.wire import MS_PER_SECOND, Code
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sqlalchemy import Connection, Row
+
+    from holdfast.table.once.verification import Periods
+
+OTHER_LEASE_MS_MAX: Final = 60_000
+RETRY_AFTER_MS_MAX: Final = 500
+
+_LONGEST_LEASE: Final = select(func.max(sessions.c.ttl_ms))
+
+
+def require_lost_leases_ended(
+    connection: Connection, keys: Sequence[str], session: Row[Any], periods: Periods
+) -> None:
+    """Refuse a grant to `session` for now if a lost holder of `keys` may still work. Ending the verification ends the pause."""
+    loss_ms = connection.info.get(CHECKED_LOSS_MS)
+    if loss_ms is None or not any(find_period(periods, key, session.now) for key in keys):
+        return
+    if (left_ms := _find_pause_left(connection, session.ttl_ms, abs(session.now - loss_ms))) > 0:
+        raise Refusal(
+            Code.OVERLOADED,
+            f"the database may have lost locks whose holders still work, so it grants none for another "
+            f"{left_ms / MS_PER_SECOND:.1f} s, until their leases have ended; `holdfast verification` shows the cause",
+            retry_after_ms=min(left_ms, RETRY_AFTER_MS_MAX),
+        )
+
+
+def _find_pause_left(connection: Connection, ttl_ms: int, passed_ms: int) -> int:
+    if passed_ms < OTHER_LEASE_MS_MAX:
+        ttl_ms = max(ttl_ms, min(connection.scalar(_LONGEST_LEASE) or 0, OTHER_LEASE_MS_MAX))
+    return int(ttl_ms - passed_ms)

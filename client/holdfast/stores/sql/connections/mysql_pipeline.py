@@ -1,0 +1,117 @@
+"""Batching of SQL statements into one round trip to MySQL or MariaDB, as one query with several statements.
+
+The server stops at the first statement that fails, so the COMMIT at the end runs only if all have succeeded.
+
+Invariant: a failure counts as a rollback only if the server has reported it for a statement before the COMMIT. If the connection
+breaks, the server may have run them all.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import pymysql
+from pymysql.constants import FIELD_TYPE
+
+from holdfast.stores.sql.connections.driver_errors import is_read_only
+from holdfast.stores.sql.connections.mysql import END_OF_TRANSACTION, begin_transaction
+from holdfast.stores.sql.connections.prebuilt import (
+    QueuedStatement,
+    bind_values,
+    build_row_maker,
+    wrap_error,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from contextlib import AbstractContextManager
+
+    from sqlalchemy import Connection, Executable
+    from sqlalchemy.exc import DBAPIError
+
+_COMMIT: Final = ["COMMIT", END_OF_TRANSACTION]
+
+
+class MysqlPipeline:
+    """The `Pipeline` of one PyMySQL connection."""
+
+    def __init__(
+        self, connection: pymysql.Connection[Any], deadline: AbstractContextManager[None]
+    ) -> None:
+        self.is_idle = True
+        self._cursor = connection.cursor()
+        self._deadline = deadline
+        self._queue: list[QueuedStatement] = []
+        self._readers: dict[bytes, tuple[Callable[[Sequence[Any]], Any], list[int]]] = {}
+
+    def begin(self, connection: Connection) -> None:
+        """Begin another transaction after one that `run` has committed."""
+        begin_transaction(connection)
+
+    def send(
+        self, connection: Connection, statement: Executable, values: Mapping[str, Any]
+    ) -> QueuedStatement:
+        """Queue a statement and return its rows lazily: reading them sends all queued statements."""
+        queued = QueuedStatement(
+            self, connection, *bind_values(statement, connection.dialect, None, values)
+        )
+        self._queue.append(queued)
+        self.is_idle = False
+        return queued
+
+    def clear(self) -> None:
+        """Drop the statements of an abandoned transaction."""
+        self._queue, self.is_idle = [], True
+
+    def load_rows(self, queued: QueuedStatement) -> list[Any]:
+        """Convert the result of a statement to named tuples. A VARBINARY column is `ExactText`, and is decoded."""
+        rows, columns = queued.result
+        if not rows:
+            return []
+        if (reader := self._readers.get(queued.compiled.text)) is None:
+            texts = [at for at, each in enumerate(columns) if each[1] == FIELD_TYPE.VAR_STRING]
+            reader = self._readers[queued.compiled.text] = (
+                build_row_maker([each[0] for each in columns]),
+                texts,
+            )
+        make_row, texts = reader
+        decoded = [list(each) for each in rows]
+        for row in decoded:
+            for at in texts:
+                if type(row[at]) is bytes:
+                    row[at] = row[at].decode()
+        return [make_row(each) for each in decoded]
+
+    def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:
+        """Send all queued statements, followed by COMMIT if `commits`. See `Pipeline.run`."""
+        queue, self._queue = self._queue, []
+        if not queue and not commits:
+            return None
+        cursor, answered = self._cursor, 0
+        texts = [each.compiled.text.decode() for each in queue] + (_COMMIT if commits else [])
+        try:
+            with self._deadline:
+                cursor.execute(";".join(texts), [value for each in queue for value in each.values])
+                for queued in queue:
+                    queued.result = cursor.fetchall(), cursor.description
+                    answered += 1
+                    cursor.nextset()
+                if commits:
+                    answered += 1
+                    cursor.nextset()
+        except pymysql.Error as cause:
+            is_lost = not cursor.connection.open or connection.dialect.is_disconnect(
+                cause, None, None
+            )
+            is_lost |= answered > len(
+                queue
+            )  # it has committed, but keeps the settings of a transaction
+            error = wrap_error(connection, cause, is_disconnect=is_lost or is_read_only(cause))
+            if commits and (is_lost or answered == len(queue)):
+                return error
+            raise error from cause
+        except BaseException as interruption:
+            connection.invalidate(interruption)  # its results are unread
+            raise
+        self.is_idle = commits
+        return None

@@ -1,0 +1,127 @@
+"""What the two pipelines share: statements that are compiled once, rows that are read lazily, and the wrapping of errors."""
+
+from __future__ import annotations
+
+import functools
+from collections import namedtuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
+
+from sqlalchemy.exc import DBAPIError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+    from sqlalchemy import ClauseElement, Connection, Dialect, Executable
+
+COMPILED_STATEMENTS_MAX: Final = 1_024
+
+
+class Compiled(NamedTuple):
+    """A compiled SQL statement. Each entry of `parameters` has a name, an index if the named value is a list, and a default."""
+
+    text: bytes
+    parameters: tuple[tuple[str, int | None, object], ...] = ()
+    has_plan: bool = True
+
+
+class Pipeline(Protocol):
+    """A queue of SQL statements that one connection sends in a single round trip."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the server has no open transaction on this connection."""
+
+    def begin(self, connection: Connection) -> None:
+        """Begin another transaction after one that `run` has committed."""
+
+    def send(
+        self, connection: Connection, statement: Executable, values: Mapping[str, Any]
+    ) -> QueuedStatement:
+        """Queue a statement and return its rows lazily: reading them sends all queued statements."""
+
+    def run(self, connection: Connection, *, commits: bool = False) -> DBAPIError | None:
+        """Send all queued statements, followed by COMMIT if `commits`, and read their results.
+
+        An error that certainly rolled the transaction back is raised. A failed or unanswered COMMIT is returned as an error.
+        """
+
+    def load_rows(self, queued: QueuedStatement) -> list[Any]:
+        """Convert the result of a statement to named tuples."""
+
+    def clear(self) -> None:
+        """Drop the statements of an abandoned transaction."""
+
+
+class QueuedStatement:
+    """A statement queued in a pipeline. Iterating over it runs the pipeline if necessary, and yields the statement's rows."""
+
+    __slots__ = ("compiled", "connection", "pipeline", "result", "values")
+
+    def __init__(
+        self, pipeline: Pipeline, connection: Connection, compiled: Compiled, values: Any
+    ) -> None:
+        self.pipeline, self.connection = pipeline, connection
+        self.compiled, self.values = compiled, values
+        self.result: Any = None
+
+    def __iter__(self) -> Iterator[Any]:
+        if self.result is None:
+            self.pipeline.run(self.connection)
+        if self.result is None:
+            raise RuntimeError("the rows of a failed transaction were read")
+        return iter(self.pipeline.load_rows(self))
+
+
+def bind_values(
+    statement: Executable, dialect: Dialect, schema: str | None, values: Mapping[str, Any]
+) -> tuple[Compiled, list[Any]]:
+    """Return `statement` compiled for `dialect`, which has positional parameters, and `values` in the order of those."""
+    lists = [(name, len(each)) for name, each in values.items() if type(each) in (list, tuple)]
+    compiled = _compile(statement, dialect, schema, tuple(lists))
+    return compiled, [
+        values.get(name, default) if at is None else values[name][at]
+        for name, at, default in compiled.parameters
+    ]
+
+
+@functools.lru_cache(COMPILED_STATEMENTS_MAX)
+def _compile(
+    statement: ClauseElement,
+    dialect: Dialect,
+    schema: str | None,
+    lists: tuple[tuple[str, int], ...],
+) -> Compiled:
+    """Compile `statement` to SQL for `schema`. `lists` has the name and length of each list parameter, to expand placeholders."""
+    translation: Any = {"schema_translate_map": {None: schema}, "render_schema_translate": True}
+    compiled: Any = statement.compile(dialect=dialect, **(translation if schema else {}))
+    required = {name: None for name, each in compiled.binds.items() if each.required}
+    items = {name: [(name, at) for at in range(length)] for name, length in lists}
+    expanded = compiled.construct_expanded_state(required | items)
+    values = zip(expanded.positiontup, expanded.positional_parameters, strict=True)
+    return Compiled(
+        expanded.statement.encode(),
+        tuple(
+            (*value, None) if type(value) is tuple else (name, None, value)
+            for name, value in values
+        ),
+    )
+
+
+def build_row_maker(names: Iterable[str]) -> Callable[[Sequence[Any]], Any]:
+    """Return a function that converts the values of a row to a tuple whose fields have these `names`."""
+    row_type = namedtuple("row_type", names, rename=True)  # type: ignore[misc]
+    return functools.partial(tuple.__new__, row_type)
+
+
+def wrap_error(connection: Connection, cause: Exception, *, is_disconnect: bool) -> DBAPIError:
+    """Wrap a driver error in SQLAlchemy's `DBAPIError`. After a disconnect, also discard the connection and its whole pool."""
+    driver = connection.dialect.loaded_dbapi
+    if is_disconnect:
+        connection.invalidate(cause)
+        connection.engine.dispose()
+    if not isinstance(cause, driver.Error):
+        cause = driver.OperationalError(str(cause))
+    return cast(
+        "DBAPIError",
+        DBAPIError.instance(None, None, cause, driver.Error, connection_invalidated=is_disconnect),
+    )

@@ -1,0 +1,273 @@
+"""The interface between the SQL store's rules and one kind of database. A method with a body is what most databases share."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+import sqlalchemy as sa
+
+from holdfast.stores.sql.connections.pipeline import Rows, send
+from holdfast.stores.sql.losses import markers
+from holdfast.stores.sql.rows import statements
+from holdfast.stores.sql.schema.tables import locks, records
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from sqlalchemy import Connection, Engine, Row
+    from sqlalchemy.exc import DBAPIError
+
+    from holdfast.runtime.clock import Clock
+    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.losses.markers import Loss, Marker, Server, StoredMarker
+    from holdfast.stores.sql.losses.witnesses import Witnesses, WitnessFile
+    from holdfast.stores.sql.schema.namespaces import Placement
+    from holdfast.stores.store_address import StoreAddress
+    from holdfast.stores.waiting import WaiterWakeups
+
+CONNECT_SECONDS: Final = 2
+LOCK_SECONDS: Final = 3
+"""How long a transaction waits for a database lock. Transactions are short, so a timeout indicates a fault."""
+STATEMENT_SECONDS: Final = 5
+ROUND_TRIP_SECONDS: Final = STATEMENT_SECONDS + 1
+"""How long the client waits for a response. A server that works has ended the statement by then."""
+IDLE_TIMEOUT_SECONDS: Final = 5
+"""The timeout for unacknowledged TCP data and for idle transactions."""
+
+
+class Dialect(ABC):
+    """The connections, statements, tables and signs of lost data that are particular to one kind of database."""
+
+    threads: ClassVar[int] = 8
+    """The worker threads of a client, besides those for renewals and the sweep."""
+    rows_per_batch: ClassVar[int] = 2_000
+    """The most rows that one statement of the sweep removes."""
+    read_options: ClassVar[Mapping[str, Any]] = {}
+    """The execution options with which all statements of a read-only transaction see one snapshot."""
+    request_query: ClassVar[sa.Select[Any]] = statements.SELECT_REQUEST
+    """The query for a session and its stored request in a transaction that writes."""
+    has_token_rows: ClassVar[bool] = False
+    """Whether drawing a token leaves rows for `delete_token_rows`."""
+    row_writer: ClassVar[sa.ColumnElement[Any]] = sa.null()
+    """The SQL expression for the transaction that wrote a row, if the database tells."""
+    loss_of_records: ClassVar[Loss] = markers.RECORDS_LOST
+    """What it means that `holdfast_records` is no longer the table that the marker names."""
+
+    def __init__(self) -> None:
+        self._built: dict[object, Any] = {}
+
+    def _build_once(self, name: object, build: Callable[[], Any]) -> Any:
+        """Return the statement called `name`, which is built at its first use. Compiled SQL is cached for each object."""
+        return self._built[name] if name in self._built else self._built.setdefault(name, build())
+
+    # -- connections
+
+    @abstractmethod
+    def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
+        """Create the engine of a client, without connecting."""
+
+    def create_listener(
+        self,
+        address: StoreAddress,
+        engine: Engine,
+        watchdog: Watchdog,
+        wakes: WaiterWakeups,
+        clock: Clock,
+    ) -> Any:
+        """Create the receiver of the notifications that wake waiters, or return None if they have to poll."""
+        return None
+
+    @abstractmethod
+    def identify_place(self, connection: Connection) -> object:
+        """Return, without a query, a value that changes when a connection leads to another file, server or run of a server."""
+
+    def check_server(
+        self, connection: Connection, address: StoreAddress, *, is_new_place: bool
+    ) -> None:
+        """Raise or warn if the server does not give what the client at `address` requires."""
+
+    def require_writable(self, connection: Connection) -> None:
+        """Raise `NotSent` if the server has become read-only but would let this connection write all the same."""
+
+    # -- rows
+
+    @abstractmethod
+    def build_upsert(self, table: sa.Table, rows: Any, *changed: str) -> Any:
+        """Build the insert of `rows`, which are values or a query. In a row that exists, only the columns `changed` are set."""
+
+    def send_row_locks(self, connection: Connection, keys: Sequence[str]) -> Rows:
+        """Create or lock the `holdfast_locks` rows of the sorted `keys`, in that order, and return the rows."""
+        locking = self._build_once(
+            len(keys), lambda: self._build_row_locks(len(keys)).returning(*locks.c)
+        )
+        return send(connection, locking, {f"key_{at}": key for at, key in enumerate(keys)})
+
+    def _build_row_locks(self, count: int) -> Any:
+        blank = {"token": 0, "ended": statements.NEVER_HELD}
+        rows = [{"key": sa.bindparam(f"key_{at}"), **blank} for at in range(count)]
+        return self.build_upsert(locks, rows, "key")
+
+    @abstractmethod
+    def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
+        """Do what `send_row_locks` does for the many keys of an import, without compiling a statement for each count."""
+
+    @abstractmethod
+    def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
+        """Build the condition that `column` has one of the many `keys` of an import."""
+
+    @property
+    def record_upsert(self) -> Any:
+        """The statement that replaces a row of `holdfast_records`. Its parameters are named like the columns."""
+        return self._build_once(
+            "record",
+            lambda: self.build_upsert(
+                records, statements.bind_all_columns(records), *statements.RECORD_VALUES
+            ),
+        )
+
+    def write_many_records(
+        self, connection: Connection, rows: Sequence[Mapping[str, object]]
+    ) -> None:
+        """Replace many rows of `holdfast_records`."""
+        connection.execute(self.record_upsert, rows)
+
+    def release_holds(
+        self, connection: Connection, session: str, token: int | None, *, has_records: bool
+    ) -> list[Row[Any]]:
+        """Release the hold `token`, or all holds, if `session` is alive. Return each row's new `key`, `token` and `session`."""
+        updates = statements.RELEASE_ALL_HOLDS if token is None else statements.RELEASE_ONE_HOLD
+        return list(
+            send(connection, updates[has_records], {"a_session": session, "a_token": token})
+        )
+
+    def select_for_write(self, connection: Connection, query: sa.Select[Any]) -> Any:
+        """Return `query`, or its rows, for the IN of a statement that changes the same table."""
+        return query
+
+    def notify_waiters(self, connection: Connection, keys: list[str], *, only_first: bool) -> None:
+        """Wake the waiters of `keys`, or the first one of each key, when the transaction commits."""
+
+    def flush_earlier_commits(self, connection: Connection) -> None:
+        """Make the commit wait until all that this transaction has read is durable, even if it changes nothing."""
+
+    def tune_for_sweep(self, connection: Connection) -> None:
+        """Make the statements of this transaction follow their indexes, whatever the statistics say."""
+
+    def tune_for_transfer(self, connection: Connection) -> None:
+        """Make the statements of this transaction fit tables that grow fast."""
+
+    def allow_scans(self, connection: Connection) -> None:
+        """Allow long scans in this transaction, because a check for lost data that timed out would repeat for ever."""
+
+    # -- counters, which never move backwards
+
+    @abstractmethod
+    def send_token_draw(self, connection: Connection) -> Rows:
+        """Draw a fencing token. The one row has the token, and `markers.STORED_PERIODS`."""
+
+    def send_token_draw_if_unused(self, connection: Connection, keys: Sequence[str]) -> Rows:
+        """Do what `send_token_draw` does if `statements.ARE_KEYS_UNUSED`. No row is returned otherwise, or if it saves nothing."""
+        return ()
+
+    @abstractmethod
+    def draw_tokens(self, connection: Connection, count: int) -> Sequence[int]:
+        """Draw `count` fencing tokens."""
+
+    @abstractmethod
+    def draw_waiter_number(self, connection: Connection) -> int:
+        """Draw the place of a waiter in the order of arrival."""
+
+    @abstractmethod
+    def read_last_token(self, connection: Connection) -> int:
+        """Return a number that is at least the highest token issued so far."""
+
+    @abstractmethod
+    def raise_token_floor(self, connection: Connection, floor: int) -> str | None:
+        """Make all later tokens greater than `floor`, before any key is locked. If the role may not, return the error message."""
+
+    def delete_token_rows(self, connection: Connection, count: int) -> bool:
+        """Delete up to `count` of the rows that drawing tokens has left. Return whether more remain."""
+        return False
+
+    # -- tables
+
+    def find_placement(
+        self, connection: Connection, named: str | None, earlier: Placement | None
+    ) -> Placement | None:
+        """Return the schema of the tables without locking or writing, or None if the database has no schemas."""
+        return None
+
+    def choose_placement(
+        self, connection: Connection, named: str | None, earlier: Placement | None
+    ) -> Placement | None:
+        """Do what `find_placement` does, and lock out other clients that may create tables."""
+        return None
+
+    def lock_or_await_creator(self, connection: Connection) -> bool:
+        """Return True if this client may go on to create tables, or wait for the client that does so and return False."""
+        return True
+
+    def has_store(self, connection: Connection, named: str | None) -> bool:
+        """Return whether the database has the store's tables, or what is left after dropping them."""
+        return any(
+            each.startswith("holdfast_") for each in sa.inspect(connection).get_table_names()
+        )
+
+    def are_tables_ready(self, connection: Connection) -> bool:
+        """Return whether the tables are complete and current. If False, `prepare_tables` runs."""
+        return False
+
+    @abstractmethod
+    def prepare_tables(self, connection: Connection) -> tuple[bool, frozenset[str]]:
+        """Create what is missing, and lock out other checks. Return whether the store is new, and the names of what was created."""
+
+    def read_access(self, connection: Connection) -> dict[str, bool | None]:
+        """Return, by name, whether the role may use `holdfast_records` and `holdfast_generations`; None means missing."""
+        return dict.fromkeys(statements.ADDED_TABLE_NAMES, True)
+
+    def explain_lasting_error(self, error: DBAPIError, placement: Placement | None) -> str | None:
+        """Return the message, with its remedy, if a statement has failed for a lack of privileges or the like."""
+        return None
+
+    # -- signs of lost data
+
+    def watch(self, connection: Connection, checked: Marker, witnesses: Witnesses) -> None:
+        """Make this transaction raise `LossSuspected`, before it grants, if the store no longer matches the marker `checked`."""
+        connection.info[markers.CHECKED_STAMP] = self.build_stamp(checked)
+
+    def build_stamp(self, marker: Marker) -> str:
+        """Return the value of `markers.current_stamp` while the store matches `marker`."""
+        return ""
+
+    def find_witness_file(self, connection: Connection) -> WitnessFile | None:
+        """Return the file that keeps the latest token outside the database, if there is a place for one."""
+        return None
+
+    @abstractmethod
+    def identify_store(self, connection: Connection, marker: Marker) -> Marker:
+        """Return `marker` with the present identities of the server, the database and `holdfast_records`."""
+
+    def is_restored_copy(self, connection: Connection, stored: StoredMarker, here: Marker) -> bool:
+        """Return whether the marker's row has come from a dump or a logical replica."""
+        return stored.is_copy
+
+    def find_loss_of_server(
+        self, connection: Connection, before: Server, now: Server
+    ) -> Loss | None:
+        """Return a `Loss` if the server `now` may lack what `before` has committed."""
+        return None
+
+    def find_loss_in_rewritten_records(self, connection: Connection) -> Loss | None:
+        """Return a `Loss` unless `holdfast_records`, whose storage has been replaced, has certainly kept its rows."""
+        return self.loss_of_records
+
+    def were_tables_replaced(self, connection: Connection) -> bool:
+        """Return whether the tables, which have no marker, stand in the place of earlier ones."""
+        return False
+
+    def seal_store(
+        self, connection: Connection, marker: Marker, witnesses: Witnesses
+    ) -> tuple[Marker, int]:
+        """Leave the traces that a later check looks for. Return the marker that names them, and a token that is durable."""
+        return marker, marker.loss_token

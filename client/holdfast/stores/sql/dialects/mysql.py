@@ -1,0 +1,262 @@
+"""The SQL store on MySQL and MariaDB, which have neither RETURNING, notifications nor transactional DDL. MySQL has no sequences.
+
+Invariants:
+* Tokens are AUTO_INCREMENT values of `holdfast_tokens`, so grants of different keys do not wait for each other. Each draw first
+  inserts the clock's value, which lifts the counter. So tokens rise whatever has happened to the tables.
+* No statement that locks or changes rows has a subquery, because InnoDB may lock the subquery's rows too. For the same reason no
+  acquire locks its session's row: a shared lock would block the renewal. The sweep deletes only long-ended sessions.
+* A dump keeps every row as it was, so a restore shows only in the creation time of `holdfast_records`. Every grant compares that
+  time, and looks for the table's sentinel row (`mysql_tables.py`).
+"""
+
+from __future__ import annotations
+
+import secrets
+from typing import TYPE_CHECKING, Any, Final
+
+import sqlalchemy as sa
+from msgspec.structs import replace
+from sqlalchemy.dialects import mysql
+
+from holdfast.connection.transport import NotSent
+from holdfast.errors import Unsuitable
+from holdfast.stores.fence_recovery import FENCES_PER_MS
+from holdfast.stores.sql.connections import driver_errors, pipeline
+from holdfast.stores.sql.connections.pipeline import Rows, send
+from holdfast.stores.sql.dialects.base import (
+    CONNECT_SECONDS,
+    IDLE_TIMEOUT_SECONDS,
+    LOCK_SECONDS,
+    Dialect,
+)
+from holdfast.stores.sql.losses import markers
+from holdfast.stores.sql.losses.markers import Loss, Server
+from holdfast.stores.sql.rows import statements
+from holdfast.stores.sql.schema import mysql_tables
+from holdfast.stores.sql.schema.mysql_tables import token_rows
+from holdfast.stores.sql.schema.tables import locks, now_ms
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sqlalchemy import Connection, Engine, Row
+    from sqlalchemy.exc import DBAPIError
+
+    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.losses.markers import Marker
+    from holdfast.stores.sql.losses.witnesses import Witnesses
+    from holdfast.stores.sql.schema.namespaces import Placement
+    from holdfast.stores.store_address import StoreAddress
+
+_DRAWN: Final = sa.func.last_insert_id()
+_LIFT: Final = {
+    "token": now_ms() * FENCES_PER_MS,
+    "salt": sa.literal_column("1 + FLOOR(RAND() * 1e15)"),
+}
+_INSERT_TOKEN: Final = sa.insert(token_rows).values([_LIFT, {"token": sa.null(), "salt": 0}])
+_READ_TOKEN: Final = sa.select(_DRAWN, markers.STORED_PERIODS)
+_READ_TOKEN_IF_UNUSED: Final = _READ_TOKEN.where(statements.ARE_KEYS_UNUSED)
+_READ_KEY_ROWS: Final = sa.select(locks).where(
+    locks.c.key.in_(sa.bindparam("some_keys", expanding=True))
+)
+_SETTINGS: Final = sa.text(
+    f"SELECT @@read_only AS is_read_only, {markers.MYSQL_IS_DURABLE} AS is_durable"
+)
+_RECORDS: Final = sa.text(f"SELECT {markers.MYSQL_HAS_SENTINEL}, {markers.MYSQL_RECORDS_CREATED}")
+
+
+class MysqlDialect(Dialect):
+    """The particulars of MySQL and MariaDB."""
+
+    has_token_rows = True
+    loss_of_records = markers.TABLES_LOST
+
+    def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
+        from holdfast.stores.sql.connections.mysql import open_mysql
+        from holdfast.stores.sql.connections.mysql_pipeline import MysqlPipeline
+
+        timeouts = {
+            "connect_seconds": CONNECT_SECONDS,
+            "lock_seconds": LOCK_SECONDS,
+            "idle_seconds": IDLE_TIMEOUT_SECONDS,
+        }
+        engine = open_mysql(
+            sa.make_url(address.url), address.engine, watchdog, **timeouts, **pool_options
+        )
+        pipeline.enable_pipelines(engine, watchdog, MysqlPipeline)
+        return engine
+
+    def identify_place(self, connection: Connection) -> tuple[str, int]:
+        from holdfast.stores.sql.connections.mysql import get_server_run
+
+        return get_server_run(connection)
+
+    def check_server(
+        self, connection: Connection, address: StoreAddress, *, is_new_place: bool
+    ) -> None:
+        self.require_writable(connection)
+        if address.requires_disk and not connection.execute(_SETTINGS).one().is_durable:
+            raise Unsuitable(
+                f"durability=disk is required, but {address.shown} does not flush each commit, and no client can override "
+                "that; set innodb_flush_log_at_trx_commit=1, and sync_binlog=1 if the server has a binary log"
+            )
+
+    def require_writable(self, connection: Connection) -> None:
+        if connection.execute(_SETTINGS).one().is_read_only:
+            connection.invalidate()  # the same name may lead to the new primary by now
+            raise NotSent(driver_errors.READ_ONLY_SERVER)
+
+    def build_upsert(self, table: sa.Table, rows: Any, *changed: str) -> Any:
+        statement = mysql.insert(table).values(rows)
+        values = {name: statement.inserted[name] for name in changed}
+        return statement.on_duplicate_key_update(
+            values or {each.name: each for each in table.primary_key}
+        )
+
+    def send_row_locks(self, connection: Connection, keys: Sequence[str]) -> Rows:
+        locking = self._build_once(len(keys), lambda: self._build_row_locks(len(keys)))
+        send(connection, locking, {f"key_{at}": key for at, key in enumerate(keys)})
+        return send(connection, _READ_KEY_ROWS, {"some_keys": keys})
+
+    def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
+        locking = self.build_upsert(locks, {}, "key")
+        connection.execute(
+            locking, [{"key": key, "token": 0, "ended": statements.NEVER_HELD} for key in keys]
+        )
+        return connection.execute(_READ_KEY_ROWS, {"some_keys": keys}).all()
+
+    def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
+        return column.in_(keys)
+
+    def release_holds(
+        self, connection: Connection, session: str, token: int | None, *, has_records: bool
+    ) -> list[Row[Any]]:
+        locking, reading = _RELEASE_QUERIES[token is None]
+        hold = {"a_session": session, "a_token": token}
+        locked, found = send(connection, locking, hold), send(connection, reading, hold)
+        keys = {each.key for each in locked}
+        freed = [each for each in found if each.key in keys]
+        for each in freed:
+            ending = {
+                "a_key": each.key,
+                "a_token": each.token,
+                "an_end": "released",
+                "details": each.session,
+            }
+            send(connection, statements.SET_LAST_HOLD, ending)
+        return freed
+
+    def select_for_write(self, connection: Connection, query: sa.Select[Any]) -> Any:
+        return [tuple(each) for each in connection.execute(query)]
+
+    def flush_earlier_commits(self, connection: Connection) -> None:
+        """Write a row. Without a binary log, InnoDB shows a commit to others before it has flushed it."""
+        send(connection, _INSERT_TOKEN, {})
+
+    def send_token_draw(self, connection: Connection) -> Rows:
+        send(connection, _INSERT_TOKEN, {})
+        return send(connection, _READ_TOKEN, {})
+
+    def send_token_draw_if_unused(self, connection: Connection, keys: Sequence[str]) -> Rows:
+        send(connection, _INSERT_TOKEN, {})
+        return send(connection, _READ_TOKEN_IF_UNUSED, {"some_keys": keys})
+
+    def draw_tokens(self, connection: Connection, count: int) -> Sequence[int]:
+        first, salt = self.draw_waiter_number(connection), -secrets.randbits(62) - 1
+        if count == 1:
+            return [first]
+        connection.execute(sa.insert(token_rows), [{"salt": salt}] * count)
+        drawn = sa.select(token_rows.c.token).where(
+            token_rows.c.token > first, token_rows.c.salt == salt
+        )
+        return connection.scalars(drawn.order_by(token_rows.c.token)).all()
+
+    def draw_waiter_number(self, connection: Connection) -> int:
+        connection.execute(_INSERT_TOKEN)
+        return int(connection.execute(sa.select(_DRAWN)).scalar_one())
+
+    def read_last_token(self, connection: Connection) -> int:
+        return int(connection.scalar(sa.select(sa.func.max(token_rows.c.token))) or 0)
+
+    def raise_token_floor(self, connection: Connection, floor: int) -> None:
+        if floor > self.read_last_token(connection):
+            connection.execute(sa.insert(token_rows).values(_LIFT | {"token": floor}))
+
+    def delete_token_rows(self, connection: Connection, count: int) -> bool:
+        """Delete the lowest rows. The highest always stays, so that a dump or a replica has the counter."""
+        lowest = connection.scalars(
+            sa.select(token_rows.c.token).order_by(token_rows.c.token).limit(count + 1)
+        ).all()
+        if lowest:
+            connection.execute(sa.delete(token_rows).where(token_rows.c.token < lowest[-1]))
+        return len(lowest) > count
+
+    def has_store(self, connection: Connection, named: str | None) -> bool:
+        return mysql_tables.has_any_object(connection)
+
+    def are_tables_ready(self, connection: Connection) -> bool:
+        return mysql_tables.are_tables_ready(connection)
+
+    def prepare_tables(self, connection: Connection) -> tuple[bool, frozenset[str]]:
+        """Create what is missing. No name is returned, because the missing sentinel row tells every client of the loss."""
+        return mysql_tables.prepare_tables(connection), frozenset()
+
+    def explain_lasting_error(self, error: DBAPIError, placement: Placement | None) -> str | None:
+        state, reason = (
+            driver_errors.get_sqlstate(error),
+            driver_errors.describe_driver_error(error),
+        )
+        if state == "42501":
+            return (
+                f"this account cannot create or use the lock tables ({reason}). Have an administrator run, in this "
+                "database, the SQL that `holdfast sql-schema --mysql --role USER@HOST` prints"
+            )
+        return f"{reason} Set binlog_format to ROW or MIXED" if state == "0A000" else None
+
+    def build_stamp(self, marker: Marker) -> str:
+        is_durable = marker.server is not None and marker.server.is_durable
+        return f"{marker.loss_ms or 0}/{marker.records}/{marker.records_file}/0/{is_durable:d}"
+
+    def identify_store(self, connection: Connection, marker: Marker) -> Marker:
+        name, started_seconds = self.identify_place(connection)
+        is_durable = bool(connection.execute(_SETTINGS).one().is_durable)
+        has_sentinel, created = connection.execute(_RECORDS).one()
+        server = Server(started_seconds * 1_000_000, timeline=name, is_durable=is_durable)
+        return replace(
+            marker, records=has_sentinel or None, records_file=int(created), server=server
+        )
+
+    def find_loss_of_server(
+        self, connection: Connection, before: Server, now: Server
+    ) -> Loss | None:
+        if before.timeline != now.timeline:
+            return Loss("failover", "the tables are on another server than before")
+        if before.started_us != now.started_us and not before.is_durable:
+            return Loss("failover", "the server was restarted, and it does not flush each commit")
+        return None
+
+    def find_loss_in_rewritten_records(self, connection: Connection) -> Loss:
+        return Loss("restore", "holdfast_records was restored from a backup, or rebuilt")
+
+    def seal_store(
+        self, connection: Connection, marker: Marker, witnesses: Witnesses
+    ) -> tuple[Marker, int]:
+        connection.execute(self.record_upsert, mysql_tables.SENTINEL)
+        return replace(marker, records=1), marker.loss_token
+
+
+def _build_release_queries(which: sa.ColumnElement[bool]) -> tuple[sa.Select[Any], sa.Select[Any]]:
+    """Build the query that locks the holds that match `which`, and the one that reads how their release leaves them."""
+    reading = sa.select(
+        locks.c.key, locks.c.token, statements.DETAILS_AFTER_RELEASE.label("session")
+    )
+    return statements.build_hold_locking(which), reading.where(
+        which, locks.c.ended.is_(None), statements.IS_HOLDER_ALIVE
+    )
+
+
+_RELEASE_QUERIES: Final = {
+    True: _build_release_queries(statements.IS_HELD_BY_SESSION),
+    False: _build_release_queries(statements.IS_THE_HOLD),
+}
+"""The queries of a release, by whether it releases all holds of the session."""

@@ -1,0 +1,306 @@
+"""The SQL store on PostgreSQL: sequences as counters, LISTEN/NOTIFY for waiters, and a schema for the tables."""
+
+from __future__ import annotations
+
+import json
+import logging
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+import sqlalchemy as sa
+from msgspec.structs import replace
+from sqlalchemy.dialects import postgresql
+from sqlalchemy.exc import ArgumentError
+
+from holdfast.stores.sql.connections import (
+    borrowing,
+    driver_errors,
+    engines,
+    notify,
+    pipeline,
+    poolers,
+)
+from holdfast.stores.sql.connections.pipeline import Rows, send
+from holdfast.stores.sql.dialects.base import (
+    CONNECT_SECONDS,
+    IDLE_TIMEOUT_SECONDS,
+    LOCK_SECONDS,
+    STATEMENT_SECONDS,
+    Dialect,
+)
+from holdfast.stores.sql.losses import markers, origin, postgres_signs
+from holdfast.stores.sql.rows import statements
+from holdfast.stores.sql.schema import migration, namespaces, postgres_tables
+from holdfast.stores.sql.schema.namespaces import qualify_name
+from holdfast.stores.sql.schema.tables import TABLE_SET, locks, numbers, records, sessions, tokens
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from sqlalchemy import Connection, Engine, Row
+    from sqlalchemy.exc import DBAPIError
+
+    from holdfast.runtime.clock import Clock
+    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.losses.markers import Loss, Marker, Server, StoredMarker
+    from holdfast.stores.sql.schema.namespaces import Placement
+    from holdfast.stores.store_address import StoreAddress
+    from holdfast.stores.waiting import WaiterWakeups
+
+log = logging.getLogger("holdfast")
+
+TIMEOUTS: Final = {
+    "lock_timeout": LOCK_SECONDS,
+    "statement_timeout": STATEMENT_SECONDS,
+    "idle_in_transaction_session_timeout": IDLE_TIMEOUT_SECONDS,
+}
+SWITCHED_OFF: Final = (
+    "enable_seqscan",  # a plan that was prepared while a table was small would scan all of it until the next ANALYZE
+    "jit",  # or the penalty for an unavoidable scan would have its statement compiled
+)
+
+_DRAW_TOKEN: Final = sa.select(tokens.next_value(), markers.STORED_PERIODS)
+_DRAW_TOKEN_IF_UNUSED: Final = _DRAW_TOKEN.where(statements.ARE_KEYS_UNUSED)
+_DRAW_NUMBER: Final = sa.select(numbers.next_value())
+_USE_INDEXES: Final = sa.select(
+    *(sa.func.set_config(name, "off", True) for name in (*SWITCHED_OFF, "enable_bitmapscan"))
+)
+_ALLOW_SCANS: Final = sa.text(
+    "SELECT set_config('statement_timeout', '1h', true), set_config('enable_seqscan', 'on', true)"
+)
+
+
+class PostgresDialect(Dialect):
+    """The particulars of PostgreSQL."""
+
+    read_options: ClassVar[Mapping[str, Any]] = {"isolation_level": "REPEATABLE READ"}
+    # FOR KEY SHARE blocks the deletion of the session, but not its renewal.
+    request_query = statements.SELECT_REQUEST.with_for_update(
+        read=True, key_share=True, of=sessions
+    )
+    row_writer = sa.literal_column("CAST(xmin AS text)", sa.Text)
+
+    def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
+        url = sa.make_url(address.url)
+        if url.get_driver_name() == "psycopg":
+            pool_options["use_native_hstore"] = False  # saves a catalog query per connection
+        try:
+            engine = engines.open_postgres(url, _build_arguments(url), watchdog, **pool_options)
+        except ArgumentError as error:
+            raise ValueError(f"{address.shown} is not a valid address: {error}") from error
+        poolers.apply_connection_settings(engine, TIMEOUTS, SWITCHED_OFF)
+        if engine.driver == "psycopg":
+            from holdfast.stores.sql.connections import libpq_pipeline
+
+            if libpq_pipeline.is_supported():
+                pipeline.enable_pipelines(engine, watchdog, libpq_pipeline.LibpqPipeline)
+        if address.engine is not None:
+            borrowing.connect_like(engine, address.engine)
+        return engine
+
+    def create_listener(
+        self,
+        address: StoreAddress,
+        engine: Engine,
+        watchdog: Watchdog,
+        wakes: WaiterWakeups,
+        clock: Clock,
+    ) -> Any:
+        if engine.driver != "psycopg":
+            return None
+        from holdfast.stores.sql.connections.listener import NotificationListener
+
+        arguments = {
+            **engine.dialect.create_connect_args(engine.url)[1],
+            **_build_arguments(engine.url),
+        }
+        if (direct := address.direct) is not None:
+            arguments["host"] = direct.host
+            arguments["port"] = direct.port or str(arguments.get("port", "")).partition(",")[0]
+            arguments["dbname"] = direct.database or arguments.get("dbname")
+        return NotificationListener(arguments, watchdog, wakes, clock, address.engine)
+
+    def identify_place(self, connection: Connection) -> int:
+        return poolers.get_server_start_time(connection)
+
+    def check_server(
+        self, connection: Connection, address: StoreAddress, *, is_new_place: bool
+    ) -> None:
+        if (
+            address.requires_disk
+            and is_new_place
+            and connection.exec_driver_sql("SHOW fsync").scalar_one() == "off"
+        ):
+            log.warning(
+                "%s runs with fsync=off, which no client can override, so durability=disk does not hold if its machine "
+                "crashes; turn fsync on",
+                address.shown,
+            )
+
+    def build_upsert(self, table: sa.Table, rows: Any, *changed: str) -> Any:
+        return statements.add_conflict_clause(postgresql.insert(table), rows, changed)
+
+    def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
+        blank = sa.literal(0).label("token"), sa.literal(statements.NEVER_HELD).label("ended")
+        locking = self.build_upsert(locks, _select_listed(keys).add_columns(*blank), "key")
+        return connection.execute(locking.returning(*locks.c)).all()
+
+    def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
+        return column == sa.any_(
+            sa.func.array(_select_listed(keys).scalar_subquery())
+        )  # which uses the index
+
+    def write_many_records(
+        self, connection: Connection, rows: Sequence[Mapping[str, object]]
+    ) -> None:
+        """Replace many rows with one statement, which takes an array for each column."""
+        types = {each.name: sa.Text() if each.name == "key" else each.type for each in records.c}
+        columns = [
+            sa.func.unnest(sa.literal([row[name] for row in rows], postgresql.ARRAY(kind))).label(
+                name
+            )
+            for name, kind in types.items()
+        ]
+        connection.execute(
+            self.build_upsert(records, sa.select(*columns), *statements.RECORD_VALUES)
+        )
+
+    def notify_waiters(self, connection: Connection, keys: list[str], *, only_first: bool) -> None:
+        send(
+            connection,
+            notify.NOTIFY_FIRST if only_first else notify.NOTIFY_ALL,
+            {"some_keys": keys},
+        )
+
+    def tune_for_sweep(self, connection: Connection) -> None:
+        connection.execute(_USE_INDEXES)
+
+    def tune_for_transfer(self, connection: Connection) -> None:
+        # A plan that was kept from the first batches would scan the whole table, which grows faster than it is analyzed.
+        connection.exec_driver_sql("SET LOCAL plan_cache_mode = force_custom_plan")
+
+    def allow_scans(self, connection: Connection) -> None:
+        connection.execute(_ALLOW_SCANS)
+
+    def send_token_draw(self, connection: Connection) -> Rows:
+        return send(connection, _DRAW_TOKEN, {})
+
+    def send_token_draw_if_unused(self, connection: Connection, keys: Sequence[str]) -> Rows:
+        return send(connection, _DRAW_TOKEN_IF_UNUSED, {"some_keys": keys})
+
+    def draw_tokens(self, connection: Connection, count: int) -> Sequence[int]:
+        query = sa.select(tokens.next_value()).select_from(sa.func.generate_series(1, count))
+        return connection.execute(query).scalars().all()
+
+    def draw_waiter_number(self, connection: Connection) -> int:
+        return int(connection.execute(_DRAW_NUMBER).scalar_one())
+
+    def read_last_token(self, connection: Connection) -> int:
+        last = sa.func.pg_sequence_last_value(qualify_name(connection, tokens.name))
+        return int(connection.execute(sa.select(last)).scalar() or 0)
+
+    def raise_token_floor(self, connection: Connection, floor: int) -> str | None:
+        """Set the sequence while grants are blocked, because setting it after a concurrent grant could move it backwards."""
+        gap = floor - self.read_last_token(connection)
+        if gap <= 0:
+            return None
+        sequence = qualify_name(connection, tokens.name)
+        if connection.execute(
+            sa.select(sa.func.has_sequence_privilege(sequence, "UPDATE"))
+        ).scalar():
+            locking = (
+                f"LOCK TABLE {qualify_name(connection, locks.name)} IN SHARE ROW EXCLUSIVE MODE"
+            )
+            connection.exec_driver_sql(locking, execution_options={"no_parameters": True})
+            if connection.execute(sa.select(tokens.next_value())).scalar_one() < floor:
+                connection.execute(
+                    sa.select(sa.func.setval(sequence, sa.cast(floor, sa.BigInteger)))
+                )
+        elif gap <= markers.TOKENS_DRAWN_MAX:
+            drawn = sa.select(sa.func.max(tokens.next_value()))
+            connection.execute(drawn.select_from(sa.func.generate_series(1, gap)))
+        else:
+            return (
+                f"this PostgreSQL role may not raise the fencing tokens above {floor}; "
+                f"GRANT UPDATE ON SEQUENCE {sequence} to it"
+            )
+        return None
+
+    def find_placement(
+        self, connection: Connection, named: str | None, earlier: Placement | None
+    ) -> Placement:
+        return namespaces.find_placement(connection, TABLE_SET, named, earlier)
+
+    def choose_placement(
+        self, connection: Connection, named: str | None, earlier: Placement | None
+    ) -> Placement:
+        return namespaces.choose_schema(connection, TABLE_SET, named, earlier)
+
+    def lock_or_await_creator(self, connection: Connection) -> bool:
+        return namespaces.lock_or_await_creator(connection)
+
+    def has_store(self, connection: Connection, named: str | None) -> bool:
+        return namespaces.has_any_object(connection, TABLE_SET, named)
+
+    def are_tables_ready(self, connection: Connection) -> bool:
+        return postgres_tables.are_tables_ready(connection)
+
+    def prepare_tables(self, connection: Connection) -> tuple[bool, frozenset[str]]:
+        return migration.prepare_tables(connection, postgres_tables.complete_tables)
+
+    def read_access(self, connection: Connection) -> dict[str, bool | None]:
+        return postgres_tables.read_access(connection)
+
+    def explain_lasting_error(self, error: DBAPIError, placement: Placement | None) -> str | None:
+        if placement is None or driver_errors.get_sqlstate(error) not in namespaces.DDL_DENIED:
+            return None
+        return placement.explain_denial(driver_errors.describe_driver_error(error))
+
+    def build_stamp(self, marker: Marker) -> str:
+        return f"{marker.writer}/{marker.records_path or ''}"
+
+    def identify_store(self, connection: Connection, marker: Marker) -> Marker:
+        oid, file, path = postgres_signs.identify_records_table(connection)
+        server, started_us = marker.server, self.identify_place(connection)
+        if server is None or server.started_us != started_us:
+            server = postgres_signs.describe_server(connection, started_us)
+        database = postgres_signs.identify_database(connection)
+        return replace(
+            marker,
+            records=oid,
+            records_file=file,
+            records_path=path,
+            database=database,
+            server=server,
+        )
+
+    def is_restored_copy(self, connection: Connection, stored: StoredMarker, here: Marker) -> bool:
+        is_same_table = stored.marker.records == here.records
+        return stored.is_copy and not (
+            is_same_table and postgres_signs.was_marker_repacked(connection)
+        )
+
+    def find_loss_of_server(
+        self, connection: Connection, before: Server, now: Server
+    ) -> Loss | None:
+        return postgres_signs.find_loss_of_server(connection, before, now)
+
+    def find_loss_in_rewritten_records(self, connection: Connection) -> Loss | None:
+        return (
+            self.loss_of_records if postgres_signs.was_records_table_truncated(connection) else None
+        )
+
+    def were_tables_replaced(self, connection: Connection) -> bool:
+        return origin.were_tables_replaced(connection)
+
+
+def _build_arguments(url: sa.URL) -> dict[str, Any]:
+    return engines.default_libpq_parameters(
+        url, connect_seconds=CONNECT_SECONDS, silence_ms=IDLE_TIMEOUT_SECONDS * 1000
+    )
+
+
+def _select_listed(keys: Sequence[str]) -> sa.Select[Any]:
+    """Build the query for `keys` from one JSON parameter. Unlike that of an IN list, its SQL text never changes."""
+    text = sa.literal(json.dumps(keys, ensure_ascii=False), sa.Text)
+    listed = sa.func.json_array_elements_text(sa.cast(text, sa.JSON)).table_valued("value")
+    return sa.select(listed.c.value.label("key"))

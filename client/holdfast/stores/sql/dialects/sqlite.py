@@ -1,0 +1,164 @@
+"""The SQL store on SQLite. A transaction that writes locks the whole file, so the counters are columns of `holdfast_store`."""
+
+from __future__ import annotations
+
+import json
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+import sqlalchemy as sa
+from msgspec.structs import replace
+from sqlalchemy.dialects import sqlite
+
+from holdfast.stores.base import Refusal
+from holdfast.stores.fence_recovery import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
+from holdfast.stores.sql.connections import borrowing, engines
+from holdfast.stores.sql.connections.pipeline import Rows, send
+from holdfast.stores.sql.dialects.base import LOCK_SECONDS, Dialect
+from holdfast.stores.sql.losses import markers
+from holdfast.stores.sql.losses.witnesses import WitnessFile
+from holdfast.stores.sql.rows.statements import NEVER_HELD, add_conflict_clause
+from holdfast.stores.sql.schema import migration
+from holdfast.stores.sql.schema.tables import locks, now_ms, records, requests, store
+from holdfast.wire import Code
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from sqlalchemy import Connection, Engine, Row
+
+    from holdfast.stores.sql.connections.deadlines import Watchdog
+    from holdfast.stores.sql.losses.markers import Marker
+    from holdfast.stores.sql.losses.witnesses import Witnesses
+    from holdfast.stores.store_address import StoreAddress
+
+log = logging.getLogger("holdfast")
+
+TAG: Final = "holdfast_records_tag"
+"""The name of an empty index whose absence shows that `holdfast_records` was dropped. No earlier release creates it."""
+
+_HAS_TAG: Final = f"SELECT 1 FROM sqlite_master WHERE name = '{TAG}'"  # noqa: S608 - a constant
+_STATE: Final = (
+    f"SELECT (SELECT token FROM {store.name}), ({_HAS_TAG}), (SELECT outcome FROM {requests.name}"  # noqa: S608 - constants
+    f" WHERE session = '{markers.RESERVED_SESSION}' AND request_id = {markers.MARKER_ROW})"
+)
+_CLOCK: Final = now_ms() * FENCES_PER_MS
+_NEXT_TOKEN: Final = sa.case(
+    # Follow the clock (`fence_recovery.py`), because an older copy of the file may have been restored.
+    (sa.and_(store.c.token >= FOLLOWS_CLOCK_FROM, store.c.token < _CLOCK), _CLOCK),
+    else_=store.c.token + 1,
+)
+_DRAW_TOKEN: Final = (
+    sa.update(store).values(token=_NEXT_TOKEN).returning(store.c.token, markers.STORED_PERIODS)
+)
+_DRAW_NUMBER: Final = sa.update(store).values(number=store.c.number + 1).returning(store.c.number)
+
+
+class SqliteDialect(Dialect):
+    """The particulars of SQLite."""
+
+    threads = 2
+    rows_per_batch = 1_000
+
+    def open_engine(self, address: StoreAddress, watchdog: Watchdog, **pool_options: Any) -> Engine:
+        engine = engines.open_sqlite(
+            sa.make_url(address.url),
+            lock_ms=LOCK_SECONDS * 1000,
+            refuse=lambda why: Refusal(Code.CONFLICT, why, field="endpoints"),
+            on_replaced=lambda: log.warning(
+                "%s was removed or replaced; locks that were held in it may be lost", address.shown
+            ),
+            **pool_options,
+        )
+        if address.engine is not None:
+            borrowing.connect_like(engine, address.engine)
+        return engine
+
+    def identify_place(self, connection: Connection) -> object:
+        return engines.get_file_identity(connection)
+
+    def build_upsert(self, table: sa.Table, rows: Any, *changed: str) -> Any:
+        return add_conflict_clause(sqlite.insert(table), rows, changed)
+
+    def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
+        # Without WHERE, SQLite takes ON CONFLICT for the condition of a join.
+        rows = _select_listed(keys).add_columns(
+            sa.literal(0).label("token"), sa.literal(NEVER_HELD).label("ended")
+        )
+        return connection.execute(
+            self.build_upsert(locks, rows.where(sa.true()), "key").returning(*locks.c)
+        ).all()
+
+    def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
+        return column.in_(_select_listed(keys))
+
+    def send_token_draw(self, connection: Connection) -> Rows:
+        return send(connection, _DRAW_TOKEN, {})
+
+    def draw_tokens(self, connection: Connection, count: int) -> Sequence[int]:
+        drawing = sa.update(store).values(token=_NEXT_TOKEN + (count - 1)).returning(store.c.token)
+        last = connection.execute(drawing).scalar_one()
+        return range(last - count + 1, last + 1)
+
+    def draw_waiter_number(self, connection: Connection) -> int:
+        return int(connection.execute(_DRAW_NUMBER).scalar_one())
+
+    def read_last_token(self, connection: Connection) -> int:
+        return int(connection.execute(sa.select(store.c.token)).scalar_one())
+
+    def raise_token_floor(self, connection: Connection, floor: int) -> None:
+        connection.execute(sa.update(store).where(store.c.token < floor).values(token=floor))
+
+    def prepare_tables(self, connection: Connection) -> tuple[bool, frozenset[str]]:
+        return migration.prepare_tables(connection)
+
+    def watch(self, connection: Connection, checked: Marker, witnesses: Witnesses) -> None:
+        """Compare the store with its marker and its witnesses at once, because a file can be replaced unnoticed at any time."""
+        file = witnesses.file
+        copies = witnesses.read()  # before the snapshot, which must not be older
+        if file is not None:
+            version = file.read_database_version()
+            if connection.info.get(file.path) != version:
+                # After a copy over the file, the cache would still show the former pages.
+                connection.exec_driver_sql("PRAGMA shrink_memory")
+                connection.info[file.path] = version
+        token, has_tag, marker = connection.exec_driver_sql(_STATE).one()
+        if (
+            token is None
+            or (has_tag, marker) != (checked.records, markers.encode_marker(checked))
+            or any(each.token > token for each in copies)
+            or (file is not None and checked.has_witness_file and not file.path.exists())
+        ):
+            raise markers.LossSuspected
+
+    def find_witness_file(self, connection: Connection) -> WitnessFile | None:
+        path = connection.exec_driver_sql("PRAGMA database_list").all()[0].file
+        return WitnessFile(path) if path else None
+
+    def identify_store(self, connection: Connection, marker: Marker) -> Marker:
+        has_tag = connection.exec_driver_sql(_HAS_TAG).scalar()
+        return replace(
+            marker,
+            records=has_tag,
+            records_file=None,
+            records_path=None,
+            server=None,
+            database=None,
+        )
+
+    def seal_store(
+        self, connection: Connection, marker: Marker, witnesses: Witnesses
+    ) -> tuple[Marker, int]:
+        connection.exec_driver_sql(
+            f"CREATE INDEX IF NOT EXISTS {TAG} ON {records.name} (token) WHERE 0"
+        )
+        has_file = witnesses.file is not None and witnesses.file.create(marker.id)
+        return replace(marker, records=1, has_witness_file=has_file), self.read_last_token(
+            connection
+        )
+
+
+def _select_listed(keys: Sequence[str]) -> sa.Select[Any]:
+    """Build the query for `keys` from one JSON parameter. Unlike that of an IN list, its SQL text never changes."""
+    listed = sa.func.json_each(json.dumps(keys, ensure_ascii=False)).table_valued("value")
+    return sa.select(listed.c.value.label("key"))

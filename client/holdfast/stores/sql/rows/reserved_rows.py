@@ -1,0 +1,56 @@
+"""Reading and writing of the store's own rows in `holdfast_requests`, which `losses/markers.py` describes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+import sqlalchemy as sa
+
+from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.losses.markers import (
+    MARKER_ROW,
+    RESERVED_SESSION,
+    Marker,
+    StoredMarker,
+    encode_marker,
+    is_reserved_row,
+)
+from holdfast.stores.sql.schema.tables import requests
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection
+
+
+def write_reserved_row(connection: Connection, number: int, /, **values: object) -> None:
+    """Write `values` to the store's metadata row `number`, which is created if necessary, and stays locked."""
+    values = {"state": "reserved", **values}
+    row = {"session": RESERVED_SESSION, "request_id": number, "names": "[]", **values}
+    connection.execute(get_dialect(connection).build_upsert(requests, row, *values))
+
+
+def read_marker(connection: Connection) -> StoredMarker | None:
+    """Read the marker, the row that records the store's identity for detecting restores. Return None if the row is missing."""
+    query = sa.select(requests.c.outcome, get_dialect(connection).row_writer)
+    row = connection.execute(query.where(is_reserved_row(requests, MARKER_ROW))).first()
+    if row is None:
+        return None
+    marker = msgspec.json.decode(row[0], type=Marker)
+    return StoredMarker(marker, is_copy=row[1] != marker.writer)
+
+
+def write_marker(connection: Connection, marker: Marker) -> Marker:
+    """Save `marker` as the store's identity, and return it with the current transaction as its `writer`."""
+    write_reserved_row(connection, MARKER_ROW)
+    writer = sa.select(get_dialect(connection).row_writer).where(
+        is_reserved_row(requests, MARKER_ROW)
+    )
+    marker = msgspec.structs.replace(marker, writer=connection.execute(writer).scalar_one())
+    write_reserved_row(
+        connection,
+        MARKER_ROW,
+        token=marker.records,
+        number=marker.loss_ms,
+        outcome=encode_marker(marker),
+    )
+    return marker

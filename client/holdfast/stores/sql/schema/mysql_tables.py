@@ -1,0 +1,164 @@
+"""Creation and validation of the store's tables on MySQL and MariaDB.
+
+Each DDL statement commits, so a client can die between creating a dropped table and recording the loss. The evidence is therefore
+kept in the database, by steps that any number of clients may run at once or repeat:
+
+* `holdfast_records` has a sentinel row under the empty key, which no user can have. The row is deleted before any other table is
+  created, and is written again only by the transaction that checks for lost data.
+* The empty procedure `holdfast_origin` outlasts DROP TABLE, and is in no dump without `--routines`. It is created after the row of
+  `holdfast_store`. If that row has to be inserted while the procedure exists, its `number` says that there was a store before.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+import sqlalchemy as sa
+from sqlalchemy.exc import DBAPIError
+
+from holdfast.errors import Unsuitable
+from holdfast.stores.sql.connections.driver_errors import describe_driver_error, get_sqlstate
+from holdfast.stores.sql.losses.markers import MARKER_ROW, is_reserved_row
+from holdfast.stores.sql.schema import ddl, tables
+from holdfast.stores.sql.schema.mysql_types import TABLE_OPTIONS
+from holdfast.stores.sql.schema.namespaces import DENIED_STATE
+from holdfast.stores.sql.schema.tables import ORIGIN, VERSION, records, requests, store
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from sqlalchemy import Connection
+
+log = logging.getLogger("holdfast")
+
+token_rows: Final = sa.Table(
+    "holdfast_tokens",
+    sa.MetaData(),
+    sa.Column("token", sa.BigInteger, primary_key=True, autoincrement=True),
+    sa.Column("salt", sa.BigInteger, primary_key=True, autoincrement=False),
+    **TABLE_OPTIONS,
+)
+"""The table of recently drawn tokens. `salt` keeps rows apart that only lift the counter, so that no insert waits for another."""
+
+TABLES: Final = (records, *(each for each in tables.TABLES if each is not records), token_rows)
+SENTINEL: Final = dict.fromkeys(records.c.keys()) | {
+    "key": "",
+    "token": 0,
+    "result": b"",
+    "expires_ms": 2**62,
+}
+
+_IS_OURS: Final = "table_schema = DATABASE() AND table_name IN ({})".format(
+    ", ".join(f"'{each.name}'" for each in TABLES)
+)
+_HAS_ORIGIN: Final = (
+    "EXISTS (SELECT 1 FROM information_schema.routines"  # noqa: S608
+    f" WHERE routine_schema = DATABASE() AND routine_name = '{ORIGIN}')"
+)
+_ENGINES: Final = f"SELECT table_name, engine FROM information_schema.tables WHERE {_IS_OURS}"  # noqa: S608
+_PRIMARY_KEYS: Final = (
+    "SELECT table_name, column_name, data_type FROM information_schema.columns"  # noqa: S608
+    f" WHERE {_IS_OURS} AND column_key = 'PRI'"
+)
+_DELETE_SENTINEL: Final = (
+    f"DELETE FROM {records.name} WHERE `key` = ''"  # noqa: S608
+    f" AND (SELECT count(*) FROM information_schema.tables WHERE {_IS_OURS}) < {len(TABLES)}"
+)
+_INSERT_STORE_ROW: Final = (
+    f"INSERT INTO {store.name} (id, version, token, number, swept_ms)"  # noqa: S608
+    f" VALUES (1, {VERSION}, 0, {_HAS_ORIGIN}, 0) ON DUPLICATE KEY UPDATE id = id"
+)
+_CREATE_ORIGIN: Final = f"CREATE PROCEDURE {{}}{ORIGIN}() SQL SECURITY INVOKER DO 0"
+
+
+def _list_creation_steps(present: Collection[str]) -> list[str]:
+    """Return the statements that create the tables that are not `present`, and the row of `holdfast_store`."""
+    steps = []
+    for table in TABLES:
+        if table.name not in present:
+            steps.append(ddl.build_mysql_table(table))
+        if table is records and len(present) < len(TABLES):
+            steps.append(_DELETE_SENTINEL)
+    return [*steps, _INSERT_STORE_ROW, "COMMIT"]
+
+
+def build_mysql_script(accounts: Sequence[str]) -> str:
+    """Return the SQL that creates the store's tables in the current database, and grants `accounts` their use."""
+    privileges = {("TABLE", each.name): "SELECT, INSERT, UPDATE, DELETE" for each in TABLES}
+    privileges["PROCEDURE", ORIGIN] = "EXECUTE"  # or the account could not see that it exists
+    grants = [each for account in accounts for each in ddl.build_mysql_grants(privileges, account)]
+    steps = [*_list_creation_steps(()), _CREATE_ORIGIN.format("IF NOT EXISTS "), *grants]
+    return "".join(f"{each};\n" for each in steps)
+
+
+def has_any_object(connection: Connection) -> bool:
+    """Return whether any of the tables exists, or the procedure that is left after dropping them."""
+    return bool(connection.exec_driver_sql(_ENGINES).first() or _has_origin(connection))
+
+
+def _has_origin(connection: Connection) -> bool:
+    return bool(connection.exec_driver_sql(f"SELECT {_HAS_ORIGIN}").scalar())
+
+
+def are_tables_ready(connection: Connection) -> bool:
+    """Return whether all tables exist with the current schema version. Raise `Unsuitable` if one is not safe to use."""
+    is_complete = len(_list_safe_tables(connection)) == len(TABLES)
+    return is_complete and connection.scalar(sa.select(store.c.version)) == VERSION
+
+
+def prepare_tables(connection: Connection) -> bool:
+    """Create and commit what is missing. Then lock the row of `holdfast_store`, and return whether the store has no marker."""
+    for step in _list_creation_steps(_list_safe_tables(connection)):
+        connection.exec_driver_sql(step)
+    if not _has_origin(connection):
+        _create_origin(connection)
+    tables.require_version(
+        connection.execute(sa.select(store.c.version).with_for_update()).scalar_one()
+    )
+    return (
+        connection.scalar(
+            sa.select(requests.c.request_id).where(is_reserved_row(requests, MARKER_ROW))
+        )
+        is None
+    )
+
+
+def _create_origin(connection: Connection) -> None:
+    try:
+        connection.exec_driver_sql(_CREATE_ORIGIN.format(""))
+    except DBAPIError as error:
+        if get_sqlstate(error) not in (
+            DENIED_STATE,
+            "42723",
+        ):  # another client may have been faster
+            raise
+        log.info(
+            "did not create %s, which shows a loss of all tables: %s",
+            ORIGIN,
+            describe_driver_error(error),
+        )
+
+
+def _list_safe_tables(connection: Connection) -> set[str]:
+    """Return the names of the tables that exist. Raise `Unsuitable` if one lacks transactions or an exact primary key."""
+    engines = {row[0]: row[1] for row in connection.exec_driver_sql(_ENGINES)}
+    keys: dict[str, dict[str, str]] = {name: {} for name in engines}
+    for name, column, kind in connection.exec_driver_sql(_PRIMARY_KEYS):
+        keys.get(name, {})[column] = kind
+    for table in (each for each in TABLES if each.name in engines):
+        if (engine := engines[table.name]) != "InnoDB":
+            raise Unsuitable(
+                f"the table {table.name} uses the storage engine {engine}, but locks need InnoDB's transactions; run "
+                f"`ALTER TABLE {table.name} ENGINE=InnoDB`"
+            )
+        found = keys[table.name]
+        if (
+            found.keys() != set(table.primary_key.columns.keys())
+            or found.get("key", "varbinary") != "varbinary"
+        ):
+            raise Unsuitable(
+                f"the table {table.name} lacks its primary key, or its keys do not compare as bytes; restore its "
+                "definition, which `holdfast sql-schema --mysql` prints"
+            )
+    return set(engines)
