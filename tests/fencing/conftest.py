@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import psycopg
 import psycopg2
+import pymysql
 import pytest
-from sqlalchemy import MetaData, create_engine, text
+from sqlalchemy import MetaData, create_engine, make_url, text
 
 from holdfast.fencing import MemoryGuard, Stale
 from holdfast.fencing.dbapi import DbapiGuard
 from holdfast.fencing.sql import SqlGuard, fences_table
+from kit.mysql import to_sqlalchemy_url
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -32,8 +34,6 @@ class Guard(Protocol):
 
 class OnDatabase(Guard, Protocol):
     """A guard with a table of its own in a database, and a table that it protects: `writes (fence)`."""
-
-    is_postgres: bool
 
     def transaction(self) -> AbstractContextManager[Any]:
         """A connection in a transaction that is committed, or rolled back by an exception. The driver begins it, if it does."""
@@ -58,7 +58,6 @@ class ThroughSqlalchemy:
 
     def __init__(self, url: str) -> None:
         self.engine = create_engine(url)
-        self.is_postgres = self.engine.dialect.name == "postgresql"
         self.refused: list[Stale] = []
         metadata = MetaData()
         # A name that has to be quoted, and that holds what a driver takes for a placeholder.
@@ -107,16 +106,22 @@ class ThroughDriver:
     def __init__(self, driver: Any, address: str) -> None:
         self._driver = driver
         self._address = address
-        self.is_postgres = driver is not sqlite3
+        self._is_server = driver is not sqlite3
         self.refused: list[Stale] = []
         self._guard = DbapiGuard(driver, table="floors", on_refused=self.refused.append)
         with self.transaction() as connection:
             self._guard.create(connection)
             connection.cursor().execute("CREATE TABLE writes (fence BIGINT)")
 
+    def _connect(self) -> Any:
+        if self._driver is not pymysql:
+            return self._driver.connect(self._address)
+        where = make_url(self._address).translate_connect_args(username="user")
+        return pymysql.connect(**where, ssl_disabled=True)
+
     @contextmanager
     def transaction(self) -> Iterator[Any]:
-        connection = self._driver.connect(self._address)
+        connection = self._connect()
         try:
             yield connection
             connection.commit()
@@ -128,7 +133,7 @@ class ThroughDriver:
 
     def write(self, connection: Any, fence: int) -> None:
         statement = "INSERT INTO writes VALUES (?)"
-        if self.is_postgres:
+        if self._is_server:
             statement = statement.replace("?", "%s")
         connection.cursor().execute(statement, (fence,))
 
@@ -140,8 +145,10 @@ class ThroughDriver:
 
     @contextmanager
     def autocommitting(self) -> Iterator[Any]:
-        connection = self._driver.connect(self._address)
-        if self.is_postgres:
+        connection = self._connect()
+        if self._driver is pymysql:
+            connection.autocommit(True)
+        elif self._is_server:
             connection.autocommit = True
         else:
             connection.isolation_level = None
@@ -166,6 +173,8 @@ ON_DATABASES = (
     "sqlite3",
     pytest.param("psycopg", marks=pytest.mark.needs("postgres_server")),
     pytest.param("psycopg2", marks=pytest.mark.needs("postgres_server")),
+    pytest.param("sqlalchemy on mariadb", marks=pytest.mark.needs("mariadb_server")),
+    pytest.param("pymysql", marks=pytest.mark.needs("mysql_server")),
 )
 
 
@@ -174,6 +183,10 @@ def open_guard(name: str, request: pytest.FixtureRequest, folder: Path) -> OnDat
         return ThroughDriver(sqlite3, str(folder / "guarded.db"))
     if name == "sqlalchemy on sqlite":
         return ThroughSqlalchemy(f"sqlite:///{folder / 'guarded.db'}")
+    if name == "sqlalchemy on mariadb":
+        return ThroughSqlalchemy(to_sqlalchemy_url(request.getfixturevalue("mariadb_url")))
+    if name == "pymysql":
+        return ThroughDriver(pymysql, request.getfixturevalue("mysql_url"))
     url: str = request.getfixturevalue("postgres_url")
     if name == "sqlalchemy on postgresql":
         return ThroughSqlalchemy(url)

@@ -7,11 +7,13 @@ from typing import TYPE_CHECKING, Any
 
 import django
 import psycopg
+import pymysql
 import pytest
 from django.conf import settings
 from django.db import transaction
 from django.db.utils import ConnectionHandler
 from psycopg.conninfo import conninfo_to_dict
+from sqlalchemy import make_url
 
 from holdfast.fencing import Stale
 from holdfast.fencing.dbapi import DbapiGuard
@@ -27,6 +29,11 @@ def database(name: str, request: pytest.FixtureRequest, folder: Path) -> dict[st
     """As in `DATABASES`."""
     if name == "sqlite":
         return {"ENGINE": "django.db.backends.sqlite3", "NAME": str(folder / "db")}
+    if name == "mariadb":
+        pymysql.install_as_MySQLdb()
+        at = make_url(request.getfixturevalue("mariadb_url"))
+        where = {"NAME": at.database, "USER": at.username, "HOST": at.host, "PORT": at.port}
+        return {"ENGINE": "django.db.backends.mysql", **where}
     url: str = request.getfixturevalue("postgres_url")
     parts = conninfo_to_dict(url.replace("+psycopg", "", 1))
     return {
@@ -40,7 +47,11 @@ def database(name: str, request: pytest.FixtureRequest, folder: Path) -> dict[st
 
 
 @pytest.fixture(
-    params=["sqlite", pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))]
+    params=[
+        "sqlite",
+        pytest.param("postgresql", marks=pytest.mark.needs("postgres_server")),
+        pytest.param("mariadb", marks=pytest.mark.needs("mariadb_server")),
+    ]
 )
 def project(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -52,7 +63,9 @@ def project(
     connections = ConnectionHandler({"default": database(request.param, request, tmp_path)})
     monkeypatch.setattr(transaction, "connections", connections)
     connection = connections["default"]
-    guard = DbapiGuard(sqlite3 if request.param == "sqlite" else psycopg)
+    guard = DbapiGuard(
+        {"sqlite": sqlite3, "postgresql": psycopg, "mariadb": pymysql}[request.param]
+    )
     yield connection, guard
     connection.close()
 

@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry, Counter, generate_latest
 from sqlalchemy import MetaData
-from sqlalchemy.dialects import mysql
+from sqlalchemy.dialects import mssql
 
 from holdfast.fencing import REFUSED_TOTAL, MemoryGuard, Stale, checked_keys
 from holdfast.fencing.dbapi import DbapiGuard
@@ -57,6 +57,27 @@ def test_high_token_on_one_key_does_not_reject_a_lower_token_on_another_key(guar
     guard.raise_floor("a", 100)
     guard.raise_floor("b", 1)
     assert guard.highest("c") is None
+
+
+def test_keys_that_differ_in_case_accents_or_trailing_spaces_have_separate_floors(
+    guard: Guard,
+) -> None:
+    keys = [
+        "pay/aB",
+        "pay/Ab",
+        "k",
+        "k ",
+        "e",
+        "é",
+        "😀",
+        "😁",
+        "a\\'%s",
+        "x" * 512,
+        "x" * 511 + "y",
+    ]
+    for number, key in enumerate(keys):
+        guard.raise_floor(key, 2**53 - 1 - number)
+    assert [2**53 - 1 - (guard.highest(key) or 0) for key in keys] == list(range(len(keys)))
 
 
 def test_token_for_several_keys_is_recorded_for_all_of_them_or_none(guard: Guard) -> None:
@@ -288,13 +309,15 @@ def test_stale_error_survives_pickling() -> None:
 
 
 def test_unsupported_database_dialect_is_rejected() -> None:
-    """MySQL's ON DUPLICATE KEY has no WHERE: the guard does not pretend."""
+    """The guard does not pretend to protect a database that nobody has tried."""
 
     class FakeConnection:
-        dialect = mysql.dialect()
+        dialect = mssql.dialect()
 
     guard = SqlGuard(fences_table(MetaData()))
-    with pytest.raises(NotImplementedError, match="postgresql and sqlite, not on mysql"):
+    with pytest.raises(
+        NotImplementedError, match="postgresql, sqlite, mysql, mariadb, not on mssql"
+    ):
         guard.raise_floor(FakeConnection(), "k", 1)  # type: ignore[arg-type]
 
 
@@ -302,15 +325,15 @@ def test_importing_the_fencing_package_loads_no_optional_dependency() -> None:
     """`holdfast.fencing` loads no SQL library: the base install has none."""
     code = (
         "import sys, holdfast.fencing.dbapi, holdfast.fencing.postgres, holdfast.fencing.idempotency\n"
-        "sys.exit(bool({m.split('.')[0] for m in sys.modules} & {'sqlalchemy', 'psycopg', 'prometheus_client'}))"
+        "sys.exit(bool({m.split('.')[0] for m in sys.modules} & {'sqlalchemy', 'psycopg', 'pymysql', 'prometheus_client'}))"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0  # noqa: S603 - our own interpreter
 
 
 def test_unsupported_dbapi_driver_or_table_name_is_rejected() -> None:
     """What nobody has tried is not claimed."""
-    with pytest.raises(NotImplementedError, match="postgresql and sqlite, not on pymysql"):
-        DbapiGuard(_driver("pymysql", "pyformat"))
+    with pytest.raises(NotImplementedError, match="mariadb, not on pymssql"):
+        DbapiGuard(_driver("pymssql", "pyformat"))
     with pytest.raises(ValueError, match="a table name must be"):
         DbapiGuard(sqlite3, table="fences; DROP TABLE fences")
 

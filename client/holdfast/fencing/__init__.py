@@ -12,8 +12,8 @@ Only the resource sees both writes. It must compare their fences, in the same tr
 This module has an in-memory guard, for tests and for a resource in one process. The submodules are:
 
     sql.py          the guard for SQLAlchemy
-    dbapi.py        the guard for psycopg and sqlite3 without SQLAlchemy
-    postgres.py     a trigger that refuses writes of code that did not use a guard
+    dbapi.py        the guard for psycopg, PyMySQL, mysqlclient and sqlite3 without SQLAlchemy
+    postgres.py     a PostgreSQL trigger that refuses writes of code that did not use a guard
     idempotency.py  the idempotency key for a payment provider, which never checks a fence
 
 None of them contacts the cluster: a fence is a number from any source. docs/guide/fencing.md shows how to use them.

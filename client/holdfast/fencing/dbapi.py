@@ -1,4 +1,4 @@
-"""A fence guard for connections of psycopg, sqlite3 and similar drivers.
+"""A fence guard for connections of psycopg, PyMySQL, mysqlclient and sqlite3.
 
 `raise_floor` must be the first statement of the transaction that it protects, on the same connection.
 
@@ -14,12 +14,14 @@ refuses a connection that has none and will not begin one.
 from __future__ import annotations
 
 import re
+import weakref
+from collections.abc import Mapping
 from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from holdfast.fencing import checked_fence, checked_keys, refusals_told
+from holdfast.fencing.mysql import MYSQL_DIALECTS, MysqlFenceTable
 from holdfast.fencing.statements import (
-    COLUMNS,
     FenceTable,
     render_statement,
     returns_rows,
@@ -28,13 +30,19 @@ from holdfast.fencing.statements import (
 from holdfast.fencing.transactions import refuse_async, require_transaction
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Sequence
 
     from holdfast.fencing import Stale
 
 __all__ = ["DRIVERS", "Connection", "Cursor", "DbapiGuard", "Driver"]
 
-DRIVERS: Final = {"psycopg": "postgresql", "psycopg2": "postgresql", "sqlite3": "sqlite"}
+DRIVERS: Final = {
+    "psycopg": "postgresql",
+    "psycopg2": "postgresql",
+    "sqlite3": "sqlite",
+    "pymysql": "mysql",
+    "MySQLdb": "mysql",
+}
 """The SQL dialect of each supported DB-API driver, by module name."""
 
 _TABLE_NAME_PATTERN: Final = re.compile(
@@ -101,18 +109,19 @@ class DbapiGuard:
         self._paramstyle = driver.paramstyle
         self._table = table
         self._on_refused = on_refused
+        self._checked: weakref.WeakKeyDictionary[object, dict[Any, int]] = (
+            weakref.WeakKeyDictionary()
+        )
 
     def create(self, connection: Connection) -> None:
         """Create the fence table if it is missing.
 
-        Concurrent calls can conflict on PostgreSQL, so call this where you create your own tables.
+        Call this where you create your own tables: concurrent calls can conflict on PostgreSQL, and on MySQL it commits.
 
         Args:
             connection: A connection to the protected database.
         """
-        self._fence_table_accessor(connection).execute(
-            f"CREATE TABLE IF NOT EXISTS {{table}} {COLUMNS}", {}
-        )
+        self._fence_table_accessor(connection).create()
 
     def raise_floor(self, connection: Connection, keys: str | Sequence[str], fence: int) -> None:
         """Record `fence` as the highest seen for all keys, unless it is stale.
@@ -128,6 +137,7 @@ class DbapiGuard:
             Stale: A key has a higher floor. No floor was changed.
             TypeError: The fence is None, or the connection is asynchronous.
             RuntimeError: The connection is in autocommit mode.
+            Unsuitable: The MySQL table is not InnoDB, or cannot store the key or the fence exactly.
         """
         fence = checked_fence(fence)
         wanted = checked_keys(keys)
@@ -156,6 +166,13 @@ class DbapiGuard:
             cursor: Cursor
             with closing(connection.cursor()) as cursor:
                 cursor.execute(statement, parameters)
-                return cursor.fetchall() if returns_rows(template) else ()
+                rows = cursor.fetchall() if returns_rows(template) else ()
+            # The application may have chosen a cursor that returns dicts.
+            return [tuple(row.values()) if isinstance(row, Mapping) else row for row in rows]
 
-        return FenceTable(self._dialect, execute)
+        if self._dialect not in MYSQL_DIALECTS:
+            return FenceTable(self._dialect, execute)
+        schema, _, name = self._table.rpartition(".")
+        own = getattr(connection, "connection", connection)  # Django's is None before its first use
+        checked = {} if own is None else self._checked.setdefault(own, {})
+        return MysqlFenceTable(self._dialect, execute, schema or None, name, checked)

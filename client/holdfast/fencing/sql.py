@@ -10,8 +10,8 @@ higher fence wins, whichever arrives first.
         connection.execute(...)         # your own tables
 
 A `Session` of the ORM is accepted too; the floor is raised on its connection. With an `AsyncConnection` or an `AsyncSession`:
-`await connection.run_sync(guard.raise_floor, key, grant.fence)`. It runs on PostgreSQL and SQLite. It needs SQLAlchemy
-(`holdfast.runtime.extras.install_command("ledger")` has the command), which is why it is a module of its own.
+`await connection.run_sync(guard.raise_floor, key, grant.fence)`. It runs on PostgreSQL, MySQL, MariaDB and SQLite. It needs
+SQLAlchemy (`holdfast.runtime.extras.install_command("ledger")` has the command), which is why it is a module of its own.
 
 The guard never begins, commits or retries a transaction, and deletes no rows. Its table has a row for every key that
 was ever guarded. You may delete a row once your own data prevents the work from being repeated.
@@ -20,13 +20,14 @@ was ever guarded. You may delete a row once your own data prevents the work from
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import BigInteger, CheckConstraint, Column, MetaData, String, Table
-from sqlalchemy.dialects import postgresql, sqlite
+from sqlalchemy import VARBINARY, BigInteger, CheckConstraint, Column, MetaData, String, Table
+from sqlalchemy.dialects import mysql, postgresql, sqlite
 
 from holdfast import wire
 from holdfast.fencing import checked_fence, checked_keys, refusals_told
+from holdfast.fencing.mysql import MYSQL_DIALECTS, MysqlFenceTable
 from holdfast.fencing.statements import (
     DIALECTS,
     FenceTable,
@@ -45,9 +46,16 @@ if TYPE_CHECKING:
 
 __all__ = ["DIALECTS", "SqlGuard", "fences_table", "insert_into"]
 
+_INSERTS: Final[Mapping[str, Callable[[Table], Any]]] = {
+    "postgresql": postgresql.insert,
+    "sqlite": sqlite.insert,
+    **dict.fromkeys(MYSQL_DIALECTS, mysql.insert),
+}
+_CHECKED_TABLES: Final = "holdfast_checked_fence_tables"
 
-def insert_into(connection: Connection, table: Table) -> postgresql.Insert | sqlite.Insert:
-    """Build an INSERT that supports ON CONFLICT in the connection's dialect.
+
+def insert_into(connection: Connection, table: Table) -> Any:
+    """Build an INSERT that supports ON CONFLICT, or on MySQL and MariaDB ON DUPLICATE KEY UPDATE.
 
     Args:
         connection: The connection that will execute the statement.
@@ -57,14 +65,12 @@ def insert_into(connection: Connection, table: Table) -> postgresql.Insert | sql
         The dialect's INSERT construct.
 
     Raises:
-        NotImplementedError: The database is neither SQLite nor PostgreSQL.
+        NotImplementedError: The database is not one of `DIALECTS`.
     """
     name = connection.dialect.name
-    if name == "sqlite":
-        return sqlite.insert(table)
-    if name == "postgresql":
-        return postgresql.insert(table)
-    raise unsupported_database_error(name)
+    if name not in _INSERTS:
+        raise unsupported_database_error(name)
+    return _INSERTS[name](table)
 
 
 def fences_table(metadata: MetaData, name: str = "fences") -> Table:
@@ -75,13 +81,17 @@ def fences_table(metadata: MetaData, name: str = "fences") -> Table:
         name: The name of the table.
 
     Returns:
-        A table with the columns `key` (primary key) and `fence`.
+        A table with the columns `key` (primary key) and `fence`. On MySQL and MariaDB, `key` holds UTF-8 bytes.
     """
+    # One of SQLAlchemy's own types, so that a migration that Alembic generates from this table needs no further import.
+    key = String(wire.KEY_BYTES_MAX).with_variant(VARBINARY(wire.KEY_BYTES_MAX), *MYSQL_DIALECTS)
     return Table(
         name,
         metadata,
-        Column("key", String(wire.KEY_BYTES_MAX), primary_key=True),
+        Column("key", key, primary_key=True),
         Column("fence", BigInteger, CheckConstraint("fence >= 1"), nullable=False),
+        mysql_engine="InnoDB",
+        mariadb_engine="InnoDB",
     )
 
 
@@ -121,8 +131,9 @@ class SqlGuard:
         Raises:
             Stale: A key has a higher floor. No floor was changed.
             TypeError: The fence is None, or the connection is asynchronous.
-            NotImplementedError: The database is neither SQLite nor PostgreSQL.
+            NotImplementedError: The database is not one of `DIALECTS`.
             RuntimeError: The connection is in autocommit mode.
+            Unsuitable: The MySQL table is not InnoDB, or cannot store the key or the fence exactly.
         """
         fence = checked_fence(fence)
         wanted = checked_keys(keys)
@@ -161,4 +172,7 @@ class SqlGuard:
             result = connection.exec_driver_sql(statement, parameters or None)
             return result.all() if result.returns_rows else ()
 
-        return FenceTable(dialect.name, execute)
+        if dialect.name not in MYSQL_DIALECTS:
+            return FenceTable(dialect.name, execute)
+        checked = connection.info.setdefault(_CHECKED_TABLES, {})
+        return MysqlFenceTable(dialect.name, execute, self._table.schema, self._table.name, checked)

@@ -8,6 +8,8 @@ moved, on each database in its own way:
 * SQLite: one statement for all of them. No savepoint: Python's driver begins a transaction only at the first INSERT, and a
   savepoint outside a transaction IS one. Releasing it would commit the floors and unlock them before anything is written.
 
+MySQL and MariaDB have no such statement; `mysql.py` decides for one key in its own way, and uses the savepoint for several.
+
 The caller supplies `execute`, which sends a statement and returns its rows.
 """
 
@@ -32,8 +34,8 @@ __all__ = [
     "unsupported_database_error",
 ]
 
-DIALECTS: Final = ("postgresql", "sqlite")
-"""The dialects whose INSERT ... ON CONFLICT DO UPDATE ... WHERE ... RETURNING is known to do what a guard needs."""
+DIALECTS: Final = ("postgresql", "sqlite", "mysql", "mariadb")
+"""The SQLAlchemy dialects on which the guards run."""
 
 Parameters = Mapping[str, object] | Sequence[object]
 Execute = Callable[[str, Mapping[str, object]], Sequence[Sequence[Any]]]
@@ -65,9 +67,7 @@ _RELEASE_SAVEPOINT: Final = "RELEASE SAVEPOINT holdfast_floors"
 
 def unsupported_database_error(database: str) -> NotImplementedError:
     """Build the error for a database that the fence guard does not support."""
-    return NotImplementedError(
-        f"the fence guard runs on {' and '.join(DIALECTS)}, not on {database}"
-    )
+    return NotImplementedError(f"the fence guard runs on {', '.join(DIALECTS)}, not on {database}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +76,10 @@ class FenceTable:
 
     dialect: str
     execute: Execute
+
+    def create(self) -> None:
+        """Create the table if it is missing."""
+        self.execute(f"CREATE TABLE IF NOT EXISTS {{table}} {COLUMNS}", {})
 
     def raise_floors(self, keys: Sequence[str], fence: int) -> None:
         """Record `fence` for all validated, sorted `keys`, or raise `Stale` and change none."""
@@ -96,10 +100,10 @@ class FenceTable:
             raise Stale(key, fence, self.highest_fence(key) or fence)
 
     def _advance_fences_in_savepoint(self, keys: Sequence[str], fence: int) -> None:
-        """Update the fences of several keys atomically, inside a PostgreSQL savepoint.
+        """Update the fences of several keys atomically, inside a savepoint.
 
-        A refusal at the second key must undo the first, even if the caller catches `Stale` and commits. Any other error
-        aborts the transaction, which the caller must roll back.
+        A refusal at the second key must undo the first, even if the caller catches `Stale` and commits. After any other
+        error, the caller must roll back.
         """
         self.execute(_SAVEPOINT, {})
         try:

@@ -6,8 +6,8 @@ Without a transaction the row of the key is unlocked at once:
     time 1  worker B raises it to 34, and writes
     time 2  A writes: its fence was accepted, and it overwrites the data of B
 
-The checks read the driver's transaction state, and accept a driver that exposes none. SQLite is checked again after the
-floor is written.
+The checks read the driver's transaction state, and accept a driver that exposes none. SQLite and PyMySQL are checked again
+after the floor is written.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ __all__ = ["refuse_async", "refuse_autocommit", "require_transaction"]
 
 _IN_TRANSACTION: Final = (2, 3)
 """The libpq statuses of an open transaction: PQTRANS_INTRANS, and PQTRANS_INERROR for a failed one."""
+_MYSQL_IN_TRANSACTION: Final = 1
+"""The flag of an open transaction in the status with which a MySQL server responds."""
 
 
 @contextmanager
@@ -37,6 +39,10 @@ def require_transaction(*connections: object) -> Iterator[None]:
     for each in connections:
         if getattr(each, "in_transaction", True) is False:  # sqlite3: cases not detectable earlier
             raise _autocommit_error()
+        if hasattr(
+            each, "server_status"
+        ):  # PyMySQL: out of date after an error, such as a deadlock
+            refuse_autocommit(each)
 
 
 def refuse_autocommit(connection: object) -> None:
@@ -56,6 +62,8 @@ def refuse_async(connection: object) -> None:
 
 def is_autocommitting(connection: object) -> bool:
     """Return whether the connection currently commits each statement separately."""
+    if (getattr(connection, "server_status", None) or 0) & _MYSQL_IN_TRANSACTION:  # PyMySQL
+        return False
     if callable(get_autocommit := getattr(connection, "get_autocommit", None)):
         return bool(get_autocommit())  # Django: its attribute is valid only after first use
     autocommit = getattr(connection, "autocommit", None)
