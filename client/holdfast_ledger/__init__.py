@@ -11,7 +11,7 @@
 
 With asyncio: `async with AsyncLedger(...) as ledger:` and `await` before each call.
 
-Needs the `ledger` (or `postgres`) extra. The ledger never contacts the cluster; it only compares fences.
+Needs the `ledger` (or `postgres`, or `mysql`) extra. The ledger never contacts the cluster; it only compares fences.
 """
 
 from __future__ import annotations

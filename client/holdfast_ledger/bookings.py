@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import insert, select, tuple_
 
-from holdfast.fencing.sql import insert_into
+from holdfast_ledger.backends import BACKENDS
 from holdfast_ledger.errors import Duplicate, NotBooked
 from holdfast_ledger.rules import (
     check_capture,
@@ -30,7 +30,6 @@ from holdfast_ledger.schema import (
     references,
     reversals,
 )
-from holdfast_ledger.triggers import lock_payment
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -48,7 +47,7 @@ def post_booking(
     connection: Connection, row: Payment, keys: Sequence[str], *, exist_ok: bool
 ) -> Payment:
     """Insert `row` with its two entries and return it. With `exist_ok`, return an equal earlier booking instead."""
-    lock_payment(connection, row.payment)
+    BACKENDS[connection.dialect.name].lock_payment(connection, row.payment)
     booked = read_bookings(connection, row.payment)
     earlier = find_booking(booked, row.action, row.booking_id)
     if earlier is not None:
@@ -79,7 +78,7 @@ def post_reversal(
     exist_ok: bool,
 ) -> Payment:
     """Reverse a capture or refund by inserting a reversal row, a debit and a credit. Return the reversed booking."""
-    lock_payment(connection, payment)
+    BACKENDS[connection.dialect.name].lock_payment(connection, payment)
     booked = read_bookings(connection, payment)
     owner = None if reference is None else _read_by_reference(connection, action, reference)
     found = find_booking_to_reverse(booked, action, booking_id, reference, owner)
@@ -109,7 +108,10 @@ def read_page(connection: Connection, after: Payment | None, limit: int) -> tupl
     statement = _BOOKINGS.order_by(*payments.primary_key).limit(limit)
     if after is not None:
         position = tuple(_identify(after).values())
-        statement = statement.where(tuple_(*payments.primary_key) > position)
+        # MySQL finds the start in the index only by the comparison of a single column.
+        statement = statement.where(
+            payments.c.payment >= after.payment, tuple_(*payments.primary_key) > position
+        )
     return _read(connection, statement)
 
 
@@ -194,13 +196,8 @@ def _insert_reference(connection: Connection, row: Payment) -> None:
     """Store the provider's reference of the booking `row`, if any, or raise `Duplicate` if another booking has that reference."""
     if row.reference is None:
         return
-    statement = (
-        insert_into(connection, references)
-        .values(_identify(row) | {"reference": row.reference})
-        .on_conflict_do_nothing()
-        .returning(references.c.reference)
-    )
-    if connection.execute(statement).first() is None:
+    values = _identify(row) | {"reference": row.reference}
+    if not BACKENDS[connection.dialect.name].insert_if_absent(connection, references, values):
         owner = _read_by_reference(connection, row.action, row.reference)
         assert owner is not None, "a reference conflicted with a row that is not there"  # noqa: S101 - rows are never deleted
         raise Duplicate(owner, list_differences(owner, row))
@@ -211,8 +208,8 @@ def _insert_debit_and_credit(connection: Connection, row: Payment) -> None:
     revenue = row.amount if (row.action == CAPTURE) != row.reversed else -row.amount
     sides = {CUSTOMERS + row.customer: -revenue, REVENUE: revenue}
     for account in sorted(sides):
-        opening = insert_into(connection, accounts).values(account=account, currency=row.currency)
-        connection.execute(opening.on_conflict_do_nothing())
+        opening = {"account": account, "currency": row.currency}
+        BACKENDS[connection.dialect.name].insert_if_absent(connection, accounts, opening)
     shared = _identify(row) | {"currency": row.currency, "is_reversal": row.reversed}
     connection.execute(
         insert(entries),

@@ -78,13 +78,13 @@ class Ledger:
         Args:
             target: The path of a SQLite file, or a SQLAlchemy URL or engine. The ledger opens connections of its own as the
                 engine would. On PostgreSQL, `?schema=` names the schema.
-            lock_wait_ms: How long a transaction waits for another one.
+            lock_wait_ms: How long a transaction waits for another one. A server gets five seconds more to respond.
             on_refused: Called with every `Stale`, in the thread that is refused.
 
         Raises:
             UnsafeFile: Other processes could open the SQLite file without seeing the writes of this one.
-            Unsuitable: The PostgreSQL role may not use or create the tables, or several schemas could be meant; or
-                the target is a SQLite file on Windows.
+            Unsuitable: The role or account may not use or create the tables, or several PostgreSQL schemas could be meant; a
+                MySQL server or table cannot keep exact books; or the target is a SQLite file on Windows.
             ValueError: The URL names an asynchronous driver, or a table of the application conflicts with the ledger's.
         """
         self._warned_currencies: set[str] = set()
@@ -448,7 +448,7 @@ class Ledger:
             The distinct `(payment, action)` pairs.
         """
         statement = select(payments.c.payment, payments.c.action)
-        rows = self._database.read_txn(lambda db: db.execute(statement).all())
+        rows = self._database.scan_txn(lambda db: db.execute(statement).all())
         return frozenset((payment, action) for payment, action in rows)
 
     def floor(self, key: str) -> int | None:
@@ -473,7 +473,7 @@ class Ledger:
             .group_by(entries.c.account, entries.c.currency)
             .order_by(entries.c.account, entries.c.currency)
         )
-        rows = self._database.read_txn(lambda db: db.execute(statement).all())
+        rows = self._database.scan_txn(lambda db: db.execute(statement).all())
         return {(account, currency): int(total) for account, currency, total in rows}
 
     def check_balanced(self) -> Books:
@@ -488,4 +488,4 @@ class Ledger:
         Raises:
             Unbalanced: A check failed. The message names the first affected payments.
         """
-        return self._database.read_txn(check_books)
+        return self._database.scan_txn(check_books)

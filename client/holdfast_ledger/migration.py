@@ -2,6 +2,7 @@
 
 A migration runs in one transaction. SQLite and PostgreSQL both roll back DDL, so an interruption leaves the old tables. The version
 is inferred from the existing columns. Every new column has a default, so workers of earlier releases can still insert.
+`mysql_tables.py` creates the tables on MySQL and MariaDB.
 """
 
 from __future__ import annotations
@@ -15,13 +16,16 @@ from sqlalchemy.schema import CreateColumn
 
 from holdfast.errors import Unsuitable
 from holdfast.fencing.sql import fences_table
+from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error, get_sqlstate
 from holdfast.stores.sql.schema import ddl, namespaces
 from holdfast_ledger.schema import (
+    ALL_TABLES,
     TABLE_SET,
     entries,
     fences,
     metadata,
+    payment_locks,
     payments,
     references,
     reversals,
@@ -32,6 +36,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from sqlalchemy import Column, Connection, Table
+
+MIGRATION_SECONDS: Final = 3600
+"""The deadline for each statement of a migration, which may index or verify a whole table."""
 
 _MIGRATED_TABLES: Final = ("payments", "entries")
 """The tables to migrate, in the order in which writers lock them, to avoid a deadlock."""
@@ -63,6 +70,19 @@ def build_creation_script(schema: str, roles: Sequence[str]) -> str:
     return ddl.build_script(
         TABLE_SET, schema, roles, tables=metadata.sorted_tables, further=triggers
     )
+
+
+def build_mysql_script(accounts: Sequence[str]) -> str:
+    """Return a MySQL script that creates the ledger's missing tables in the current database, and grants `accounts` access."""
+    privileges = {
+        ("TABLE", name): "SELECT, INSERT, UPDATE"
+        if table in (fences, payment_locks)
+        else "SELECT, INSERT"
+        for name, table in ALL_TABLES.items()
+    }
+    statements = [ddl.build_mysql_table(table) for table in ALL_TABLES.values()]
+    statements += [grant for each in accounts for grant in ddl.build_mysql_grants(privileges, each)]
+    return "".join(f"{each};\n" for each in statements)
 
 
 def choose_ledger_schema(connection: Connection, named: str | None) -> namespaces.Placement:
@@ -118,7 +138,7 @@ def _create_or_migrate(connection: Connection, tables: list[Table]) -> None:
         namespaces.get_schema(connection), filter_names=tuple(metadata.tables)
     )
     columns = {name: {each["name"] for each in listed} for (_, name), listed in found.items()}
-    _reject_table_name_conflicts(columns)
+    reject_table_name_conflicts(columns)
     if "payments" not in columns:
         metadata.create_all(connection, tables)
         create_triggers(connection)
@@ -139,20 +159,21 @@ def _create_or_migrate(connection: Connection, tables: list[Table]) -> None:
             raise
 
 
-def _reject_table_name_conflicts(columns: dict[str, set[str]]) -> None:
+def reject_table_name_conflicts(columns: dict[str, set[str]]) -> None:
     """Refuse an application's own table `payments` now; otherwise the first capture would fail, after the provider was called."""
     added = {(each.table.name, each.name) for each in _REFUND_ID_COLUMNS + _REVERSAL_COLUMNS}
     for name, present in columns.items():
-        required = {each.name for each in metadata.tables[name].c if (name, each.name) not in added}
+        required = {each.name for each in ALL_TABLES[name].c if (name, each.name) not in added}
         missing = required - present
         if missing:
             raise ValueError(
                 f"the table {name!r} of this database is not the ledger's (it has no column {min(missing)!r}): give the ledger "
-                "a database or a schema of its own (?schema=)"
+                "a database of its own, or on PostgreSQL a schema (?schema=)"
             )
 
 
 def _migrate_tables(connection: Connection) -> None:
+    connection.execution_options(**{DEADLINE_OPTION: MIGRATION_SECONDS})
     is_postgresql = connection.dialect.name == "postgresql"
     if "refund_id" not in inspect(connection).get_pk_constraint("payments")["constrained_columns"]:
         _add_columns(connection, _REFUND_ID_COLUMNS)

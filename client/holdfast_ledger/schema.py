@@ -24,8 +24,10 @@ from sqlalchemy import (
     UniqueConstraint,
     false,
 )
+from sqlalchemy.dialects.mysql import MEDIUMTEXT
 
 from holdfast.fencing.sql import fences_table
+from holdfast.stores.sql.schema.mysql_types import TABLE_OPTIONS, ExactText
 from holdfast.stores.sql.schema.namespaces import TableSet
 
 AMOUNT_MINOR_MAX: Final = 10**12
@@ -48,11 +50,16 @@ CUSTOMERS: Final = "customers/"
 """The prefix of customer accounts; a capture moves money from `customers/<id>` to `revenue`, and a refund back."""
 
 
+def _exact_text(length: int) -> String:
+    """Declare text that every database compares exactly. By default, MySQL ignores case, accents and trailing spaces."""
+    return String(length).with_variant(ExactText(length), "mysql")
+
+
 def _booking_id_column(*, primary_key: bool) -> Column[str]:
     """Declare the column for a capture id or refund id. Its SQL name stays `refund_id`, for backward compatibility."""
     return Column(
         "refund_id",
-        String(NAME_BYTES_MAX),
+        _exact_text(NAME_BYTES_MAX),
         key="booking_id",
         primary_key=primary_key,
         nullable=False,
@@ -72,46 +79,53 @@ fences: Final[Table] = fences_table(metadata)
 payments: Final[Table] = Table(
     "payments",
     metadata,
-    Column("payment", String(NAME_BYTES_MAX), primary_key=True),
+    Column("payment", _exact_text(NAME_BYTES_MAX), primary_key=True),
     Column(
-        "action", String(16), CheckConstraint("action IN ('capture', 'refund')"), primary_key=True
+        "action",
+        _exact_text(16),
+        CheckConstraint("action IN ('capture', 'refund')"),
+        primary_key=True,
     ),
-    Column("customer", String(NAME_BYTES_MAX), nullable=False),
+    Column("customer", _exact_text(NAME_BYTES_MAX), nullable=False),
     Column("amount", BigInteger, CheckConstraint("amount > 0"), nullable=False),
-    Column("currency", String(CURRENCY_CHARACTERS), nullable=False),
+    Column("currency", _exact_text(CURRENCY_CHARACTERS), nullable=False),
     Column("fence", BigInteger, nullable=False),
     _booking_id_column(primary_key=True),
     # The writer's keys as a JSON array; NULL in the rows of earlier releases.
-    Column("lock_keys", Text),
+    Column("lock_keys", Text().with_variant(MEDIUMTEXT(), "mysql")),
+    **TABLE_OPTIONS,
 )
 
 # References and reversals can arrive after their booking. They have tables of their own, so that no row is ever updated.
 references: Final[Table] = Table(
     "payment_references",
     metadata,
-    Column("payment", String(NAME_BYTES_MAX), primary_key=True),
-    Column("action", String(16), primary_key=True),
+    Column("payment", _exact_text(NAME_BYTES_MAX), primary_key=True),
+    Column("action", _exact_text(16), primary_key=True),
     _booking_id_column(primary_key=True),
-    Column("reference", String(NAME_BYTES_MAX), nullable=False),
+    Column("reference", _exact_text(NAME_BYTES_MAX), nullable=False),
     UniqueConstraint("reference", "action"),
     _booking_foreign_key(),
+    **TABLE_OPTIONS,
 )
 
 reversals: Final[Table] = Table(
     "payment_reversals",
     metadata,
-    Column("payment", String(NAME_BYTES_MAX), primary_key=True),
-    Column("action", String(16), primary_key=True),
+    Column("payment", _exact_text(NAME_BYTES_MAX), primary_key=True),
+    Column("action", _exact_text(16), primary_key=True),
     _booking_id_column(primary_key=True),
     Column("fence", BigInteger, nullable=False),
     _booking_foreign_key(),
+    **TABLE_OPTIONS,
 )
 
 accounts: Final[Table] = Table(
     "accounts",
     metadata,
-    Column("account", String(NAME_BYTES_MAX + len(CUSTOMERS)), primary_key=True),
-    Column("currency", String(CURRENCY_CHARACTERS), primary_key=True),
+    Column("account", _exact_text(NAME_BYTES_MAX + len(CUSTOMERS)), primary_key=True),
+    Column("currency", _exact_text(CURRENCY_CHARACTERS), primary_key=True),
+    **TABLE_OPTIONS,
 )
 
 entries: Final[Table] = Table(
@@ -119,16 +133,28 @@ entries: Final[Table] = Table(
     metadata,
     # SQLite auto-increments only a column declared exactly as INTEGER PRIMARY KEY.
     Column("entry", BigInteger().with_variant(Integer, "sqlite"), primary_key=True),
-    Column("payment", String(NAME_BYTES_MAX), nullable=False),
-    Column("action", String(16), nullable=False),
-    Column("account", String(NAME_BYTES_MAX + len(CUSTOMERS)), nullable=False),
-    Column("currency", String(CURRENCY_CHARACTERS), nullable=False),
+    Column("payment", _exact_text(NAME_BYTES_MAX), nullable=False),
+    Column("action", _exact_text(16), nullable=False),
+    Column("account", _exact_text(NAME_BYTES_MAX + len(CUSTOMERS)), nullable=False),
+    Column("currency", _exact_text(CURRENCY_CHARACTERS), nullable=False),
     Column("amount", BigInteger, CheckConstraint("amount <> 0"), nullable=False),
     _booking_id_column(primary_key=False),
     Column("is_reversal", Boolean, nullable=False, server_default=false()),
     _booking_foreign_key(),
     ForeignKeyConstraint(["account", "currency"], ["accounts.account", "accounts.currency"]),
+    **TABLE_OPTIONS,
 )
+
+# Only on MySQL and MariaDB, which have no advisory lock that ends with the transaction. A writer locks its payment's row.
+payment_locks: Final[Table] = Table(
+    "payment_locks",
+    MetaData(),
+    Column("payment", _exact_text(NAME_BYTES_MAX), primary_key=True),
+    **TABLE_OPTIONS,
+)
+
+ALL_TABLES: Final = {each.name: each for each in (*metadata.sorted_tables, payment_locks)}
+"""The ledger's tables by name, including `payment_locks`, each after those that it refers to."""
 
 TABLE_SET: Final = TableSet(
     title="ledger tables",

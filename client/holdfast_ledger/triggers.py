@@ -1,12 +1,11 @@
-"""A database lock that serializes writes to a payment, and triggers that enforce the booking rules on older workers.
+"""The triggers that enforce the booking rules on workers of earlier releases, on SQLite and PostgreSQL.
 
 Fences do not order two writers that hold different lock keys:
 
     time 0  refunds A and B of 60 each both read that 100 are left
     time 1  both insert their row and commit
 
-SQLite has one writer at a time. On PostgreSQL a writer takes an advisory lock on its payment before it reads. A row lock would
-need the UPDATE privilege, which the role of an append-only ledger may lack.
+A writer therefore locks its payment before it reads (`Backend.lock_payment`).
 
 A worker of an earlier release sees neither reversals nor capture ids, and its rows have no `lock_keys`. Under the same lock, the
 triggers refuse such a worker's refund if it exceeds the captures. They also refuse the worker's capture if the payment already has
@@ -17,14 +16,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from sqlalchemy import func, select
-
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from sqlalchemy import Connection
 
-_LOCK_CLASS: Final = 0x72666E64
+LOCK_CLASS: Final = 0x72666E64
 """The first half of the advisory lock's key ("rfnd"), the same in every release. The second half is a hash of the payment id."""
 
 _IS_NEW: Final = """NOT EXISTS (
@@ -58,12 +55,6 @@ _RULES: Final = (
 """For each trigger: its name, the action that it checks, the condition that it refuses, and its message."""
 
 
-def lock_payment(connection: Connection, payment: str) -> None:
-    """Block other writers of `payment` until the transaction ends."""
-    if connection.dialect.name == "postgresql":
-        connection.execute(select(func.pg_advisory_xact_lock(_LOCK_CLASS, func.hashtext(payment))))
-
-
 def create_triggers(connection: Connection) -> None:
     """Create the triggers that check inserts into `payments`, replacing any triggers from an earlier release."""
     for statement in build_trigger_ddl(connection.dialect.name):
@@ -85,7 +76,7 @@ def build_trigger_ddl(dialect: str) -> Iterator[str]:
         yield f"DROP TRIGGER IF EXISTS {name} ON payments"
         yield f"""CREATE OR REPLACE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql AS $$
             BEGIN
-                PERFORM pg_advisory_xact_lock({_LOCK_CLASS}, hashtext(NEW.payment));
+                PERFORM pg_advisory_xact_lock({LOCK_CLASS}, hashtext(NEW.payment));
                 IF {refused} THEN
                     RAISE check_violation USING MESSAGE = '{message}';
                 END IF;

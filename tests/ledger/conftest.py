@@ -1,4 +1,4 @@
-"""Where the ledger's stories take place: a SQLite file and a real PostgreSQL, the same stories on both."""
+"""Where the ledger's stories take place: a SQLite file and real servers, the same stories on all."""
 
 from __future__ import annotations
 
@@ -15,15 +15,21 @@ if TYPE_CHECKING:
 
 sys.path.insert(0, str(Path(__file__).parent))  # the helpers beside the tests
 
+URL_FIXTURES = {"postgresql": "postgres_url", "mysql": "mysql_url", "mariadb": "mariadb_url"}
+
 
 @pytest.fixture(
-    params=["sqlite", pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))]
+    params=[
+        "sqlite",
+        pytest.param("postgresql", marks=pytest.mark.needs("postgres_server")),
+        pytest.param("mariadb", marks=pytest.mark.needs("mariadb_server")),
+    ]
 )
 def target(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    """The URL of a fresh ledger."""
+    """The URL of a fresh ledger. The modules that cover all SQL statements and locks also use MySQL."""
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path / 'ledger.db'}"
-    url: str = request.getfixturevalue("postgres_url")
+    url: str = request.getfixturevalue(URL_FIXTURES[request.param])
     return url
 
 

@@ -1,4 +1,4 @@
-"""A line to PostgreSQL that breaks where a test says so, in front of a statement or between its effect and its answer.
+"""A line to a database server that breaks where a test says so, in front of a statement or between its effect and its answer.
 
 Rule: nothing here knows time. It reads what the client sends, and breaks the connection at the first message that contains `word`.
 """
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Literal, Self
 if TYPE_CHECKING:
     from types import TracebackType
 
-Break = Literal["before", "after"]
+Break = Literal["before", "after", "hang"]
 
 
 class LossyLine:
@@ -24,6 +24,7 @@ class LossyLine:
         self.port = self._listener.getsockname()[1]
         self._plan: tuple[bytes, Break] | None = None
         self.breaks = 0
+        self._hung: set[socket.socket] = set()
         self._threads: list[threading.Thread] = []
         self._sockets: list[socket.socket] = [self._listener]
 
@@ -45,7 +46,10 @@ class LossyLine:
             each.close()
 
     def break_once(self, word: bytes, when: Break) -> None:
-        """The next message with `word`: `before`, the server never gets it; `after`, the client never gets its answer."""
+        """The next message with `word`: `before`, the server never gets it; `after`, the client never gets its answer.
+
+        With `hang`, the server gets the message, and the client's connection stays open without any further answer.
+        """
         self._plan = (word, when)
 
     def _run(self, work: object, *arguments: object) -> None:
@@ -75,6 +79,8 @@ class LossyLine:
                 self.breaks += 1
                 if when == "before":
                     break
+                if when == "hang":
+                    self._hung.add(client)
                 breaking.set()
             if not _sent(server, message):
                 break
@@ -90,7 +96,8 @@ class LossyLine:
             if breaking.is_set() or not _sent(client, answer):
                 break
         _shut(server)
-        _shut(client)
+        if client not in self._hung:
+            _shut(client)
 
 
 def _received(peer: socket.socket) -> bytes:

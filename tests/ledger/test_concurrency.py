@@ -20,6 +20,18 @@ PAYMENTS = 25
 KEYS = ("k/0", "k/1", "k/2")
 
 
+@pytest.fixture(
+    params=[
+        "sqlite",
+        pytest.param("postgresql", marks=pytest.mark.needs("postgres_server")),
+        pytest.param("mysql", marks=pytest.mark.needs("mysql_server")),
+        pytest.param("mariadb", marks=pytest.mark.needs("mariadb_server")),
+    ]
+)
+def target(target: str) -> str:
+    return target
+
+
 class Result(NamedTuple):
     """What one writer was told, and whether the floors that it looked at only rose."""
 

@@ -13,6 +13,7 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 from holdfast import UnknownOutcome
 from holdfast_ledger import CommitUnknown, Duplicate, Ledger
 from holdfast_ledger.database import ATTEMPTS_MAX
+from kit.mysql import BOTH
 from kit.waiting import block_until
 
 if TYPE_CHECKING:
@@ -54,6 +55,20 @@ def test_lost_commit_response_raises_unknown_outcome_and_the_retry_raises_duplic
         behind.capture(KEY, **ORDER, fence=7)
     assert again.value.differences == ()
     assert behind.check_balanced().captures == 1
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_lost_commit_on_mariadb_is_unknown_while_an_earlier_disconnect_is_retried(
+    mariadb_url: str, when: Any
+) -> None:
+    url = make_url(mariadb_url)
+    with LossyLine(url.port or 0) as line, Ledger(url.set(port=line.port)) as ledger:
+        line.break_once(b"\3COMMIT", when)
+        with pytest.raises(CommitUnknown):
+            ledger.capture(KEY, **ORDER, fence=7)
+        line.break_once(b"INSERT INTO payment_locks", when)
+        ledger.capture(KEY, **ORDER, fence=7, exist_ok=True)
+        assert (line.breaks, ledger.check_balanced().entries) == (2, 2)
 
 
 def test_lost_commit_request_raises_unknown_outcome_and_the_retry_captures_once(
@@ -179,9 +194,14 @@ def test_wait_for_row_locked_by_frozen_worker_times_out(target: str) -> None:
         assert next_holder.floor(KEY) == 9
 
 
-def test_server_aborts_idle_transaction_of_stalled_worker(postgres_url: str) -> None:
+@pytest.mark.parametrize(
+    "target",
+    [pytest.param("postgresql", marks=pytest.mark.needs("postgres_server")), *BOTH],
+    indirect=True,
+)
+def test_server_aborts_idle_transaction_of_stalled_worker(target: str) -> None:
     """So a worker that was stopped between two statements loses its transaction, and the next holder gets the floor."""
-    with Ledger(postgres_url, lock_wait_ms=WAIT_MS) as frozen, Ledger(postgres_url) as next_holder:
+    with Ledger(target, lock_wait_ms=WAIT_MS) as frozen, Ledger(target) as next_holder:
         with frozen._database.engine.connect() as connection:
             connection.begin()
             frozen._guard.raise_floor(connection, KEY, 7)

@@ -18,11 +18,24 @@ from holdfast_ledger import (
     RefundRefused,
     Unbalanced,
 )
+from kit.mysql import to_sqlalchemy_url
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 KEY = "payments/1234/collect"
+
+
+@pytest.fixture(
+    params=[
+        "sqlite",
+        pytest.param("postgresql", marks=pytest.mark.needs("postgres_server")),
+        pytest.param("mysql", marks=pytest.mark.needs("mysql_server")),
+    ]
+)
+def target(target: str) -> str:
+    """Return the URL of a fresh ledger. MySQL takes the place of MariaDB, which the other modules use."""
+    return target
 
 
 def order(payment: str = "p-1", **changes: Any) -> dict[str, Any]:
@@ -42,13 +55,34 @@ def test_ledger_accepts_file_path_as_string(
 
 def test_ledger_refuses_to_open_a_database_with_an_unrelated_payments_table(target: str) -> None:
     """The first capture would fail, after the provider was called. Nothing is created beside it either."""
-    engine = create_engine(normalize_sql_url(target))
+    engine = create_engine(to_sqlalchemy_url(normalize_sql_url(target)))
     with engine.begin() as connection:
         connection.execute(text("CREATE TABLE payments (id integer, amount integer)"))
     with pytest.raises(ValueError, match="'payments' of this database is not the ledger's"):
         Ledger(target)
     assert inspect(engine).get_table_names() == ["payments"]
     engine.dispose()
+
+
+def test_ids_that_differ_in_case_accents_or_trailing_spaces_are_booked_separately(
+    ledger: Ledger,
+) -> None:
+    names = ["aB", "Ab", "k", "k ", "e", "é", "😀", "😁", "x" * 256, "x" * 255 + "y"]
+    for name in names:
+        ledger.capture(KEY, **order(name, customer=name), reference=name, fence=7)
+        ledger.refund(KEY, **order("aB", customer="aB", amount=1), refund_id=name, fence=7)
+    assert {each.refund_id for each in ledger.refunds("aB")} == set(names)
+    assert {account for account, _ in ledger.balances()} == {
+        "revenue",
+        *(f"customers/{name}" for name in names),
+    }
+    assert {
+        type(total)
+        for total in (*ledger.balances().values(), *ledger.check_balanced().turnover.values())
+    } == {int}
+    first = ledger.bookings(limit=5)
+    assert first + ledger.bookings(after=first[-1]) == ledger.bookings()
+    assert len(ledger.bookings()) == 2 * len(names)
 
 
 def test_a_capture_posts_balanced_entries(ledger: Ledger) -> None:
@@ -243,8 +277,8 @@ def test_balance_check_detects_tampered_entries(ledger: Ledger) -> None:
 
 def test_url_of_an_unsupported_database_is_refused() -> None:
     """A URL of a database whose statement nobody has tried is refused at once."""
-    with pytest.raises(NotImplementedError, match="not on mysql"):
-        Ledger("mysql+pymysql://localhost/x")
+    with pytest.raises(NotImplementedError, match="not on mssql"):
+        Ledger("mssql+pymssql:///x")
 
 
 def test_in_memory_ledger_records_a_capture() -> None:

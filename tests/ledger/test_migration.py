@@ -34,6 +34,14 @@ ORDER: dict[str, Any] = {"customer": "größe", "currency": "EUR", "fence": 20}
 BOTH_SCHEMAS = pytest.mark.parametrize("old", ["second", "third"], indirect=True)
 
 
+@pytest.fixture(
+    params=["sqlite", pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))]
+)
+def target(target: str) -> str:
+    """Return the URL of an empty database of a kind on which the earlier releases ran."""
+    return target
+
+
 @pytest.fixture
 def old(request: pytest.FixtureRequest, target: str) -> Iterator[Engine]:
     """Restore a ledger at `target`: p-1 and p-2 captured with 1999 each, and 999 of p-1 refunded."""

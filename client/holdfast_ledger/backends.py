@@ -1,0 +1,250 @@
+"""What differs between the ledger's databases, in one class for each. The rules of the books are written once, elsewhere."""
+
+from __future__ import annotations
+
+import socket
+from abc import ABC, abstractmethod
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from sqlalchemy import URL, event, func, insert, select, text
+from sqlalchemy.engine import make_url
+
+from holdfast.fencing.sql import insert_into
+from holdfast.stores.address import check_mysql_url, split_postgres_url
+from holdfast.stores.sql.connections import borrowing, deadlines, engines, poolers
+from holdfast_ledger.errors import UnsafeFile
+from holdfast_ledger.migration import choose_ledger_schema, prepare_tables
+from holdfast_ledger.mysql_tables import prepare_mysql_tables
+from holdfast_ledger.schema import fences, payment_locks
+from holdfast_ledger.triggers import LOCK_CLASS
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from sqlalchemy import Connection, Dialect, Engine, Table
+    from sqlalchemy.engine import ExceptionContext
+
+    from holdfast.stores.sql.schema.namespaces import Placement
+
+POOL_SIZE: Final = 4
+"""Size of the connection pool; SQLite has a single writer, and a worker needs one or two connections to a server."""
+
+_APPLY_SETTINGS: Final = text(
+    "SELECT set_config('lock_timeout', :wait, true), "
+    "set_config('idle_in_transaction_session_timeout', :wait, true), "
+    + poolers.build_synchronous_commit(is_local=True)
+)
+
+
+class Timeouts(NamedTuple):
+    """The limits on waiting for a database lock, a response, a new connection and a TCP acknowledgement."""
+
+    lock_wait_ms: int
+    response_seconds: float
+    connect_seconds: int
+    tcp_ms: int
+
+
+class Backend(ABC):
+    """One kind of database. Its constructor creates `engine`, which connects like the application's engine `given`, if any."""
+
+    engine: Engine
+
+    @abstractmethod
+    def __init__(self, address: str | Path, given: Engine | None, timeouts: Timeouts) -> None: ...
+
+    @abstractmethod
+    def prepare(self, connection: Connection) -> Table:
+        """Find, create or migrate the ledger's tables, and return the fence table."""
+
+    def note_prepared(self) -> None:  # noqa: B027 - optional
+        """Record that the transaction of `prepare` has committed."""
+
+    def build_options(self, *, is_read_only: bool) -> dict[str, Any]:
+        """Return the execution options of a transaction. All statements of a read-only one see the same snapshot."""
+        return {engines.READ_ONLY_OPTION: is_read_only}
+
+    def explain_denial(self, message: str) -> str | None:
+        """Return the remedy for the driver's `message` about a missing privilege, or None if there is none."""
+        return None
+
+    @staticmethod
+    @abstractmethod
+    def lock_payment(connection: Connection, payment: str) -> None:
+        """Block other writers of `payment` until the transaction ends. `triggers.py` shows why fences are not enough."""
+
+    @staticmethod
+    def insert_if_absent(connection: Connection, table: Table, row: Mapping[str, str]) -> bool:
+        """Insert `row` unless it conflicts with a unique key, and return whether it was inserted."""
+        statement = insert_into(connection, table).values(row).on_conflict_do_nothing()
+        return connection.execute(statement.returning(*table.primary_key)).first() is not None
+
+
+class SqliteBackend(Backend):
+    """A ledger in a SQLite file."""
+
+    def __init__(self, address: str | Path, given: Engine | None, timeouts: Timeouts) -> None:
+        url = (
+            URL.create("sqlite", database=str(address.absolute()))
+            if isinstance(address, Path)
+            else make_url(address)
+        )
+        engines.require_driver(url)
+        self.engine = engines.open_sqlite(
+            url,
+            lock_ms=timeouts.lock_wait_ms,
+            refuse=UnsafeFile,
+            on_replaced=None,
+            pool_size=POOL_SIZE,
+        )
+        if given is not None:
+            borrowing.connect_like(self.engine, given)
+
+    def prepare(self, connection: Connection) -> Table:
+        """Create or migrate the tables, and return the fence table."""
+        return prepare_tables(connection, None)
+
+    @staticmethod
+    def lock_payment(connection: Connection, payment: str) -> None:
+        """Do nothing, because SQLite has one writer at a time."""
+
+
+class PostgresBackend(Backend):
+    """A ledger in one schema of a PostgreSQL database."""
+
+    def __init__(self, address: str | Path, given: Engine | None, timeouts: Timeouts) -> None:
+        address, self._named_schema = split_postgres_url(str(address))
+        self._placement: Placement | None = None
+        url = make_url(address)
+        engines.require_driver(url)
+        arguments = engines.default_libpq_parameters(
+            url, connect_seconds=timeouts.connect_seconds, silence_ms=timeouts.tcp_ms
+        )
+        if url.get_driver_name() == "psycopg" and "prepare_threshold" not in url.query:
+            # Prepared statements belong to a session, and a pooler in front may give the next transaction another one.
+            arguments["prepare_threshold"] = None
+        watchdog = deadlines.Watchdog(timeouts.response_seconds)
+        self.engine = engines.open_postgres(url, arguments, watchdog, pool_size=POOL_SIZE)
+        if given is not None:
+            borrowing.connect_like(self.engine, given)
+        elif url.get_driver_name() == "pg8000":
+            _watch_pg8000(self.engine, watchdog, timeouts.connect_seconds)
+
+        @event.listens_for(self.engine, "begin")
+        def on_begin(connection: Connection) -> None:
+            # Per transaction, because a pooler may share the session.
+            connection.execute(_APPLY_SETTINGS, {"wait": f"{timeouts.lock_wait_ms}ms"})
+
+    def prepare(self, connection: Connection) -> Table:
+        """Choose the schema, create or migrate the tables in it, and return the fence table."""
+        self._placement = choose_ledger_schema(connection, self._named_schema)
+        return prepare_tables(connection, self._placement)
+
+    def note_prepared(self) -> None:
+        """Record that the schema has the tables now, which changes the explanation of a denial."""
+        if self._placement is not None:
+            self._placement = replace(self._placement, exists=True)
+
+    def build_options(self, *, is_read_only: bool) -> dict[str, Any]:
+        """Return the execution options of a transaction, which direct its statements to the ledger's schema."""
+        options = super().build_options(is_read_only=is_read_only)
+        if is_read_only:
+            options |= {"isolation_level": "REPEATABLE READ", "postgresql_readonly": True}
+        if self._placement is not None:
+            options["schema_translate_map"] = {None: self._placement.schema}
+        return options
+
+    def explain_denial(self, message: str) -> str | None:
+        """Return the grants that the role lacks, or None before the schema has been chosen."""
+        return None if self._placement is None else self._placement.explain_denial(message)
+
+    @staticmethod
+    def lock_payment(connection: Connection, payment: str) -> None:
+        """Take an advisory lock. A row lock would need the UPDATE privilege, which the role of an append-only ledger may lack."""
+        connection.execute(select(func.pg_advisory_xact_lock(LOCK_CLASS, func.hashtext(payment))))
+
+
+class MysqlBackend(Backend):
+    """A ledger in a MySQL or MariaDB database."""
+
+    def __init__(self, address: str | Path, given: Engine | None, timeouts: Timeouts) -> None:
+        url = make_url(check_mysql_url(str(address), given))
+        engines.require_driver(url)
+        from holdfast.stores.sql.connections.mysql import open_mysql  # lazy: PyMySQL is an extra
+
+        wait_seconds = max(timeouts.lock_wait_ms / 1000, 1)  # the server counts whole seconds
+        self.engine = open_mysql(
+            url,
+            given,
+            deadlines.Watchdog(timeouts.response_seconds),
+            connect_seconds=timeouts.connect_seconds,
+            lock_seconds=wait_seconds,
+            idle_seconds=wait_seconds,
+            pool_size=POOL_SIZE,
+        )
+
+    def prepare(self, connection: Connection) -> Table:
+        """Verify the tables and create the missing ones, and return the fence table."""
+        prepare_mysql_tables(connection)
+        return fences
+
+    def explain_denial(self, message: str) -> str:
+        """Return the command that creates the tables and grants an account access to them."""
+        return (
+            f"this account may not create or use the ledger's tables ({message}); have an administrator run the script of "
+            "`holdfast sql-schema --mysql --ledger --role ACCOUNT` in this database"
+        )
+
+    @staticmethod
+    def lock_payment(connection: Connection, payment: str) -> None:
+        """Lock the payment's row in `payment_locks`. A lock of `GET_LOCK` would outlast the transaction."""
+        statement = insert_into(connection, payment_locks).values(payment=payment)
+        connection.execute(statement.on_duplicate_key_update(payment=payment_locks.c.payment))
+
+    @staticmethod
+    def insert_if_absent(connection: Connection, table: Table, row: Mapping[str, str]) -> bool:
+        """Insert `row` with IGNORE. An upsert would need the UPDATE privilege, and make all bookings queue for `revenue`."""
+        return connection.execute(insert(table).values(row).prefix_with("IGNORE")).rowcount == 1
+
+
+BACKENDS: Final[Mapping[str, type[Backend]]] = {
+    "sqlite": SqliteBackend,
+    "postgresql": PostgresBackend,
+    "mysql": MysqlBackend,
+    "mariadb": MysqlBackend,
+}
+"""The class for each of SQLAlchemy's dialect names."""
+
+
+def _watch_pg8000(engine: Engine, watchdog: deadlines.Watchdog, connect_seconds: int) -> None:
+    """Open the sockets for pg8000 and put them under the deadline, because it does not expose one that it has opened itself."""
+
+    @event.listens_for(engine, "do_connect")
+    def on_connecting(
+        dialect: Dialect, _entry: object, _arguments: object, named: dict[str, Any]
+    ) -> Any:
+        named = dict(named)
+        if path := named.pop("unix_sock", None):
+            line = socket.socket(socket.AF_UNIX)
+        else:
+            place = (named.get("host", "localhost"), named.get("port", 5432))
+            line = socket.create_connection(place, connect_seconds)
+            line.settimeout(None)
+        with line:  # pg8000 gets a duplicate, because TLS takes over the descriptor
+            try:
+                if path:
+                    line.connect(path)
+                with watchdog.watch(line, line.fileno()):
+                    connection = dialect.loaded_dbapi.Connection(**named, sock=line.dup())
+            finally:
+                watchdog.forget(line)
+            watchdog.watch(connection, line.fileno())
+        return connection
+
+    @event.listens_for(engine, "handle_error")
+    def on_error(context: ExceptionContext) -> None:
+        # SQLAlchemy recognizes a lost connection by the driver's message, which the deadline replaces.
+        if isinstance(context.original_exception, engine.dialect.loaded_dbapi.InterfaceError):
+            context.is_disconnect = True
