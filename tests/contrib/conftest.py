@@ -105,6 +105,12 @@ def module_locks() -> Locks:
 
 
 @pytest.fixture
+def shop_url() -> str:
+    """Return the URL of the database of `test_transactions.shop`. Some modules override it with several databases."""
+    return "sqlite:///:memory:"
+
+
+@pytest.fixture
 def unreachable() -> Iterator[str]:
     """Return the address of a port that this test owns and that refuses connections."""
     (port,) = find_free_ports(1)

@@ -7,6 +7,7 @@ import sys
 from contextlib import closing, contextmanager, suppress
 
 import psycopg
+import pymysql
 import pytest
 import sqlalchemy
 from django import db as django_db
@@ -16,13 +17,19 @@ from holdfast import Paid
 from holdfast.testing import UnsafeHandler
 from testing.fake_shop import AMOUNT, PaymentShop
 
-from .test_transactions import AlchemyDatabase, DjangoDatabase
+from .test_transactions import AlchemyDatabase, DjangoDatabase, translate_to_mysql
 
 pytestmark = pytest.mark.slow
 
 MARK = "INSERT INTO seen VALUES (1) ON CONFLICT DO NOTHING RETURNING id"
 CREDIT = f"INSERT INTO credits VALUES ({AMOUNT})"  # noqa: S608 - a constant
-ERRORS = sqlite3.Error, psycopg.Error, django_db.Error, sqlalchemy.exc.SQLAlchemyError
+ERRORS = (
+    sqlite3.Error,
+    psycopg.Error,
+    pymysql.Error,
+    django_db.Error,
+    sqlalchemy.exc.SQLAlchemyError,
+)
 
 
 class DriverDatabase:
@@ -30,7 +37,9 @@ class DriverDatabase:
         self.connection, self.close = connection, connection.close
 
     def execute(self, statement):
-        cursor = self.connection.execute(statement)
+        is_mysql = isinstance(self.connection, pymysql.Connection)
+        cursor = self.connection.cursor()
+        cursor.execute(translate_to_mysql(statement) if is_mysql else statement)
         return cursor.description and cursor.fetchall()
 
     @contextmanager
@@ -45,6 +54,7 @@ class DriverDatabase:
         "django",
         "sqlalchemy",
         pytest.param("psycopg", marks=pytest.mark.needs("postgres_server")),
+        pytest.param("pymysql", marks=pytest.mark.needs("mariadb_server")),
     ]
 )
 def database(request):
@@ -53,6 +63,9 @@ def database(request):
     elif request.param == "psycopg":
         url = request.getfixturevalue("postgres_url")
         made = DriverDatabase(psycopg.connect(url.replace("+psycopg", "")))
+    elif request.param == "pymysql":
+        server, url = map(request.getfixturevalue, ("mariadb_server", "mariadb_url"))
+        made = DriverDatabase(server.connect(url, autocommit=False))
     else:
         kind = DjangoDatabase if request.param == "django" else AlchemyDatabase
         made = kind("sqlite:///:memory:")

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import itertools
+import sqlite3
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
+import pymysql
 import pytest
 import sqlalchemy
 from asgiref.sync import async_to_sync
@@ -18,6 +20,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 import holdfast
 from holdfast.contrib.celery import OnceTask, client_of
 from kit.cluster import run_in_background
+from kit.mysql import to_sqlalchemy_url
 from kit.waiting import block_until
 
 from .celery_tasks.test_celery_outcomes import payments
@@ -29,6 +32,15 @@ CREATE = "CREATE TABLE orders (id text PRIMARY KEY)"
 INSERT = "INSERT INTO orders VALUES ('{}') ON CONFLICT DO NOTHING"
 _NUMBERS = itertools.count()
 
+pymysql.install_as_MySQLdb()
+
+
+def translate_to_mysql(statement):
+    """Return one of these tests' statements in the dialect of MySQL."""
+    if " ON CONFLICT DO NOTHING" in statement:
+        return statement.replace(" ON CONFLICT DO NOTHING", "").replace("INSERT", "INSERT IGNORE")
+    return statement.replace("id text", "id varchar(99)")
+
 
 class ViewFailed(Exception):
     """An error after the payment."""
@@ -37,7 +49,9 @@ class ViewFailed(Exception):
 class DjangoDatabase:
     def __init__(self, url):
         url = sqlalchemy.make_url(url)
-        engine = {"sqlite": "sqlite3"}.get(url.drivername, "postgresql")
+        engine = {"sqlite": "sqlite3", "mariadb": "mysql"}.get(
+            url.get_backend_name(), url.get_backend_name()
+        )
         given = {"ENGINE": f"django.db.backends.{engine}", "NAME": url.database}
         given |= {"USER": url.username, "PASSWORD": url.password, "PORT": url.port or ""}
         given["HOST"] = url.host or url.query.get("host", "")
@@ -46,6 +60,8 @@ class DjangoDatabase:
         connections.settings[self.alias] = configured["default"]
 
     def execute(self, statement):
+        if connections[self.alias].vendor == "mysql":
+            statement = translate_to_mysql(statement)
         with connections[self.alias].cursor() as cursor:
             cursor.execute(statement)
             return cursor.description and cursor.fetchall()
@@ -58,7 +74,7 @@ class DjangoDatabase:
     def disconnect(self):
         driver_connection = connections[self.alias].connection
         connections[self.alias].close()
-        if driver_connection is not None:  # Django leaves a database in memory open
+        if isinstance(driver_connection, sqlite3.Connection):  # Django leaves one in memory open
             driver_connection.close()
 
     def close(self):
@@ -69,6 +85,13 @@ class DjangoDatabase:
 class AlchemyDatabase:
     def __init__(self, url):
         self.engine = sqlalchemy.create_engine(url)
+        if self.engine.driver == "pymysql":
+            sqlalchemy.event.listen(
+                self.engine,
+                "before_cursor_execute",
+                lambda _, __, sql, values, *___: (translate_to_mysql(sql), values),
+                retval=True,
+            )
         self.session = scoped_session(sessionmaker(self.engine))
         self.options = {"transaction": self.session}
 
@@ -162,9 +185,18 @@ only_django = pytest.mark.parametrize("kind", [DjangoDatabase])
 only_alchemy = pytest.mark.parametrize("kind", [AlchemyDatabase])
 
 
+@pytest.fixture(
+    params=["sqlite", pytest.param("mariadb", marks=pytest.mark.needs("mariadb_server"))]
+)
+def shop_url(request):
+    if request.param == "sqlite":
+        return "sqlite:///:memory:"
+    return to_sqlalchemy_url(request.getfixturevalue("mariadb_url"))
+
+
 @pytest.fixture
-def shop(kind, locks):
-    with open_shop(kind, "sqlite:///:memory:", locks.address) as made:
+def shop(kind, shop_url, locks):
+    with open_shop(kind, shop_url, locks.address) as made:
         yield made
 
 

@@ -11,19 +11,30 @@ import functools
 import sys
 import threading
 import weakref
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import django
 from asgiref.sync import AsyncToSync, sync_to_async
 from django.conf import settings
 from django.db import connections, transaction
 
-from holdfast.contrib._statement_watch import StatementWatch, has_survived_failure, is_aborted
+from holdfast.contrib._statement_watch import (
+    StatementWatch,
+    has_survived_failure,
+    is_aborted,
+    reports_status,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from holdfast.contrib._statement_watch import TransactionObserver, WaitingObserver
+
+_failed: Final[weakref.WeakValueDictionary[int, Callable[[], None]]] = weakref.WeakValueDictionary()
+"""A commit callback for each connection, by its `id`, whose transaction a failed statement may have rolled back during a call.
+
+Django drops the callback, and with it the entry, when the transaction ends.
+"""
 
 
 class DjangoTransaction:
@@ -67,6 +78,10 @@ class DjangoTransaction:
             yield lambda: bool(wrapper.watch.last_write)
         finally:
             wrapper.remove()
+            is_hidden = wrapper.watch.has_failed and not reports_status(self.owner.connection)
+            if is_hidden and self.owner.in_atomic_block and id(self.owner) not in _failed:
+                _failed[id(self.owner)] = marker = lambda: None
+                transaction.on_commit(marker, self.owner.alias)
 
 
 class _WatchingWrapper:
@@ -83,7 +98,7 @@ class _WatchingWrapper:
     def observe(self, observer: TransactionObserver) -> None:
         waiting = self.watch.add(observer)
         self.observers[weakref.ref(waiting, self._note_dropped_callback)] = observer
-        if is_aborted(self._connection.connection):
+        if is_aborted(self._connection.connection) or id(self._connection) in _failed:
             self.watch.note_failure()
         transaction.on_commit(functools.partial(self.watch.end, waiting), self._connection.alias)
 
@@ -107,8 +122,8 @@ class _WatchingWrapper:
         driver_connection = self._connection.connection
         try:
             result = execute(sql, *arguments)
-        except BaseException:
-            if not has_survived_failure(driver_connection):
+        except BaseException as error:
+            if not has_survived_failure(driver_connection, error):
                 self.watch.note_failure()
             raise
         if hasattr(sql, "as_string"):  # composed with psycopg

@@ -128,7 +128,7 @@ class _Listeners:
 
     def _note_commit(self, connection: Connection, *details: object) -> None:
         watches, self.watches = self.watches, []
-        if not watches or _find_driver_connection(connection) is None:
+        if not watches or find_driver_connection(connection) is None:
             return
         # A transaction in two phases, whose event has details, has been prepared and admits no statement.
         will_roll_back = not details and _will_roll_back(connection)
@@ -144,14 +144,15 @@ def _find_listeners(connection: Connection) -> _Listeners | None:
     return None if reference is None else reference()
 
 
-def _find_driver_connection(connection: Connection) -> object:
+def find_driver_connection(connection: Connection) -> object:
+    """Return the driver's own connection, or None if `connection` is closed or lost."""
     is_lost = connection.closed or connection.invalidated
     return None if is_lost else connection.connection.driver_connection
 
 
 def _will_roll_back(connection: Connection) -> bool:
     """Return whether the PostgreSQL transaction is aborted. Run a test query if the driver, such as asyncpg, cannot tell."""
-    driver_connection = _find_driver_connection(connection)
+    driver_connection = find_driver_connection(connection)
     if connection.dialect.name != "postgresql" or reports_status(driver_connection):
         return is_aborted(driver_connection)
     try:
@@ -178,16 +179,16 @@ def _note_error(context: ExceptionContext) -> None:
     connection = context.connection
     if connection is None or (listeners := _find_listeners(connection)) is None:
         return
-    driver_connection = _find_driver_connection(connection)
+    driver_connection = find_driver_connection(connection)
     if driver_connection is not None:
         connection.info.pop(_INFO_KEY, None)  # the commit has failed
-    if not has_survived_failure(driver_connection):
+    if not has_survived_failure(driver_connection, context.original_exception):
         for watch in listeners.watches:
             watch.statements.note_failure()
 
 
 def _note_begin(connection: Connection, *_: object) -> None:
-    if (driver_connection := _find_driver_connection(connection)) is not None:
+    if (driver_connection := find_driver_connection(connection)) is not None:
         _finish_commit(connection.info.pop(_INFO_KEY, []), driver_connection)
 
 

@@ -10,16 +10,27 @@ import weakref
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import Connection, event
+from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Session, SessionTransactionOrigin, sessionmaker
 
 from holdfast.blocking.calling_task import find_running_task
-from holdfast.contrib._sqlalchemy_connections import ConnectionWatch, has_unseen_write
-from holdfast.contrib._statement_watch import BEFORE_ALL, StatementWatch, next_position
+from holdfast.contrib._sqlalchemy_connections import (
+    ConnectionWatch,
+    find_driver_connection,
+    has_unseen_write,
+)
+from holdfast.contrib._statement_watch import (
+    BEFORE_ALL,
+    StatementWatch,
+    has_survived_failure,
+    next_position,
+    reports_status,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from sqlalchemy.engine import ExceptionContext
     from sqlalchemy.orm import SessionTransaction
 
     from holdfast.contrib._statement_watch import TransactionObserver, WaitingObserver
@@ -56,6 +67,7 @@ def track_connections() -> None:
     """Start recording the connections and writes of all SQLAlchemy sessions, as a transaction may begin before a `once` call."""
     event.listen(Session, "after_transaction_create", _note_transaction)
     event.listen(Session, "after_begin", _note_connection)
+    event.listen(Engine, "handle_error", _note_failure)
 
 
 def _note_transaction(_: Session, transaction: SessionTransaction) -> None:
@@ -94,6 +106,17 @@ def _watch_statements(connection: Connection, *, is_given: bool) -> StatementWat
 
 def _note_statement(connection: Connection, _: object, statement: str, *__: object) -> None:
     _statements[connection].note_statement(statement)
+
+
+def _note_failure(context: ExceptionContext) -> None:
+    """Remember a failure that may have rolled the transaction back, unless the driver can still report that at the commit."""
+    if (connection := context.connection) is not None and connection in _statements:
+        driver_connection = find_driver_connection(connection)
+        if not (
+            reports_status(driver_connection)
+            or has_survived_failure(driver_connection, context.original_exception)
+        ):
+            _statements[connection].note_failure()
 
 
 def _forget_statements(connection: Connection) -> None:
@@ -242,6 +265,8 @@ class SessionCommit:
         waiting = watch.statements.add(observer)
         for connection in _list_open_connections(self._session):
             watch.attach(connection)
+            if connection in _statements and _statements[connection].has_failed:
+                watch.statements.note_failure()
         if self._session.get_transaction() is None:
             watch.end_after_commits([waiting])
         else:

@@ -1,7 +1,12 @@
 """Tracks a transaction's SQL statements to detect writes, and rollbacks that invalidate `once` results waiting for the commit.
 
-A framework may report a commit even though a raw `ROLLBACK TO SAVEPOINT` undid the writes, or PostgreSQL rolled back because a
-statement failed. Where the effect of a failure is unknown, the key stays in doubt.
+A framework may report a commit even though a raw `ROLLBACK TO SAVEPOINT` undid the writes, or the database rolled back because a
+statement failed. Where the effect of a failure is unknown, the key stays in doubt. PostgreSQL reports an aborted transaction until
+its end. MySQL reports nothing, so a failure has to be remembered from the start of the `once` call:
+
+    time 0  the body inserts its booking
+    time 1  its next statement is the victim of a deadlock, which rolls the booking back. The body catches the error and returns
+    time 2  the application commits, and MySQL confirms the commit of an empty transaction
 """
 
 from __future__ import annotations
@@ -23,10 +28,18 @@ _IDLE: Final = 0
 _IN_TRANSACTION: Final = 2
 _IN_ERROR: Final = 3
 
+_MYSQL_STATEMENT_ERRORS: Final = frozenset(
+    (1048, 1054, 1062, 1064, 1146, 1264, 1364, 1366, 1406, 1451, 1452, 1644, 3572, 3819, 4025)
+)
+"""The MySQL errors that undo only their own statement: violated constraints, unfit values, wrong SQL, SIGNAL and NOWAIT.
+
+A lock timeout is not among them, because `innodb_rollback_on_timeout` makes it undo the transaction.
+"""
+
 _KEYWORD: Final = re.compile(r"savepoint|release|rollback|abort", re.IGNORECASE)
 _COMMENT_OR_STRING: Final = re.compile(r"--[^\n]*|/\*.*?\*/|'([^']*)'", re.DOTALL)
 _CONTROL: Final = re.compile(
-    r"""(?:^|;)\s*(?:
+    r"""(?:^|;)\s*(?:\#.*\n\s*)*(?:  # after MySQL's kind of comment
         (?P<verb>savepoint|release|rollback(?:\s+(?:work|transaction))?\s+to)
         \s+(?:savepoint\s+)?["`]?(?P<name>[^"`;]*)
         |(?:rollback|abort)\b
@@ -140,6 +153,11 @@ class StatementWatch:
         """Record a failed statement. The transaction then cannot commit unless it rolls back to an earlier savepoint."""
         self._failures.append(next_position())
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether a statement has failed, and no rollback to a savepoint has shown that the transaction survived."""
+        return bool(self._failures)
+
     def end(self, waiting: WaitingObserver) -> None:
         """Tell an observer that the transaction has ended. Report a rollback if a statement failed after the observer was added."""
         if not waiting.is_discarded and self._failures and self._failures[-1] > waiting.position:
@@ -175,10 +193,12 @@ def is_uncommitted(driver_connection: object) -> bool:
     return _read_status(driver_connection) in (_IN_TRANSACTION, _IN_ERROR)
 
 
-def has_survived_failure(driver_connection: object) -> bool:
+def has_survived_failure(driver_connection: object, error: BaseException) -> bool:
     """Return whether the database driver confirms that a failed statement did not roll back the statements before it."""
     if (status := _read_status(driver_connection)) is not None:
         return status in (_IDLE, _IN_TRANSACTION)
+    if error.args and type(error.args[0]) is int:
+        return error.args[0] in _MYSQL_STATEMENT_ERRORS
     return getattr(driver_connection, "in_transaction", None) is True  # SQLite
 
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from types import FrameType
 
 _METHODS: Final = frozenset(("execute", "executemany", "executescript", "commit"))
-_PYTHON_DRIVERS: Final = ("psycopg",)
+_PYTHON_DRIVERS: Final = ("psycopg", "pymysql", "MySQLdb")
 _FRAMEWORKS: Final = ("django", "sqlalchemy", "holdfast", "holdfast_ledger")
 """The packages that end the transactions of their connections themselves."""
 
