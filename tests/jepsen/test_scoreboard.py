@@ -61,7 +61,7 @@ def test_each_audit_finding_except_d18_and_each_guarantee_has_a_mutant() -> None
 )
 def test_every_test_referenced_by_the_mutant_scoreboard_exists(test: str) -> None:
     """A test that was renamed must not be taken for one that fails."""
-    path, *names = test.split("::")
+    path, *names = test.partition("[")[0].split("::")
     text = (ROOT / path).read_text(encoding="utf-8")
     for name in names:
         assert re.search(rf"^\s*(?:class|def|async def) {name}\b", text, re.MULTILINE), name
