@@ -44,7 +44,8 @@ def add_to(commands: Any) -> None:
     live.add_argument(
         "--store",
         default="",
-        help="not a cluster, but redis, postgresql or sqlite, started here; or an address, whose server is left alone",
+        help="not a cluster, but redis, postgresql, mysql, mariadb or sqlite, started here; "
+        "or an address, whose server is left alone",
     )
     live.add_argument(
         "--nemesis",

@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast_jepsen.live.stores import ServerFault
+    from holdfast_jepsen.live.stores import ServerFault, Store
     from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.workload.once.backend import Backend
 
 DROP_TABLES: Final = "drop-tables"
-STORES: Final = ("postgresql", "sqlite")
+STORES: Final = ("postgresql", "mysql", "mariadb", "sqlite")
 """The stores that have this fault. A store given by its address is never one of them."""
+DRIVERS: Final = {"postgresql": "+psycopg", "mysql": "+pymysql", "mariadb": "+pymysql"}
 ALL_TABLES: Final = "holdfast_"
 RECORDS_TABLE: Final = "holdfast_records"
 ATTEMPTS_MAX: Final = 5
@@ -27,11 +28,12 @@ ATTEMPTS_MAX: Final = 5
 def drop_tables(url: str, prefix: str = ALL_TABLES) -> list[str]:
     """Drop the tables whose names begin with `prefix` in one transaction, and return their names.
 
-    Sequences are not dropped, because an Alembic migration would leave them too.
+    Sequences are not dropped, because an Alembic migration would leave them too. MySQL and MariaDB commit after each table.
     """
     import sqlalchemy as sa  # slow to import, and few runs need it
 
-    address = url.replace("postgresql://", "postgresql+psycopg://")
+    scheme, _, rest = url.partition("://")
+    address = f"{scheme}{DRIVERS.get(scheme, '')}://{rest}"
     engine = sa.create_engine(address, poolclass=sa.NullPool)
     for attempt in range(1, ATTEMPTS_MAX + 1):
         try:
@@ -50,17 +52,16 @@ def drop_tables(url: str, prefix: str = ALL_TABLES) -> list[str]:
     return names
 
 
-def build_fault(url: str, backend: Backend) -> ServerFault:
-    """Return the function that injects `drop-tables` into the SQL store at `url`.
+def build_fault(store: Store, backend: Backend) -> ServerFault:
+    """Return the function that injects `drop-tables` into a SQL store.
 
     The fault drops either all tables or only the table of records. Old orders are then delivered again.
     """
-    turn = asyncio.Lock()
 
     async def drop(fault: Fault, note: Callable[[str], None]) -> bool:
-        async with turn:
+        async with store.turn:
             prefix = RECORDS_TABLE if fault.draw % 3 == 0 else ALL_TABLES
-            if names := await asyncio.to_thread(drop_tables, url, prefix):
+            if names := await asyncio.to_thread(drop_tables, store.address.url, prefix):
                 note(f"a migration drops {', '.join(names)}")
                 backend.replay_after_loss()
         return bool(names)

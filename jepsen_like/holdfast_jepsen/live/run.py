@@ -227,7 +227,7 @@ def _recreate_directory(directory: Path) -> None:
 
 
 async def _run_on_store(stage: _RunContext) -> LiveResult:
-    """Run the clients and checkers against Redis, PostgreSQL or SQLite as the lock backend, instead of a Holdfast cluster."""
+    """Run the clients and checkers against Redis or a SQL database as the lock backend, instead of a Holdfast cluster."""
     options, say = stage.options, stage.say
     groups = stores.fault_groups(options.store)
     if DROP_TABLES in options.nemesis:  # only by name, because it suspends the checkers of locks
@@ -247,7 +247,7 @@ async def _run_on_store(stage: _RunContext) -> LiveResult:
             and store.address.capabilities.calls is SupportedOperations.LOCKS
         ):
             raise Unavailable(
-                f"the workload {options.workload} needs done records; use a cluster, postgresql or sqlite"
+                f"the workload {options.workload} needs done records; use a cluster, postgresql, mysql, mariadb or sqlite"
             )
         subject = SystemUnderTest(
             f"{store.address.capabilities.store}, {store.description}",
@@ -261,7 +261,7 @@ async def _run_on_store(stage: _RunContext) -> LiveResult:
         if DROP_TABLES in kinds and stage.payments is not None:
             backend = stage.payments.backend
             backend.prepare_for_loss()
-            faults[DROP_TABLES] = dropped_tables.build_fault(store.address.url, backend)
+            faults[DROP_TABLES] = dropped_tables.build_fault(store, backend)
         nemesis = ClientNemesis(clients, say, lambda: int(stage.world.now), faults)
         return await _run_phases(stage, subject, clients, nemesis, kinds)
 

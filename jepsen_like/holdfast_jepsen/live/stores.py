@@ -1,4 +1,4 @@
-"""Redis, PostgreSQL and SQLite as lock backends (stores) under test in a live run.
+"""Redis and the SQL databases as lock backends (stores) under test in a live run.
 
 * The harness either starts the server or is given the address of an existing one. A started server listens on loopback, gets faults
   and stops with the run. An existing server gets no faults; the run only takes the workload's locks (`k0`, `k1`, ...) there.
@@ -10,13 +10,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import os
+import signal
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.stores.address import parse_store_address
 from holdfast.stores.capabilities import Fencing
 from holdfast_jepsen.live.cluster import die_with_parent_prefix
+from holdfast_jepsen.live.nemesis.clients import is_stopped
 from holdfast_jepsen.live.net.network import Unavailable
 from holdfast_jepsen.live.net.proxies import ProxyNetwork
 from holdfast_jepsen.servers import CannotStart
@@ -25,10 +30,11 @@ from holdfast_jepsen.units import SECOND
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
     from contextlib import AbstractAsyncContextManager, AbstractContextManager
-    from pathlib import Path
 
     from holdfast.stores.store_address import StoreAddress
     from holdfast_jepsen.nemesis.schedule import Fault
+    from holdfast_jepsen.servers.mysql import MysqlServer
+    from holdfast_jepsen.servers.postgres import PostgresServer
     from holdfast_jepsen.servers.redis import RedisServer
 
     ServerFault = Callable[[Fault, Callable[[str], None]], Awaitable[bool]]
@@ -48,6 +54,10 @@ REPLICATION_TIMEOUT_SECONDS: Final = 30.0
 POLL_SECONDS: Final = 0.01
 POSTGRES_SETTINGS: Final = ("fsync=off",)
 """PostgreSQL settings without fsync. A process crash keeps the page cache, and with fsync a recovery syncs the whole directory."""
+FIRST_PAUSE_SECONDS: Final = 8.0
+"""The duration of a run's first pause of a database server, chosen to exceed the client's deadline for a round trip."""
+SERVING_SECONDS: Final = 1.5
+"""The time for which a restarted database server gets no fault. A start can take so long that clients would never be served."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +69,8 @@ class Store:
     faults: Mapping[str, ServerFault] = field(default_factory=dict)
     loses_data: bool = False
     """Whether the store's faults may lose acknowledged writes, as its capabilities declare."""
+    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """The lock that a fault of a SQL database holds, so that it does not meet a server that another fault has stopped."""
 
     @property
     def tokens_rise(self) -> bool:
@@ -135,7 +147,61 @@ async def _sqlite(directory: Path) -> AsyncIterator[Store]:
     yield Store(_parsed(f"sqlite:///{directory / 'locks.db'}"), "a file")
 
 
-# PostgreSQL: one server that recovers its data after a crash.
+# PostgreSQL, MySQL and MariaDB: one server that recovers its data after a crash.
+
+
+class DatabaseFaults:
+    """The faults `kill` and `pause` of a database server that this run has started."""
+
+    def __init__(self, server: PostgresServer | MysqlServer) -> None:
+        self._server = server
+        self._turn = asyncio.Lock()
+        self._was_paused = False
+
+    def build_store(self, url: str) -> Store:
+        """Return the store at `url` on this server, with both faults."""
+        faults = {"kill": self._kill, "pause": self._pause}
+        return Store(_parsed(url), "one server", faults, turn=self._turn)
+
+    async def _kill(self, fault: Fault, note: Callable[[str], None]) -> bool:
+        async with self._turn:
+            note("every process of the server ends at once")
+            await asyncio.to_thread(self._server.crash)
+            await asyncio.sleep(fault.duration / SECOND)
+            await asyncio.to_thread(self._server.start)
+            await asyncio.sleep(SERVING_SECONDS)
+        return True
+
+    async def _pause(self, fault: Fault, note: Callable[[str], None]) -> bool:
+        async with self._turn:
+            seconds = fault.duration / SECOND if self._was_paused else FIRST_PAUSE_SECONDS
+            self._was_paused = True
+            note(f"SIGSTOP every process of the server for {seconds:.1f} s")
+            assert self._server.process is not None
+            parent = self._server.process.pid
+            with contextlib.ExitStack() as resuming:
+                # A stopped parent neither starts nor reaps a child, so the ids of its children stay valid.
+                _stop_until_exit(parent, resuming)
+                stopped = await is_stopped(parent)
+                for child in _list_children(parent) if stopped else ():
+                    _stop_until_exit(child, resuming)
+                await asyncio.sleep(seconds)
+        return stopped
+
+
+def _stop_until_exit(pid: int, stack: contextlib.ExitStack) -> None:
+    os.kill(pid, signal.SIGSTOP)
+    stack.callback(os.kill, pid, signal.SIGCONT)
+
+
+def _list_children(parent: int) -> list[int]:
+    """Return the ids of the children of `parent`. PostgreSQL's are each in a process group of their own."""
+    children = []
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):  # an unrelated process has ended
+            if int(stat.read_bytes().rpartition(b")")[2].split()[1]) == parent:
+                children.append(int(stat.parent.name))
+    return children
 
 
 @asynccontextmanager
@@ -144,21 +210,20 @@ async def _postgresql(directory: Path) -> AsyncIterator[Store]:
     _parsed("postgresql://127.0.0.1/")
     from holdfast_jepsen.servers.postgres import PostgresServer
 
-    server, turn = (
-        PostgresServer(POSTGRES_SETTINGS, before=die_with_parent_prefix()),
-        asyncio.Lock(),
-    )
-
-    async def kill(fault: Fault, note: Callable[[str], None]) -> bool:
-        async with turn:
-            note("every process of the server ends at once")
-            await asyncio.to_thread(server.crash)
-            await asyncio.sleep(fault.duration / SECOND)
-            await asyncio.to_thread(server.start)
-        return True
-
+    server = PostgresServer(POSTGRES_SETTINGS, before=die_with_parent_prefix())
     async with _started(server):
-        yield Store(_parsed(server.url()), "one server", {"kill": kill})
+        yield DatabaseFaults(server).build_store(server.url())
+
+
+@asynccontextmanager
+async def _mysql(scheme: str, directory: Path) -> AsyncIterator[Store]:
+    del directory  # the path of the server's socket may exceed 108 bytes there
+    _parsed(f"{scheme}://127.0.0.1/locks")
+    from holdfast_jepsen.servers.mysql import MariadbServer, MysqlServer
+
+    server = (MysqlServer if scheme == "mysql" else MariadbServer)(before=die_with_parent_prefix())
+    async with _started(server):
+        yield DatabaseFaults(server).build_store(await asyncio.to_thread(server.new_database))
 
 
 # Redis: a primary, and a replica that takes over.
@@ -266,7 +331,9 @@ STORE_KINDS: Final[
     dict[str, tuple[Callable[[Path], AbstractAsyncContextManager[Store]], tuple[str, ...]]]
 ] = {
     "redis": (_redis, ("failover",)),
-    "postgresql": (_postgresql, ("kill",)),
+    "postgresql": (_postgresql, ("kill", "pause")),
+    "mysql": (functools.partial(_mysql, "mysql"), ("kill", "pause")),
+    "mariadb": (functools.partial(_mysql, "mariadb"), ("kill", "pause")),
     "sqlite": (_sqlite, ()),
 }
 """The store kinds that `--store` accepts, each with the function that starts it and the fault kinds of its server."""

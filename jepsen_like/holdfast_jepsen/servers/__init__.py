@@ -1,4 +1,4 @@
-"""Real PostgreSQL and Redis servers on loopback, for `live --store` and the tests of the client's store back ends."""
+"""Real PostgreSQL, MySQL, MariaDB and Redis servers on loopback, for `live --store` and the tests of the stores."""
 
 from __future__ import annotations
 

@@ -125,8 +125,8 @@ class MysqlServer:
             f"bin/{program}",
             "--no-defaults",
             *where,
-            *options,
             url.rpartition("/")[2],
+            *options,
             script=script,
         )
 

@@ -61,6 +61,11 @@ class PostgresServer:
     def __exit__(self, *_: object) -> None:
         self._stop()
 
+    @property
+    def process(self) -> subprocess.Popen[bytes] | None:
+        """Return the postmaster, which is the parent of the server's other processes, or None outside the `with` block."""
+        return self._process
+
     def url(self, database: str = "postgres") -> str:
         """Return the SQLAlchemy URL of a database on this server."""
         return f"postgresql+psycopg://{SUPERUSER}@127.0.0.1:{self.port}/{database}"

@@ -24,6 +24,7 @@ from holdfast_jepsen.live.worker import live_workload_parameters
 from holdfast_jepsen.nemesis import live_schedule
 from holdfast_jepsen.nemesis.schedule import Fault
 from holdfast_jepsen.workload.catalog import STORE_WORKLOADS
+from kit.mysql import BOTH
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -62,6 +63,19 @@ def test_checker_finds_no_lost_lock_after_a_postgresql_crash(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.timeout(740)
+@pytest.mark.parametrize("store", BOTH)
+def test_workers_charge_nothing_twice_when_mysql_is_killed_under_load(
+    tmp_path: Path, store: str
+) -> None:
+    options = ("--store", store, "--workload", "once", "--nemesis", "kill")
+    done = live(*options, "--time", "2", "--seed", "1", out=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "faults that fired: kill" in done.stdout
+    assert re.search(r"\b[1-9]\d* movements", done.stdout), done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(740)
 def test_nemesis_injects_no_faults_into_a_redis_server_supplied_by_the_user(
     tmp_path: Path, redis_url: str
 ) -> None:
@@ -96,7 +110,9 @@ def test_each_backend_offers_only_its_own_faults_and_an_unknown_backend_is_rejec
     )  # fmt: skip
     with pytest.raises(ValueError, match="no nemesis 'kill'; there are clients, all"):
         live_schedule.parse_kinds(["kill"], stores.fault_groups("redis://somewhere"))
-    with pytest.raises(Unavailable, match="no store 'etcd'; there are redis, postgresql, sqlite"):
+    with pytest.raises(
+        Unavailable, match="no store 'etcd'; there are redis, postgresql, mysql, mariadb, sqlite"
+    ):
         stores.fault_groups("etcd")
 
 
@@ -105,7 +121,8 @@ async def test_missing_store_dependency_gives_install_hint(
 ) -> None:
     """The harness needs neither Redis nor PostgreSQL until somebody asks for one."""
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    for store, extra in (("redis", "redis"), ("postgresql", "postgres"), ("sqlite", "sql")):
+    extras = {"redis": "redis", "postgresql": "postgres", "mariadb": "mysql", "sqlite": "sql"}
+    for store, extra in extras.items():
         with pytest.raises(Unavailable, match=re.escape(install_command(extra))):
             async with stores.run_store(store, tmp_path):
                 pass

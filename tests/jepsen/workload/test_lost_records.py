@@ -148,4 +148,7 @@ def test_drop_tables_is_refused_for_a_given_address_or_a_lock_workload(
 ):
     options = ["--store", store.format(tmp_path), "--workload", workload, "--out", str(tmp_path)]
     assert main(["live", *options, "--nemesis", DROP_TABLES]) == 2
-    assert "drop-tables needs --store postgresql or sqlite" in capsys.readouterr().err
+    assert (
+        "drop-tables needs --store postgresql or mysql or mariadb or sqlite"
+        in capsys.readouterr().err
+    )
