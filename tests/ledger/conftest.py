@@ -26,7 +26,7 @@ URL_FIXTURES = {"postgresql": "postgres_url", "mysql": "mysql_url", "mariadb": "
     ]
 )
 def target(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    """The URL of a fresh ledger. The modules that cover all SQL statements and locks also use MySQL."""
+    """The URL of a fresh ledger. The modules that cover all SQL statements and locks use MySQL instead of MariaDB."""
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path / 'ledger.db'}"
     url: str = request.getfixturevalue(URL_FIXTURES[request.param])

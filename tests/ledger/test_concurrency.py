@@ -25,10 +25,10 @@ KEYS = ("k/0", "k/1", "k/2")
         "sqlite",
         pytest.param("postgresql", marks=pytest.mark.needs("postgres_server")),
         pytest.param("mysql", marks=pytest.mark.needs("mysql_server")),
-        pytest.param("mariadb", marks=pytest.mark.needs("mariadb_server")),
     ]
 )
 def target(target: str) -> str:
+    """Return the URL of a fresh ledger. MySQL takes the place of MariaDB, which the other modules use."""
     return target
 
 

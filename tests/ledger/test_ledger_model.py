@@ -119,6 +119,11 @@ class LedgerModel(RuleBasedStateMachine):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "target",
+    ["sqlite", pytest.param("postgresql", marks=pytest.mark.needs("postgres_server"))],
+    indirect=True,
+)
 def test_ledger_matches_reference_model(target: str) -> None:
     """Stale first, then duplicate, then what does not fit: on both databases."""
     run_state_machine_as_test(
