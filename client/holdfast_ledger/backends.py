@@ -199,7 +199,7 @@ class MysqlBackend(Backend):
 
     @staticmethod
     def lock_payment(connection: Connection, payment: str) -> None:
-        """Lock the payment's row in `payment_locks`. A lock of `GET_LOCK` would outlast the transaction."""
+        """Lock the payment's row in `payment_locks`. The server's named locks would outlast the transaction."""
         statement = insert_into(connection, payment_locks).values(payment=payment)
         connection.execute(statement.on_duplicate_key_update(payment=payment_locks.c.payment))
 

@@ -33,7 +33,7 @@ _MYSQL_STATEMENT_ERRORS: Final = frozenset(
 )
 """The MySQL errors that undo only their own statement: violated constraints, unfit values, wrong SQL, SIGNAL and NOWAIT.
 
-A lock timeout is not among them, because `innodb_rollback_on_timeout` makes it undo the transaction.
+A lock timeout is not among them, because InnoDB can be configured to undo the transaction then.
 """
 
 _KEYWORD: Final = re.compile(r"savepoint|release|rollback|abort", re.IGNORECASE)
