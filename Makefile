@@ -48,7 +48,7 @@ demo: $(VENV)/.ready-to-run ## run payments through `payment` under faults; comp
 test: $(VENV)/.ready-to-develop ## the fast tier: three minutes at most, and only Python (ARGS="-k name" for some of it)
 	$(PYTEST) --tier fast $(ARGS)
 
-test-all: $(VENV)/.ready-with-servers ## every test: also PostgreSQL, brokers, browser, proxies, installs and long sweeps
+test-all: $(VENV)/.ready-with-servers ## every test: also database servers, brokers, browser, proxies, installs and long sweeps
 	$(PYTEST) $(ARGS)
 
 quick: test ## the same as `make test`
@@ -95,7 +95,7 @@ bench-harness: $(VENV)/.ready-to-develop ## virtual hours of the simulator an ho
 mutants: $(VENV)/.ready-to-develop ## change the core at random places; count what the quick tests and the simulator find (ARGS="--count 60")
 	$(BIN)/python -m holdfast_jepsen mutants $(ARGS)
 
-conformance: $(VENV)/.ready-with-servers ## one suite on memory, SQLite, PostgreSQL, Redis and a cluster; prints the table
+conformance: $(VENV)/.ready-with-servers ## one suite on memory, SQLite, PostgreSQL, MySQL, MariaDB, Redis and a cluster; prints the table
 	$(BIN)/pytest tests/conformance $(ARGS)
 
 kill: $(VENV)/.ready-to-develop ## kill -9 of nodes under load, 200 times (ARGS="--all --compaction --minutes 10")

@@ -29,6 +29,12 @@ settings.load_profile("patient")
 providers._get_local_constants = lambda: providers._local_constants
 
 
+@pytest.fixture
+def without_lease_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a SQL store grant at once after a loss of data. tests/conformance/test_lost_leases.py has the pause."""
+    monkeypatch.setattr("holdfast.stores.sql.calls.lost_leases._find_pause_left", lambda *_: 0)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Keep the garbage collector from visiting all modules and test items again and again."""

@@ -28,6 +28,9 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: apt-get update -qq && apt-get install -qq bc iproute2 jq nftables
       - run: make setup PYTHON=python
+      - uses: mamba-org/setup-micromamba@v2  # for MySQL, which Debian lacks
+        with:
+          init-shell: none
       - run: .ci/install-programs
       - run: make test-all
 

@@ -21,6 +21,7 @@ from holdfast_jepsen.raw_calls import RawResponse, raw_call
 from kit.cluster import ClusterFactory, run_in_background
 from kit.waiting import until
 
+from .shop import Shop
 from .sites import STYLES, Site
 
 if TYPE_CHECKING:
@@ -122,6 +123,12 @@ async def site(store: str, address: str) -> AsyncIterator[Site]:
 @pytest.fixture(params=STYLES)
 def style(request: pytest.FixtureRequest) -> str:
     return str(request.param)
+
+
+@pytest.fixture
+def shop(caplog: pytest.LogCaptureFixture, without_lease_pause: None) -> Iterator[Shop]:
+    with Shop(caplog) as made:
+        yield made
 
 
 @dataclass

@@ -10,6 +10,7 @@ import shutil
 import sqlite3
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from signal import SIGINT
 
 import pytest
@@ -17,7 +18,6 @@ from sqlalchemy import NullPool, create_engine, make_url
 
 import holdfast
 from holdfast.portable import PortableDoubt, PortableRecord
-from holdfast.stores.sql.calls import lost_leases
 from holdfast.stores.sql.losses import detection
 from holdfast.stores.sql.schema import tables
 from holdfast_jepsen.servers.postgres import PostgresServer
@@ -25,57 +25,13 @@ from kit.pgbouncer import PgBouncer
 from kit.postgres import Standby
 from kit.waiting import block_until
 
-from .payments import Provider
+from .shop import EITHER_CLIENT, lose
 
 pytestmark = pytest.mark.timeout(120)
 
-OPERATOR = {"operator": "on-call", "reason": "checked"}
 FAST = ("fsync=off",)
 TABLES = [each.name for each in tables.TABLES]
 DROP_ALL = [f"DROP TABLE {name}" for name in TABLES]
-
-
-class Shop(contextlib.ExitStack):
-    """Workers that pay at one provider, and the highest fence that they have seen."""
-
-    def __init__(self, caplog):
-        super().__init__()
-        self.provider, self.fence, self._caplog = Provider(), 0, caplog
-
-    def connect(self, url):
-        return self.enter_context(holdfast.connect_sync(url, timeout=30.0, ttl=60.0))
-
-    def pay(self, client, *payments):
-        for payment in payments:
-            self.provider.handler(client)(payment)
-        with client.lock("customer") as grant:
-            assert grant.fence > self.fence
-            self.fence = grant.fence
-
-    def assert_one_period(self, client, url, cause):
-        """Assert that no payment is repeated, and that no client starts the period again once it has been ended."""
-        paid = self.provider.charges.copy()
-        self.pay(client, *reversed(paid), "new")
-        assert self.provider.charges == [*paid, "new"]
-        assert [(each.prefix, each.cause) for each in client.verification_periods()] == [
-            ("", cause)
-        ]
-        client.end_verification(**OPERATOR)
-        assert self.connect(url).verification_periods() == client.verification_periods() == []
-        assert self._caplog.text.count("may have lost records") == 1
-
-    def assert_no_period(self, client):
-        self.pay(client, *self.provider.charges, f"new {len(self.provider.charges)}")
-        assert (client.verification_periods(), self.provider.searches) == ([], [])
-
-
-@pytest.fixture
-def shop(caplog, monkeypatch):
-    monkeypatch.setattr(
-        lost_leases, "_find_pause_left", lambda *_: 0
-    )  # test_lost_leases.py has the pause
-    with Shop(caplog) as made:
-        yield made
 
 
 def execute(url, *statements):
@@ -88,20 +44,6 @@ def execute(url, *statements):
 def run(*command):
     subprocess.run(command, check=True, capture_output=True)  # noqa: S603 - on the test's own files and servers
 
-
-def lose(shop, url, back_up, harm, *, is_live):
-    """Pay before and after a backup, do harm, and return the same client or a new one."""
-    client = shop.connect(url)
-    shop.pay(client, "first")
-    back_up()
-    shop.pay(client, "second")
-    if not is_live:
-        client.close()
-    harm()
-    return client if is_live else shop.connect(url)
-
-
-EITHER_CLIENT = pytest.mark.parametrize("is_live", [True, False], ids=["live", "new"])
 
 # -- SQLite
 
@@ -480,4 +422,70 @@ def test_clean_restart_starts_no_period_but_an_older_data_folder_does(shop, prim
     primary.start()
     with shop.connect(url).lock("other") as grant:
         assert grant.fence > shop.fence
+    shop.assert_one_period(client, url, "restore")
+
+
+@pytest.mark.parametrize("has_lost_commits", [False, True], ids=["crash", "disk_snapshot"])
+def test_recovery_at_the_same_address_starts_one_period(shop, primary, has_lost_commits):
+    """A new client cannot tell the two apart."""
+    url, data = as_worker(primary.new_database()), primary._directory / "data"
+
+    def back_up():
+        primary.crash()
+        run("cp", "-a", data, data.with_name("snapshot"))
+        primary.start()
+
+    with shop.connect(url) as client:
+        shop.pay(client, "first")
+    back_up()
+    if has_lost_commits:
+        with shop.connect(url) as client:
+            shop.pay(client, "second")
+        primary.crash()
+        shutil.rmtree(data)
+        run("cp", "-a", data.with_name("snapshot"), data)
+        primary.start()
+        shop.clear_log()
+    shutil.rmtree(data.with_name("snapshot"))
+    shop.assert_one_period(shop.connect(url), url, "failover")
+
+
+def test_standby_that_is_restarted_as_a_primary_starts_one_period(shop, primary):
+    """Without `pg_promote` it keeps its timeline."""
+    shop.pay(client := shop.connect(url := as_worker(primary.new_database())), "first")
+    with Standby(primary, FAST) as standby:
+        standby.catch_up()
+        standby.fall_behind()
+        shop.pay(client, "second")
+        stop_cleanly(standby)
+        (standby._directory / "data" / "standby.signal").unlink()
+        standby.start()
+        moved = on_server(url, standby)
+        shop.assert_one_period(shop.connect(moved), moved, "failover")
+        shop.close()
+
+
+@EITHER_CLIENT
+def test_pg_repack_starts_no_period_but_a_later_restore_does(
+    postgres_server, postgres_url, shop, tmp_path, is_live
+):
+    url, dump = postgres_url, tmp_path / "dump"
+    execute(url, "CREATE EXTENSION pg_repack")
+    where = (
+        "-h",
+        "127.0.0.1",
+        "-p",
+        str(postgres_server.port),
+        "-U",
+        "holdfast",
+        make_url(url).database,
+    )
+    repack = partial(run, postgres_server._binaries / "pg_repack", *where)
+    shop.assert_no_period(client := lose(shop, url, repack, repack, is_live=is_live))
+    run_tool(
+        postgres_server, "pg_dump", url, "--format=custom", "--table=holdfast_*", "--file", dump
+    )
+    shop.pay(client, "after the dump")
+    execute(url, TRUNCATE_ALL)
+    run_tool(postgres_server, "pg_restore", url, "--data-only", "--single-transaction", dump)
     shop.assert_one_period(client, url, "restore")

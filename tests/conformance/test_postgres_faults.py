@@ -84,7 +84,7 @@ async def test_holder_is_told_its_lock_is_lost_after_failover_to_a_standby_that_
     primary: PostgresServer, connect: Connect
 ) -> None:
     """time 0: a standby falls behind; time 1: a lock is granted; time 2: the standby takes over, with the session and without the
-    lock. Somebody else may get it, with a higher fence, and its first holder learns that it has lost it."""
+    lock. Its first holder learns that it has lost it, and only then does somebody else get it, with a higher fence."""
     lost = asyncio.Event()
     async with Proxy(primary.port) as proxy:
         with Standby(primary, FAST) as standby:
@@ -96,9 +96,8 @@ async def test_holder_is_told_its_lock_is_lost_after_failover_to_a_standby_that_
             first = await token_of(holder, "k")
             standby.take_over()
             proxy.lead_to(standby.port)
-            assert await token_of(connect(address), "k") > first
-            async with asyncio.timeout(PATIENCE_SECONDS):
-                await lost.wait()
+            assert await token_of(connect(address, ttl=TTL_SECONDS), "k") > first
+            assert lost.is_set()
 
 
 async def test_client_succeeds_at_once_when_its_address_switches_from_standby_back_to_primary(

@@ -66,6 +66,7 @@ def replace_by_an_empty_one(file: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("harm", [remove_all, replace_by_an_empty_one])
+@pytest.mark.usefixtures("without_lease_pause")
 async def test_holder_loses_its_lock_and_tokens_keep_rising_after_the_database_is_deleted(
     file: Path, connect: Connect, harm: Callable[[Path], None]
 ) -> None:
@@ -97,6 +98,7 @@ async def test_deleted_wal_file_leaves_at_most_one_holder(file: Path, connect: C
     assert lost.is_set() == was_taken
 
 
+@pytest.mark.usefixtures("without_lease_pause")
 async def test_fences_keep_rising_after_the_database_file_is_replaced_by_an_older_copy(
     file: Path, connect: Connect
 ) -> None:

@@ -1,7 +1,8 @@
 """A TCP proxy on loopback that cuts a connection at a chosen moment, for tests of lost replies.
 
 After `lose_reply_to(pattern)`, the next request that contains `pattern` is forwarded, and the connection is cut when the reply
-arrives. The server has then acted without the client's knowledge.
+arrives. The server has then acted without the client's knowledge. `interrupt` chooses the request by its number, and can also
+freeze the connection, as a server on a stalled disk does.
 """
 
 from __future__ import annotations
@@ -23,6 +24,11 @@ class Proxy:
         self.port = 0
         self.lost = 0
         """Replies that were lost."""
+        self.requests = 0
+        self.frozen = 0
+        """Frozen connections that the client has not closed yet."""
+        self._interruptions: dict[int, tuple[str, str]] = {}
+        self._freezers: set[asyncio.Event] = set()
         self._upstream_port = upstream_port
         self._pattern: bytes | None = None
         self._then_dead = False
@@ -46,12 +52,23 @@ class Proxy:
         self._server.close()
         self.cut()
         await asyncio.gather(*self._tasks, return_exceptions=True)  # what is cut ends by itself
+        self.cut()
         await self._server.wait_closed()
 
     def lose_reply_to(self, pattern: bytes, *, then_dead: bool = False) -> None:
         """Lose one reply. With `then_dead`, also drop all later connections until `revive`."""
         self._pattern = pattern
         self._then_dead = then_dead
+
+    def interrupt(self, after: int, loses: str, how: str) -> None:
+        """After `after` further requests, lose the next `request` or its `reply`, and `cut` or `freeze` that connection."""
+        self._interruptions[self.requests + after] = loses, how
+
+    def freeze(self) -> None:
+        """Forward nothing more on the open connections, and keep them open."""
+        self.frozen += sum(not each.is_set() for each in self._freezers)
+        for each in self._freezers:
+            each.set()
 
     def lead_to(self, upstream_port: int) -> None:
         """A failover behind one address: open connections are cut, and new ones lead to another server."""
@@ -92,15 +109,29 @@ class Proxy:
 
     async def _pass_on(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         upstream, to_server = await asyncio.open_connection("127.0.0.1", self._upstream_port)
-        swallow = asyncio.Event()
+        swallow, is_frozen = asyncio.Event(), asyncio.Event()
+        self._freezers.add(is_frozen)
 
         async def requests() -> None:
             while piece := await reader.read(PIECE_BYTES):
+                if is_frozen.is_set():
+                    continue
+                loses, how = self._interruptions.pop(self.requests, (None, None))
+                self.requests += 1
                 if self._pattern is not None and self._pattern in piece:
-                    self._pattern = None
+                    self._pattern, loses, how = None, "reply", "cut"
+                if how == "freeze":
+                    self.frozen += 1
+                    self.lost += 1
+                    is_frozen.set()
+                elif loses == "request":
+                    self.lost += 1
+                    return
+                elif loses == "reply":
                     swallow.set()
-                to_server.write(piece)
-                await to_server.drain()
+                if loses != "request":
+                    to_server.write(piece)
+                    await to_server.drain()
 
         async def answers() -> None:
             while piece := await upstream.read(PIECE_BYTES):
@@ -109,8 +140,11 @@ class Proxy:
                     if self._then_dead:
                         self.die()
                     return
-                writer.write(piece)
-                await writer.drain()
+                if not is_frozen.is_set():
+                    writer.write(piece)
+                    await writer.drain()
+            if is_frozen.is_set():
+                await asyncio.Future()  # the client does not learn that the server has given up
 
         both = [asyncio.ensure_future(requests()), asyncio.ensure_future(answers())]
         try:
@@ -120,4 +154,9 @@ class Proxy:
                 each.cancel()
             with contextlib.suppress(ConnectionError):
                 await asyncio.gather(*both, return_exceptions=True)
-            to_server.transport.abort()
+            self._freezers.discard(is_frozen)
+            if is_frozen.is_set():  # nor does the server learn that the client has
+                self.frozen -= 1
+                self._writers.add(to_server)
+            else:
+                to_server.transport.abort()

@@ -49,7 +49,7 @@ def render_reference_page() -> str:
 
 
 _ONCE_IN_SQL: Final = """
-## `once` on SQLite and PostgreSQL
+## `once` on SQL stores
 
 | topic | behaviour |
 | --- | --- |
@@ -62,7 +62,7 @@ After a crash, the age counts from the end of the lease. |
 and its results before and after at level INFO. |
 | migration | The first client adds `holdfast_records` and `holdfast_generations`, and alters no other table. \
 On PostgreSQL they get the schema and the grants of `holdfast_locks`. |
-| a role without DDL rights | Plain locks work. Without `holdfast_records`, `once` raises `Unsuitable`. \
+| a PostgreSQL role without DDL rights | Plain locks work. Without `holdfast_records`, `once` raises `Unsuitable`. \
 Without `holdfast_generations`, only `resolve(new_idempotency_key=True)` does. \
 The owner adds them with [`holdfast sql-schema`](../operations/postgresql.md#roles-and-grants). No restart is needed. |
 | doubts of earlier releases | They have no owner, error or arguments. \

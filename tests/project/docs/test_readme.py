@@ -74,6 +74,7 @@ def test_first_program_charges_once_when_two_processes_compete(tmp_path: Path) -
         ("memory", None),
         ("SQLite", None),
         pytest.param("PostgreSQL", "postgres_url", marks=pytest.mark.needs("postgres_server")),
+        pytest.param("MySQL or MariaDB", "mariadb_url", marks=pytest.mark.needs("mariadb_server")),
         pytest.param("Redis", "redis_url", marks=pytest.mark.needs("redis_server")),
         pytest.param("a cluster", "cluster_endpoints", marks=pytest.mark.needs("node_processes")),
     ],
@@ -108,14 +109,21 @@ def test_install_commands_bring_the_extra_of_each_address() -> None:
     named = ",".join(re.findall(r"--editable '\.\[(.*?)\]'", commands)).split(",")
     installed = {requirement for name in named for requirement in extras[name]}
     needed = {store: set(extras[extra]) for store, _, extra in ROWS if extra != "none"}
-    assert list(ADDRESSES) == ["memory", "SQLite", "PostgreSQL", "Redis", "a cluster"]
+    assert list(ADDRESSES) == [
+        "memory",
+        "SQLite",
+        "PostgreSQL",
+        "MySQL or MariaDB",
+        "Redis",
+        "a cluster",
+    ]
     assert [store for store, requirements in needed.items() if requirements - installed] == []
 
 
 STAND_INS = {
     # The environment of the tests has all of this. `tools/first_minute.sh clone` runs the real installation.
     "make install": 'ln -s "$TEST_VENV" .venv',
-    "pip install --editable '.[postgres,redis]'": "python -c 'import psycopg, redis'",
+    "pip install --editable '.[postgres,mysql,redis]'": "python -c 'import psycopg, pymysql, redis'",
     # The first terminal.
     "holdfast up": "mkfifo up; holdfast up > up & exec 3< up; grep -m 1 ^ready <&3",
 }

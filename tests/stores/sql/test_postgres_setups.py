@@ -11,6 +11,7 @@ import socket
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from urllib.parse import quote
 
@@ -133,8 +134,8 @@ def checks(monkeypatch):
     """Record `is_new` and `created` of each check for lost data, once its transaction has committed."""
     seen, check = [], LossDetector.check
 
-    def record(self, connection, database_id, *, is_new, created, **others):
-        report = check(self, connection, database_id, is_new=is_new, created=created, **others)
+    def record(self, connection, *, is_new, created, **others):
+        report = check(self, connection, is_new=is_new, created=created, **others)
 
         def after_commit():
             seen.append((is_new, created, connection.closed))
@@ -243,6 +244,7 @@ def test_ledger_keeps_sharing_the_fence_table_of_another_schema(postgres_url):
 
 
 @pytest.mark.parametrize("dropped", [ALL_TABLES, ["holdfast_records"], ["holdfast_locks"]])
+@pytest.mark.usefixtures("without_lease_pause")
 def test_running_client_makes_dropped_tables_again_and_checks_for_loss(url, checks, dropped):
     with holdfast.connect_sync(url) as client:
         run = client.once("payments/{payment}")(lambda payment: payment)
@@ -378,7 +380,7 @@ def test_only_the_check_after_a_loss_may_outlast_the_statement_timeout(postgres_
     assert pay(postgres_url)
     execute(postgres_url, "TRUNCATE holdfast_records")
     database = Database(parse_store_address(postgres_url))
-    database.transact(note_timeout)
+    database.transact(partial(note_timeout, has_records=True))
     database.engine.dispose()
     assert seen == ["1h", "5s"]
 
@@ -402,6 +404,7 @@ def test_address_that_sqlalchemy_rejects_is_a_usage_error():
     assert (result.exit_code, "is not a valid address" in result.output) == (2, True)
 
 
+@pytest.mark.usefixtures("without_lease_pause")
 def test_tables_that_are_made_again_keep_the_grants_of_other_roles(postgres_url, new_role):
     name, as_worker = new_role(has_schema=False)
     execute(postgres_url, print_sql("--role", name))

@@ -71,7 +71,11 @@ async def test_once_commits_one_transaction_before_calling_the_function_and_one_
         @hf.once("k")
         async def collect(card: str) -> None:
             with engine.connect() as connection:
-                assert card not in str(connection.execute(select(tables.records)).one())
+                assert card not in str(
+                    connection.execute(
+                        select(tables.records).where(tables.records.c.key == "k")
+                    ).one()
+                )
             steps.append("body")
 
         assert await hf.acquire_lock("opens-the-session")
@@ -212,13 +216,13 @@ def test_listing_of_unsettled_keys_skips_done_records_by_an_index(engine: Engine
     with engine.begin() as connection:
         done = [f"k{number}" for number in range(2_000)]
         once_rows.replace_records(connection, done, token=1, result=b"", expires_ms=2**60)
-        connection.exec_driver_sql("ANALYZE holdfast_records")
+        connection.exec_driver_sql(f"ANALYZE {'TABLE' * (engine.name == 'mysql')} holdfast_records")
         event.listen(connection, "before_cursor_execute", lambda *args: queries.append(args[2:4]))
         assert not once_rows.list_closed_keys(connection, "k", by, None, 10)
         explain = "EXPLAIN QUERY PLAN" if engine.name == "sqlite" else "EXPLAIN"
         query, parameters = queries[-1]
         plan = connection.exec_driver_sql(f"{explain} {query}", parameters).all()
-    assert "holdfast_records_expiry" in str(plan)
+    assert "holdfast_records_expiry" in str([getattr(each, "key", each) for each in plan])
 
 
 async def test_old_lock_rows_are_deleted_even_when_no_new_session_is_opened(

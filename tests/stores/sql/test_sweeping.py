@@ -181,7 +181,7 @@ def test_failing_pass_warns_once_per_interval_and_does_not_stop_the_others(conne
 
 
 async def test_first_lock_and_renewal_do_not_wait_for_the_batch_and_close_lets_it_finish(
-    url, connection, monkeypatch
+    url, connection, monkeypatch, without_lease_pause
 ):
     add_ended_holds(connection, range(1, 41))
     connection.commit()
@@ -199,6 +199,7 @@ async def test_first_lock_and_renewal_do_not_wait_for_the_batch_and_close_lets_i
     assert count_rows(connection, locks) == 41
     may_continue.set()
     await store.aclose()
+    connection.rollback()  # ends the snapshot on MySQL
     assert count_rows(connection, locks) < 41
 
 

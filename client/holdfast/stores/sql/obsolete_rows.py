@@ -23,7 +23,7 @@ from holdfast.stores.sql.schema.tables import locks, queue, records, requests, s
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from sqlalchemy import Column, ColumnElement, Connection, Select
 
@@ -92,12 +92,20 @@ def _search(
 
 def _select_unlocked(
     connection: Connection, key: Column[str], keys: list[str], condition: ColumnElement[bool]
-) -> ColumnElement[bool]:
-    """Lock the rows of `keys` that no other transaction has locked, and build a filter for those that still meet `condition`."""
-    locked = connection.scalars(
-        select(key).where(key.in_(keys)).with_for_update(skip_locked=True)
-    ).all()
-    return key.in_(connection.scalars(select(key).where(key.in_(locked), condition)).all())
+) -> Sequence[str]:
+    """Lock the rows of `keys` that no other transaction has locked, and return the keys of those that still meet `condition`."""
+    # MySQL would scan another index of a small table, and keep its entries locked.
+    listed = select(key).with_hint(key.table, "FORCE INDEX (PRIMARY)", "mysql").where(key.in_(keys))
+    locked = connection.scalars(listed.with_for_update(skip_locked=True)).all()
+    return connection.scalars(select(key).where(key.in_(locked), condition)).all()
+
+
+def _delete_unlocked(
+    connection: Connection, key: Column[str], keys: list[str], condition: ColumnElement[bool]
+) -> None:
+    get_dialect(connection).delete_rows(
+        connection, key, _select_unlocked(connection, key, keys, condition)
+    )
 
 
 # -- ended holds
@@ -131,10 +139,7 @@ def _find_ended_holds(connection: Connection, batch: Batch, after: str) -> Found
 
 
 def _delete_ended_holds(connection: Connection, batch: Batch, keys: list[str]) -> None:
-    evictable = _is_evictable(connection, batch)
-    connection.execute(
-        delete(locks).where(_select_unlocked(connection, locks.c.key, keys, evictable))
-    )
+    _delete_unlocked(connection, locks.c.key, keys, _is_evictable(connection, batch))
 
 
 # -- old sessions, with their requests and waiters
@@ -179,8 +184,7 @@ def _find_old_sessions(connection: Connection, batch: Batch, after: str) -> Foun
 
 
 def _delete_sessions(connection: Connection, batch: Batch, ids: list[str]) -> None:
-    old = _select_unlocked(connection, sessions.c.id, ids, _is_old_session(batch))
-    connection.execute(delete(sessions).where(old))
+    _delete_unlocked(connection, sessions.c.id, ids, _is_old_session(batch))
 
 
 # -- records and generations
@@ -206,10 +210,7 @@ def _find_expired_results(connection: Connection, batch: Batch, _after: str) -> 
 
 def _delete_expired_results(connection: Connection, batch: Batch, keys: list[str]) -> None:
     # The addition keeps the planner from the index on the expiry, in which it would read the whole backlog.
-    expired = _select_unlocked(
-        connection, records.c.key, keys, records.c.expires_ms + 0 <= batch.now_ms
-    )
-    connection.execute(delete(records).where(expired))
+    _delete_unlocked(connection, records.c.key, keys, records.c.expires_ms + 0 <= batch.now_ms)
 
 
 def _find_abandoned_attempts(connection: Connection, _batch: Batch, after: str) -> Found:
@@ -245,7 +246,7 @@ def date_doubts(connection: Connection, keys: list[str]) -> None:
     """Record the current time as the start of the in-doubt state, for any of `keys` that an older version stored without a time."""
     undated = _select_unlocked(connection, records.c.key, keys, _IS_UNDATED)
     details = once_codec.encode_age(read_clock_ms(connection))
-    connection.execute(update(records).where(undated).values(result=details))
+    connection.execute(update(records).where(records.c.key.in_(undated)).values(result=details))
 
 
 def _find_expired_generations(connection: Connection, batch: Batch, _after: str) -> Found:

@@ -129,5 +129,5 @@ def _import_batch(connection: Connection, operation: ImportRecords) -> list[Impo
             connection, [{**_BLANK, "key": each.key, **encode_closure(each)} for each in closures]
         )
     if unused := [key for key, row in rows.items() if row.ended == NEVER_HELD]:
-        connection.execute(sa.delete(locks).where(dialect.is_listed(locks.c.key, unused)))
+        dialect.delete_rows(connection, locks.c.key, unused)
     return decisions

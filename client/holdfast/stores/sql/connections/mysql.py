@@ -165,8 +165,9 @@ def _connect(
         failure.callback(connection.close)
         watch.seconds = watchdog.seconds
         with watch, connection.cursor() as cursor:
-            run = _identify_suitable_server(cursor)
             cursor.execute(_SETTINGS, timeouts)
+            run = _identify_suitable_server(cursor)
+            cursor.execute("ROLLBACK")
         failure.pop_all()
     return connection, run
 

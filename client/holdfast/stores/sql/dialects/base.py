@@ -114,7 +114,11 @@ class Dialect(ABC):
 
     @abstractmethod
     def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
-        """Build the condition that `column` has one of the many `keys` of an import."""
+        """Build the condition that `column` has one of many `keys`."""
+
+    def delete_rows(self, connection: Connection, key: sa.Column[str], keys: Sequence[str]) -> None:
+        """Delete the rows whose primary key `key` is one of `keys`, without waiting for any other row."""
+        connection.execute(sa.delete(key.table).where(self.is_listed(key, keys)))
 
     @property
     def record_upsert(self) -> Any:

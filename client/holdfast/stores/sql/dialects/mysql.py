@@ -128,6 +128,14 @@ class MysqlDialect(Dialect):
     def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
         return column.in_(keys)
 
+    def delete_rows(self, connection: Connection, key: sa.Column[str], keys: Sequence[str]) -> None:
+        """Delete row by row. For a list of keys MySQL scans a small table, whatever the hints, and waits for each locked row."""
+        deleting = self._build_once(
+            key.table.name, lambda: sa.delete(key.table).where(key == sa.bindparam("a_key"))
+        )
+        for each in keys:
+            send(connection, deleting, {"a_key": each})
+
     def release_holds(
         self, connection: Connection, session: str, token: int | None, *, has_records: bool
     ) -> list[Row[Any]]:

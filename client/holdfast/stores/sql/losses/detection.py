@@ -84,7 +84,9 @@ class LossDetector:
         checked = self._checked
         if checked is None:
             raise LossSuspected
-        connection.info[markers.CHECKED_LOSS_MS] = checked.loss_ms
+        connection.info[markers.CHECKED_LOSS_MS] = (
+            None if checked.is_loss_unlikely else checked.loss_ms
+        )
         get_dialect(connection).watch(connection, checked, self._witnesses)
 
     def note_outcome(self, outcome: object) -> None:
@@ -137,13 +139,21 @@ class LossDetector:
             or self._find_missing_witness_file(found)
             or (_DISPLACED if is_new and is_displaced else None)
         )
+        if loss is not None and loss.is_unlikely:
+            loss = _find_step_back(found, witnesses) or loss
         marker, warning = _raise_tokens(connection, found, witnesses, is_lost=loss is not None)
         if denial := dialect.raise_token_floor(connection, self._fence_floor):
             raise Unsuitable(denial)
         if loss is not None:
             start = partial(verification.start_after_loss, cause=loss.cause, reason=loss.reason)
             token, now = periods.change_periods(connection, start), read_clock_ms(connection)
-            marker = replace(marker, loss_token=token, loss_ms=now, skipped=(0, 0))
+            marker = replace(
+                marker,
+                loss_token=token,
+                loss_ms=now,
+                is_loss_unlikely=loss.is_unlikely,
+                skipped=(0, 0),
+            )
         marker, proven = dialect.seal_store(connection, marker, self._witnesses)
         if found.stored != StoredMarker(marker, is_copy=False):
             marker = reserved_rows.write_marker(connection, marker)
@@ -162,7 +172,7 @@ class LossDetector:
         if loss is not None:
             log.warning(
                 "%s may have lost records: %s. A verification period has started, in which functions with verify=True "
-                "look before their first attempt. New grants wait for one lease; see `holdfast verification`",
+                "look before their first attempt; see `holdfast verification`",
                 self._shown,
                 loss.reason,
             )

@@ -34,7 +34,7 @@ PERIODS_ROW: Final = 1
 CHECKED_STAMP: Final = "holdfast_stamp"
 """The key in `Connection.info` of the marker's stamp that the client has last checked."""
 CHECKED_LOSS_MS: Final = "holdfast_loss_ms"
-"""The key in `Connection.info` of the `loss_ms` of the marker that the client has last checked."""
+"""The key in `Connection.info` of the `loss_ms` of the marker that the client has last checked, unless that loss is unlikely."""
 TOKENS_DRAWN_MAX: Final = 1_000_000
 """The most tokens that a role without the right to set the counter skips by drawing them, which takes less than a second."""
 
@@ -49,10 +49,14 @@ MYSQL_IS_DURABLE: Final = (
 
 
 class Loss(NamedTuple):
-    """A sign that `once` records may have been lost. `cause` is a code such as `restore`, and `reason` explains it to operators."""
+    """A sign that `once` records may have been lost. `cause` is a code such as `restore`, and `reason` explains it to operators.
+
+    `is_unlikely` marks a sign that an ordinary crash leaves too. It starts a verification period, but does not pause grants.
+    """
 
     cause: VerificationCause
     reason: str
+    is_unlikely: bool = False
 
 
 TABLES_LOST: Final = Loss("missing_tables", "the tables were dropped or emptied")
@@ -66,13 +70,15 @@ class LossSuspected(Exception):
 class Server(msgspec.Struct, frozen=True, omit_defaults=True):
     """The identity of one run of a server. `system` and `timeline` are None if the server does not report them.
 
-    On MySQL, `timeline` is the server's id, and `is_durable` tells whether it flushes each commit.
+    `address` is where PostgreSQL accepted the connection. On MySQL, `timeline` is the server's id, and `is_durable` tells
+    whether it flushes each commit.
     """
 
     started_us: int
     system: int | None = None
     timeline: str | None = None
     is_durable: bool = True
+    address: str | None = None
 
 
 class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -82,6 +88,7 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
         id: A random name of the store.
         loss_token: The token that was drawn when a loss was last found, or 0.
         loss_ms: The time at which a loss was last found. The row's column `number` repeats it, for `LAST_LOSS_MS`.
+        is_loss_unlikely: Whether that loss was only a `Loss.is_unlikely` (PostgreSQL).
         records: The oid of `holdfast_records`, if that table exists. On SQLite and MySQL it is 1.
         records_file: The file number of `holdfast_records` (PostgreSQL), or its creation time (MySQL).
         records_path: The file path of `holdfast_records`, which contains the oid of the database (PostgreSQL).
@@ -95,6 +102,7 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
     id: str
     loss_token: int = 0
     loss_ms: int | None = None
+    is_loss_unlikely: bool = False
     records: int | None = None
     records_file: int | None = None
     records_path: str | None = None

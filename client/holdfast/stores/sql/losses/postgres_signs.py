@@ -25,6 +25,7 @@ _UNAVAILABLE: Final = ("42501", "42883", "0A000", "55000", "XX000")
 _SYSTEM: Final = "SELECT system_identifier FROM pg_control_system()"
 # The timeline in `pg_control_checkpoint()` changes only minutes after a promotion.
 _TIMELINE: Final = "SELECT substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8)"
+_ADDRESS: Final = "SELECT host(inet_server_addr()) || ':' || inet_server_port()"
 _HAS_REPLAYED: Final = "SELECT pg_last_wal_replay_lsn() IS NOT NULL"
 # A base backup ends by switching to a new segment. The log of a crashed server ends anywhere.
 _RECOVERED_TO_SEGMENT_END: Final = (
@@ -50,7 +51,10 @@ _REWRITE: Final = sa.text(
 
 def describe_server(connection: Connection, started_us: int) -> Server:
     """Return the identity of the PostgreSQL server that started at `started_us`."""
-    return Server(started_us, _ask_server(connection, _SYSTEM), _ask_server(connection, _TIMELINE))
+    system, timeline, address = (
+        _ask_server(connection, each) for each in (_SYSTEM, _TIMELINE, _ADDRESS)
+    )
+    return Server(started_us, system, timeline, address=address)
 
 
 def identify_database(connection: Connection) -> int:
@@ -68,7 +72,7 @@ def find_loss_of_server(connection: Connection, before: Server, now: Server) -> 
         return Loss("restore", "PostgreSQL was started from a base backup")
     if _ask_server(connection, _HAS_REPLAYED):
         reason = "PostgreSQL has recovered at its start, as it does after a crash, from a disk snapshot or as a former standby"
-        return Loss("failover", reason)
+        return Loss("failover", reason, is_unlikely=before.address == now.address)
     return None
 
 

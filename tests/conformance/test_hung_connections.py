@@ -1,0 +1,130 @@
+"""A connection to a database server that is cut or hangs ends no lease, blocks no call for long, and runs nothing twice."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import re
+
+import pytest
+from sqlalchemy import NullPool, create_engine, make_url
+
+import holdfast
+from holdfast.stores.sql.connections import database, deadlines, listener, pipeline
+from holdfast.stores.sql.dialects import mysql, postgresql
+from kit.mysql import to_sqlalchemy_url
+from kit.proxy import Proxy
+from kit.waiting import until
+
+STORES = ("postgres", "mysql", "mariadb")
+CASES_AT_ONCE = 12
+
+
+@pytest.fixture
+def short_timeouts(monkeypatch):
+    """Shorten the client's deadline, and the time after which the server ends a silent transaction."""
+    monkeypatch.setattr(database, "ROUND_TRIP_SECONDS", 1.5)
+    monkeypatch.setattr(mysql, "IDLE_TIMEOUT_SECONDS", 1)
+    monkeypatch.setitem(postgresql.TIMEOUTS, "idle_in_transaction_session_timeout", 1)
+
+
+@contextlib.asynccontextmanager
+async def connect_through_proxy(address, **settings):
+    async with Proxy(make_url(address).port) as proxy:
+        proxied = re.sub(r":\d+/", f":{proxy.port}/", address)
+        proxied += "?ssl_disabled=true" * (
+            not address.startswith("postgres")
+        )  # which connects faster
+        async with holdfast.connect(proxied, **settings) as client:
+            yield proxy, client
+
+
+@pytest.mark.parametrize("has_pipeline", [True, False], ids=["round_trips", "statements"])
+@pytest.mark.usefixtures("short_timeouts")
+async def test_once_returns_and_runs_once_wherever_its_connection_is_cut_or_frozen(
+    address, clients, store, has_pipeline, monkeypatch
+):
+    """Without a pipeline, each statement is a request of its own. On PostgreSQL that is the driver psycopg2."""
+    if not has_pipeline:
+        monkeypatch.setattr(pipeline, "enable_pipelines", lambda *_: None)
+        address = address.replace("+psycopg:", "+psycopg2:")
+    runs, room, other = [], asyncio.Semaphore(CASES_AT_ONCE), clients()
+
+    async def charge(payment: str) -> str:
+        runs.append(payment)
+        return f"paid {payment}"
+
+    async def pay(payment, *interruption):
+        async with (
+            room,
+            connect_through_proxy(address, ttl=3600.0, timeout=30.0) as (proxy, client),
+        ):
+            collect = client.once("{payment}")(charge)
+            assert await client.acquire_lock(f"{payment} opens the session")
+            if interruption:
+                proxy.interrupt(*interruption)
+            before = proxy.requests
+            assert (
+                await collect(payment)
+                == await other.once("{payment}")(charge)(payment)
+                == f"paid {payment}"
+            )
+            requests = proxy.requests - before
+            assert proxy.lost == bool(interruption)
+            await until(lambda: not proxy.frozen)
+            return requests
+
+    requests = await pay("undisturbed")
+    assert requests == 4 if has_pipeline else requests > 12
+    cases = list(itertools.product(range(requests), ("request", "reply"), ("cut", "freeze")))
+    if store == "mariadb" and not has_pipeline:
+        cases = cases[::3]  # MySQL has run them all
+    await asyncio.gather(*(pay(str(each), *each) for each in cases))
+    assert sorted(runs) == sorted(["undisturbed", *map(str, cases)])
+
+
+async def test_holder_keeps_its_lock_when_all_its_connections_hang(address, key):
+    """Six connections hang, some in a call. The lease is shorter than their deadline."""
+    lost, renewals = [], []
+    async with connect_through_proxy(
+        address, ttl=4.5, on_lost=lost.append, on_renewed=renewals.append
+    ) as (proxy, client):
+        assert await client.acquire_lock(key)
+
+        async def has_many_connections():
+            await asyncio.gather(*(client.read_lock(key) for _ in range(16)))
+            return len(client._transport._store._database.watchdog._own.get().watches) >= 6
+
+        await until(has_many_connections)
+        proxy.freeze()
+        renewals.clear()
+        calls = asyncio.gather(client.read_lock(key), client.read_lock(key))
+        await until(lambda: lost or len(renewals) >= 2)
+        assert not lost
+        assert all(each.holders for each in await calls)
+        await until(lambda: not proxy.frozen)
+
+
+async def test_idle_connections_close_except_for_one(address, store, clients, key, monkeypatch):
+    monkeypatch.setattr(listener, "REVIEW_SECONDS", 0.2)
+    client = clients(ttl=3600.0)
+    listing = "SELECT count(*) FROM information_schema.processlist WHERE db = DATABASE() AND id <> CONNECTION_ID()"
+    if store == "postgres":
+        listing = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'holdfast'"
+
+    async def hold_briefly():
+        async with client.lock(key, wait=60.0):
+            pass
+
+    engine = create_engine(
+        to_sqlalchemy_url(address), poolclass=NullPool, isolation_level="AUTOCOMMIT"
+    )
+    with engine.connect() as looker:
+        for _ in ("at first", "after they have closed"):
+            monkeypatch.setattr(deadlines, "IDLE_SECONDS", 60.0)
+            await asyncio.gather(*(hold_briefly() for _ in range(12)))
+            assert looker.exec_driver_sql(listing).scalar() > 1
+            monkeypatch.setattr(deadlines, "IDLE_SECONDS", 0.2)
+            await until(lambda: looker.exec_driver_sql(listing).scalar() == 1)
+    assert await client.verification_periods() == []

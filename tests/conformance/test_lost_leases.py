@@ -1,0 +1,58 @@
+"""After a SQL store has lost data, it grants nothing until the holders that it may have forgotten have lost their locks."""
+
+from __future__ import annotations
+
+import pytest
+from sqlalchemy import NullPool, create_engine
+
+import holdfast
+from holdfast.stores.sql.calls import lost_leases
+from kit.mysql import to_sqlalchemy_url
+
+from .shop import OPERATOR
+
+STORES = ("sqlite", "postgres", "mysql", "mariadb")
+
+
+def drop_tables(address, *names):
+    with create_engine(to_sqlalchemy_url(address), poolclass=NullPool).begin() as connection:
+        for name in names:
+            connection.exec_driver_sql(f"DROP TABLE holdfast_{name}")
+
+
+async def test_lock_that_the_store_has_lost_is_granted_only_after_its_holder_has_lost_it(
+    address, clients, key
+):
+    """The newcomer's own lease is shorter than the time until the holder's next renewal."""
+    lost = []
+    holder = clients(ttl=4.5, on_lost=lost.append)
+    assert await holder.acquire_lock(key)
+    drop_tables(address, "locks")
+    assert await clients(ttl=1.0).acquire_lock(key)
+    assert len(lost) == 1
+
+
+async def test_call_during_the_pause_raises_instead_of_reporting_a_holder_until_an_operator_ends_it(
+    address, clients, key
+):
+    async with clients() as first:
+        assert await first.acquire_lock(key)
+    drop_tables(address, "locks", "sessions", "records")
+    assert len(await clients().verification_periods()) == 1
+    client = clients(ttl=600.0)
+    assert not await client.release_lock(key)
+    with pytest.raises(holdfast.HoldfastError, match=r"grants none for another 59\d\.\d s"):
+        await clients(ttl=600.0, timeout=1.5).acquire_lock(key)
+    await client.end_verification(**OPERATOR)
+    assert await client.acquire_lock(key)
+
+
+async def test_long_lease_of_another_session_pauses_grants_only_up_to_a_limit(
+    address, clients, key, monkeypatch
+):
+    """The waiter's `wait` covers the pause, although its `timeout` does not."""
+    monkeypatch.setattr(lost_leases, "OTHER_LEASE_MS_MAX", 2_500)
+    assert await clients(ttl=3600.0).acquire_lock(f"{key}/nightly")
+    drop_tables(address, "queue")
+    async with clients(ttl=2.0, timeout=2.0).lock(key, wait=30.0) as grant:
+        assert grant.previous is None

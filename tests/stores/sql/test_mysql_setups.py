@@ -1,0 +1,231 @@
+"""The store on MySQL and MariaDB as they are found: loose collations and modes, limited accounts, replicas and other engines."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+
+import pytest
+from sqlalchemy import NullPool, create_engine, event, make_url
+
+import holdfast
+from holdfast.stores.sql.dialects import get_dialect
+from holdfast_coordinator.local_cluster import find_free_ports
+from holdfast_jepsen.servers.mysql import MariadbServer
+from kit.command import run, run_for_json
+from kit.mysql import BOTH, EPHEMERAL, to_sqlalchemy_url
+from kit.waiting import block_until
+from stores.sql.sweeps import run_round
+
+
+@pytest.fixture(params=BOTH)
+def server(request):
+    return request.getfixturevalue(f"{request.param}_server")
+
+
+@pytest.fixture
+def url(server, request):
+    return request.getfixturevalue(f"{server.scheme}_url")
+
+
+def pay(url, payment="p", **settings):
+    with holdfast.connect_sync(url, **settings) as hf:
+        return hf.once("payments/{payment}")(lambda payment: payment)(payment)
+
+
+@contextlib.contextmanager
+def set_globally(server, **settings):
+    before = {name: server.query(f"SELECT @@GLOBAL.{name}")[0][0] for name in settings}
+    try:
+        for name, value in settings.items():
+            server.query(f"SET GLOBAL {name} = {value!r}")
+        yield
+    finally:
+        for name, value in before.items():
+            server.query(f"SET GLOBAL {name} = {value!r}")
+
+
+def test_keys_owners_and_results_stay_exact_whatever_the_defaults_of_the_server(server, url):
+    keys = [
+        "pay/aB",
+        "pay/Ab",
+        "pay/ab c",
+        "pay/ab",
+        "pay/áb",
+        "pay/😀",
+        "pay/😁",
+        "pay/\\'%s;--",
+        "pay/" + "é" * 254,
+    ]
+    result, owner = "\\'\0%s😀" * 400, "Wörker " + "😀" * 62
+    hostile = {
+        "sql_mode": "ANSI,NO_BACKSLASH_ESCAPES",
+        "time_zone": "-11:00",
+        "sql_select_limit": 1,
+        "autocommit": 0,
+    }
+    with (
+        set_globally(server, sql_safe_updates=1, **hostile),
+        holdfast.connect_sync(f"{url}?charset=latin1", owner=owner) as hf,
+    ):
+        assert all(hf.acquire_lock(key) for key in keys)
+        assert [each.key for each in hf.list_locks("pay/").locks] == sorted(keys)
+        assert [each.key for each in hf.list_locks("pay/á").locks] == ["pay/áb"]
+        assert hf.read_lock(keys[0]).holders[0].owner == owner
+        for key in keys:
+            hf.grant_of(key).complete(result, retain=600)
+        assert [(each.key, each.result) for each in hf.all_closures()] == [
+            (key, result) for key in sorted(keys)
+        ]
+
+
+def test_connection_outlives_a_short_wait_timeout_but_a_silent_transaction_does_not(server, url):
+    with set_globally(server, wait_timeout=1), holdfast.connect_sync(url) as hf:
+        assert hf.acquire_lock("k")
+        database = hf._ensure_loop_thread().client._transport._store._database
+        assert (
+            database.transact(
+                lambda connection: connection.exec_driver_sql("SELECT @@wait_timeout").scalar()
+            )
+            == 5
+        )
+        with (
+            contextlib.closing(database.engine.raw_connection()) as pooled,
+            pooled.cursor() as cursor,
+        ):
+            cursor.execute("SELECT @@wait_timeout")
+            assert cursor.fetchone()[0] > 3600
+
+
+def test_required_durability_refuses_a_server_while_it_does_not_flush_each_commit(server, url):
+    with holdfast.connect_sync(url, require="durability=disk") as hf:
+        with pytest.raises(holdfast.Unsuitable, match="innodb_flush_log_at_trx_commit=1"):
+            hf.acquire_lock("k")
+        with set_globally(server, innodb_flush_log_at_trx_commit=1):
+            assert hf.acquire_lock("k")
+        with pytest.raises(holdfast.HoldfastError, match="innodb_flush_log_at_trx_commit=1"):
+            hf.acquire_lock("other")
+        assert hf.release_lock("k")
+
+
+def test_read_only_server_is_refused_although_the_account_could_write_to_it(server, url):
+    lost = []
+    with holdfast.connect_sync(url, ttl=1.5, timeout=2.0, on_lost=lost.append) as hf:
+        assert hf.acquire_lock("k")
+        with set_globally(server, read_only=1):
+            with pytest.raises(holdfast.Unreachable, match="read-only"):
+                pay(url)
+            block_until(lambda: lost)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ("ENGINE=MyISAM", "ENGINE=InnoDB"),
+        ("MODIFY `key` VARCHAR(200) NOT NULL", "compare as bytes"),
+        ("DROP PRIMARY KEY", "primary key"),
+    ],
+)
+def test_table_that_was_made_unsafe_is_refused(server, url, change, message):
+    pay(url)
+    server.query(f"ALTER TABLE holdfast_locks {change}", url)
+    with pytest.raises(holdfast.Unsuitable, match=message):
+        pay(url, "other")
+
+
+def test_account_without_ddl_is_told_to_run_the_script_and_then_works_without_a_period(server, url):
+    user = f"worker_{secrets.token_hex(4)}"
+    server.query(f"CREATE USER {user}@'127.0.0.1' IDENTIFIED BY 'p@ss'")
+    server.query("CREATE TABLE orders (id integer)", url)
+    server.query(f"GRANT SELECT ON orders TO {user}@'127.0.0.1'", url)
+    as_worker = url.replace("root@", f"{user}:p@ss@")
+    with pytest.raises(holdfast.Unsuitable, match="sql-schema --mysql"):
+        pay(as_worker)
+    assert "there is no store in" in run("doctor", "--endpoints", as_worker).output
+    for _ in ("at first", "again"):
+        server.run_script(
+            url, run("sql-schema", "--mysql", "--role", f"{user}@127.0.0.1").stdout_bytes
+        )
+        assert pay(as_worker) == "p"
+    assert run_for_json("verification", "--endpoints", as_worker)["periods"] == []
+    assert run("doctor", "--endpoints", as_worker).exit_code == 0
+    with pytest.raises(holdfast.Unreachable, match="Access denied") as refused:
+        pay(as_worker.replace("p@ss", "wr0ng"))
+    assert "wr0ng" not in str(refused.value)
+
+
+def test_engine_of_the_application_lends_its_parameters_and_hooks(server, url):
+    engine = create_engine(
+        "mysql+pymysql://root@127.0.0.1:1",
+        connect_args={"unix_socket": str(server.directory / "socket")},
+    )
+    event.listen(
+        engine, "connect", lambda connection, _: connection.select_db(make_url(url).database)
+    )
+    assert pay(engine) == "p"
+    assert server.query(
+        "SELECT count(*) FROM holdfast_records WHERE `key` = 'payments/p'", url
+    ) == [(1,)]
+    assert engine.pool.checkedin() == 0
+
+
+@pytest.mark.parametrize(
+    ("address", "message"),
+    [
+        ("mysql://u:secret@host", "names no database"),
+        ("mariadb://u:secret@one,two/shop", "several hosts"),
+        ("mysql+mysqldb://u:secret@host/shop", r"write mysql://u:\*\*\*@host/shop"),
+        ("mysql+aiomysql://u:secret@host/shop", "asyncio driver"),
+        ("mysql://u:secret@host/shop?sslmode=require", "no option sslmode="),
+    ],
+)
+def test_invalid_address_is_refused_without_connecting(address, message):
+    with pytest.raises(ValueError, match=message) as refused:
+        holdfast.connect(address)
+    assert "secret" not in str(refused.value)
+
+
+def test_sweep_keeps_only_the_highest_token_row(server, url):
+    pay(url)
+    with create_engine(
+        to_sqlalchemy_url(url.replace("mariadb:", "mysql:")), poolclass=NullPool
+    ).begin() as connection:
+        drawn = get_dialect(connection).draw_tokens(connection, 4_500)
+        run_round(connection)
+    assert len(set(drawn)) == 4_500
+    assert server.query("SELECT token FROM holdfast_tokens", url) == [(drawn[-1],)]
+
+
+class GaleraNode(MariadbServer):
+    """A node of a Galera cluster on loopback. A joiner counts as a member, although it skips the state transfer."""
+
+    def join(self, group_port, peer):
+        options = f"gmcast.listen_addr=tcp://127.0.0.1:{group_port};ist.recv_addr=127.0.0.1:{find_free_ports(1)[0]};gcache.size=1M"
+        self.settings += [
+            *(
+                "wsrep-on=ON",
+                "wsrep-sst-method=skip",
+                "binlog-format=ROW",
+                f"wsrep-provider={self.home}/lib/libgalera_smm.so",
+            ),
+            *(
+                "wsrep-node-address=127.0.0.1",
+                f"wsrep-provider-options={options}",
+                f"wsrep-cluster-address=gcomm://{peer}",
+            ),
+        ]
+        self.start()
+
+
+@pytest.mark.needs("mariadb_server")
+def test_galera_node_is_refused_once_there_is_a_second_writer():
+    ports = find_free_ports(2)
+    with GaleraNode(EPHEMERAL) as first, GaleraNode(EPHEMERAL) as second:
+        url = first.new_database()
+        for each in (first, second):
+            each.crash()
+        first.join(ports[0], "")
+        assert pay(url) == "p"
+        second.join(ports[1], f"127.0.0.1:{ports[0]}")
+        with pytest.raises(holdfast.Unsuitable, match="several writers"):
+            pay(url)
