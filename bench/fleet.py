@@ -9,7 +9,7 @@ Parts:
     shapes      cycles without added delays, beside etcd and one fsyncing Redis
     production  prefix rights, a quota and TLS, relative to the default settings
     once        `once` with a million records on disk, relative to a plain lock cycle
-    payments    `payment` and `once` on a cluster and on PostgreSQL, beside a DBOS workflow
+    payments    `payment` and `once` on a cluster and on PostgreSQL, and `once` on MySQL and MariaDB, beside a DBOS workflow
     latency     percentiles at a fixed arrival rate, without added delays
     fast-paths  each fast path, relative to the same code without it
 """
@@ -32,7 +32,15 @@ from typing import Any, Final
 import report
 from drivers import wrk
 from measuring import FOLDER, answer, parser
-from peers import PACKAGES, Server, etcd, holdfast_cluster, postgres_server, redis_server
+from peers import (
+    PACKAGES,
+    Server,
+    etcd,
+    holdfast_cluster,
+    mysql_server,
+    postgres_server,
+    redis_server,
+)
 from rounds import Contender, Shape, compare, start_workers
 
 SHAPES: Final = {
@@ -47,6 +55,9 @@ ARRIVALS_PER_SECOND: Final = 400
 """The rate of the latency part: under half of what the slowest contender can do."""
 RECORDS, QUICK_RECORDS = 1_000_000, 20_000
 QUICK_ROUNDS, QUICK_SECONDS = 2, 0.4
+NO_PIPELINE: Final = {
+    "holdfast.stores.sql.connections.pipeline.enable_pipelines": "lambda *_: None"
+}
 FAST_PATHS: Final = {
     "client": {"holdfast.connection.requester.Requester.send_on_fast_path": "lambda *_: None"},
     "direct-stream": {"holdfast.blocking.thread_streams.STREAMS_MAX": "0"},
@@ -56,7 +67,8 @@ FAST_PATHS: Final = {
             "lambda data, ws=import_module('websockets.frames'): ws.Frame(ws.BINARY, data).serialize(mask=True)"
         ),
     },
-    "sql-pipeline": {"holdfast.stores.sql.connections.pipeline.enable_pipelines": "lambda *_: None"},
+    "sql-pipeline": NO_PIPELINE,
+    "mysql-pipeline": NO_PIPELINE,
     "sql-direct": {"holdfast.stores.threads.StoreThreadPool.is_ready": "False"},
     "http": {"holdfast_coordinator.http.server.connections.can_use_fast_path": "lambda: False"},
 }
@@ -193,6 +205,9 @@ async def measure_payments(run: Run) -> None:
         for name, server in servers.items()
         for kind in ("payment", "once", "keep")
     }
+    for name, title in report.MYSQL_SERVERS.items():
+        server = await run.start(mysql_server.Server(title))
+        contenders[name] = connect("holdfast-once", server, PROCESSES_16)
     contenders["dbos"] = connect("dbos", servers["postgres"], PROCESSES_16)
     await run.compare(PROCESSES_16.title, contenders, 9, 2)
 
@@ -225,11 +240,13 @@ async def measure_fast_paths(run: Run) -> None:
     require_program("wrk")
     fast = await run.start_holdfast()
     postgres = await run.start(postgres_server.Server())
+    mysql = await run.start(mysql_server.Server("MySQL"))
     for name, client, server, shape in (
         ("client", "holdfast", fast, SHAPES["tasks"]),
         ("direct-stream", "holdfast", fast, SHAPES["processes"]),
         ("short-frames", "holdfast", fast, SHAPES["processes"]),
         ("sql-pipeline", "holdfast-once", postgres, PROCESSES_16),
+        ("mysql-pipeline", "holdfast-once", mysql, PROCESSES_16),
         ("sql-direct", "holdfast-once", postgres, PROCESSES_16),
     ):
         off = switch_off(name, run.directory)

@@ -33,11 +33,13 @@ PAYMENTS: Final = {
     "postgres-once": "`once` on PostgreSQL",
     "postgres-keep": "the same with `keep=True` and `verify=True`",
 }
+MYSQL_SERVERS: Final = {"mysql-once": "MySQL", "mariadb-once": "MariaDB"}
 FAST_PATH_LOADS: Final = {
     "client": "256 tasks",
     "direct-stream": "32 processes",
     "short-frames": "32 processes",
     "sql-pipeline": "`once` on PostgreSQL, 16 processes",
+    "mysql-pipeline": "`once` on MySQL, 16 processes",
     "sql-direct": "`once` on PostgreSQL, 16 processes",
     "http": "wrk, 64 connections",
 }
@@ -168,7 +170,20 @@ def render_payments(part: Part) -> str:
     ]
     peer = "a DBOS {DBOS} workflow with one step, on the same PostgreSQL {PostgreSQL}"
     rows.append([peer.format_map(part["versions"]), format_rate_and_cpu(row["dbos"]), ""])
-    return format_table([shape, "first calls a second", "to DBOS"], rows)
+    head = [shape, "first calls a second", "to DBOS"]
+    mysql_rows = [
+        [
+            f"`once` on {title} {part['versions'][title]}",
+            format_rate_and_cpu(row[name]),
+            *(format_ratio(row[name], row[base]) for base in ("dbos", "postgres-once")),
+        ]
+        for name, title in MYSQL_SERVERS.items()
+        if name in row
+    ]
+    tables = [format_table(head, rows)]
+    if mysql_rows:
+        tables.append(format_table([*head, "to `once` on PostgreSQL"], mysql_rows))
+    return "\n\n".join(tables)
 
 
 def render_baseline(part: Part) -> str:
@@ -255,8 +270,9 @@ def list_targets(results: dict[str, Part]) -> Iterator[tuple[str, float, str, fl
         ("payments", "16 processes", "cluster-payment", "dbos", 3.0),
         ("payments", "16 processes", "postgres-once", "dbos", 2.0),
         ("payments", "16 processes", "cluster-keep", "dbos", 5.0),
+        *(("payments", "16 processes", name, "postgres-once", 0.5) for name in MYSQL_SERVERS),
     ):
-        if row := results.get(part, {}).get("comparisons", {}).get(shape):
+        if ours in (row := results.get(part, {}).get("comparisons", {}).get(shape, {})):
             yield (
                 f"{shape}: {ours} to {theirs}",
                 compute_ratio(row[ours], row[theirs])[1],

@@ -106,6 +106,17 @@ def test_payment_on_a_cluster_is_compared_with_three_times_the_rate_of_dbos(repo
     assert "| 16 processes: cluster-payment to dbos | 2.90 | at least 3.0 | NO |" in text
 
 
+def test_once_on_mysql_is_compared_with_half_its_rate_on_postgresql(report: Any) -> None:
+    row = dict.fromkeys(report.PAYMENTS, summary(300, 300)) | {"dbos": summary(100, 100)}
+    row |= {"mysql-once": summary(120, 120), "mariadb-once": summary(180, 180)}
+    versions = {"DBOS": "3", "PostgreSQL": "15", "MySQL": "9", "MariaDB": "10"}
+    part = {"versions": versions, "comparisons": {"16 processes": row}}
+    text = report.render_terminal({"payments": part})
+    assert "on MySQL 9 | 120 (100 + 200) | 1.20 (1.20 to 1.20) | 0.40 (0.40 to 0.40) |" in text
+    assert "mysql-once to postgres-once | 0.40 | at least 0.5 | NO |" in text
+    assert "mariadb-once to postgres-once | 0.60 | at least 0.5 | yes |" in text
+
+
 def test_payment_cycle_fails_if_a_stored_outcome_spares_it_the_work(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
