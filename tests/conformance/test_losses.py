@@ -454,6 +454,7 @@ def test_standby_that_is_restarted_as_a_primary_starts_one_period(shop, primary)
     """Without `pg_promote` it keeps its timeline."""
     shop.pay(client := shop.connect(url := as_worker(primary.new_database())), "first")
     with Standby(primary, FAST) as standby:
+        shop.pay(client, "replicated")
         standby.catch_up()
         standby.fall_behind()
         shop.pay(client, "second")

@@ -13,6 +13,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import socket
 import threading
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Engine
     from sqlalchemy.pool import ConnectionPoolEntry
+
+log = logging.getLogger("holdfast")
 
 TICK_SECONDS: Final = 0.2
 IDLE_SECONDS: Final = 10.0
@@ -119,9 +122,18 @@ class Watchdog:
         watch = own.watches[id(connection)] = SocketWatch(descriptor, self.seconds)
         weakref.finalize(connection, _forget, own, id(connection)).atexit = False
         if own.running.acquire(blocking=False):
-            threading.Thread(
-                target=_run, args=(own,), name="holdfast: deadlines", daemon=True
-            ).start()
+            try:
+                threading.Thread(
+                    target=_run, args=(own,), name="holdfast: deadlines", daemon=True
+                ).start()
+            except (
+                RuntimeError
+            ) as error:  # the interpreter is ending, or the process has too many threads
+                own.running.release()
+                log.warning(
+                    "a database connection has no deadline, because no thread can be started: %s",
+                    error,
+                )
         return watch
 
     def forget(self, connection: object) -> None:
@@ -139,12 +151,17 @@ class Watchdog:
 
     def _guard_statement(self, execute: Callable[..., None]) -> Callable[..., None]:
         def guarded(cursor: Any, *arguments: Any, **named: Any) -> None:
-            watch = self._own.get().watches.get(id(cursor.connection))
-            if watch is None:
-                return execute(cursor, *arguments, **named)
             context = named.get("context", arguments[-1])
-            options = getattr(context, "execution_options", {})
-            watch.seconds = options.get(DEADLINE_OPTION, self.seconds)
+            has_context = hasattr(context, "root_connection")
+            driver = (
+                context.root_connection.connection.dbapi_connection
+                if has_context
+                else cursor.connection
+            )
+            if (watch := self._own.get().watches.get(id(driver))) is None:
+                return execute(cursor, *arguments, **named)
+            if has_context:
+                watch.seconds = context.execution_options.get(DEADLINE_OPTION, self.seconds)
             try:
                 with watch:
                     return execute(cursor, *arguments, **named)

@@ -100,9 +100,8 @@ class MysqlPipeline:
                     answered += 1
                     cursor.nextset()
         except pymysql.Error as cause:
-            is_lost = not cursor.connection.open or connection.dialect.is_disconnect(
-                cause, None, None
-            )
+            dialect: Any = connection.dialect
+            is_lost = not cursor.connection.open or dialect.is_disconnect(cause, None, None)
             is_lost |= answered > len(
                 queue
             )  # it has committed, but keeps the settings of a transaction

@@ -8,6 +8,7 @@ at once.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from sqlalchemy import event
@@ -83,6 +84,17 @@ def enable_pipelines(engine: Engine, watchdog: Watchdog, create: Callable[..., P
     def run_queue(connection: Connection, *_: object) -> None:
         connection.info[_PIPELINE].run(connection)
 
-    dialect: Any = engine.dialect
-    commit = dialect.do_commit
-    dialect.do_commit = lambda connection: has_committed(connection) or commit(connection)
+    @event.listens_for(engine, "connect", once=True)
+    def after_first_connect(*_: object) -> None:
+        # PyMySQL would send these to the server even without a transaction, and could hang on a connection that is only idle.
+        for name in ("do_commit", "do_rollback"):
+            setattr(
+                engine.dialect, name, partial(_end_unless_committed, getattr(engine.dialect, name))
+            )
+
+
+def _end_unless_committed(
+    end: Callable[[PoolProxiedConnection], None], connection: PoolProxiedConnection
+) -> None:
+    if not has_committed(connection):
+        end(connection)

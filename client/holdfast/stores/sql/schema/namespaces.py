@@ -55,7 +55,7 @@ _SEARCH_PATH: Final = sa.text(
     "SELECT name FROM unnest(current_schemas(false)) WITH ORDINALITY AS path (name, place)"
     " WHERE NOT starts_with(name, 'pg_') ORDER BY place"
 )
-_SCHEMA_EXISTS: Final = sa.text("SELECT FROM pg_catalog.pg_namespace WHERE nspname = :name")
+_SCHEMA_EXISTS: Final = sa.text("SELECT 1 FROM pg_catalog.pg_namespace WHERE nspname = :name")
 
 
 @dataclass(frozen=True, slots=True)

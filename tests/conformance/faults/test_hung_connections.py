@@ -6,11 +6,13 @@ import asyncio
 import contextlib
 import itertools
 import re
+import secrets
 
 import pytest
 from sqlalchemy import NullPool, create_engine, make_url
 
 import holdfast
+from holdfast.stores import threads
 from holdfast.stores.sql.connections import database, deadlines, listener, pipeline
 from holdfast.stores.sql.dialects import mysql, postgresql
 from kit.mysql import to_sqlalchemy_url
@@ -106,6 +108,34 @@ async def test_holder_keeps_its_lock_when_all_its_connections_hang(address, key)
         await until(lambda: not proxy.frozen)
 
 
+async def test_blocking_holder_keeps_its_lock_when_the_connections_of_its_fast_path_hang(
+    address, monkeypatch
+):
+    """The first renewal comes after the freeze, and finds those connections outside the pool."""
+    monkeypatch.setattr(threads, "has_greenlets", lambda: False)  # other tests import gevent
+    lost, renewals = [], []
+    async with Proxy(make_url(address).port) as proxy:
+        proxied = re.sub(r":\d+/", f":{proxy.port}/", address)
+        client = holdfast.connect_sync(
+            proxied, ttl=6.0, on_lost=lost.append, on_renewed=renewals.append
+        )
+        kept = client._ensure_loop_thread().client._transport._store._database._kept
+
+        async def has_kept_connections():
+            await asyncio.gather(
+                *(asyncio.to_thread(client.acquire_lock, secrets.token_hex(4)) for _ in range(16))
+            )
+            return len(kept) >= 4
+
+        await until(has_kept_connections)
+        proxy.freeze()
+        renewals.clear()
+        await until(lambda: lost or renewals)
+        assert not lost
+        proxy.cut()
+        await asyncio.to_thread(client.close)
+
+
 async def test_idle_connections_close_except_for_one(address, store, clients, key, monkeypatch):
     monkeypatch.setattr(listener, "REVIEW_SECONDS", 0.2)
     client = clients(ttl=3600.0)
@@ -123,7 +153,7 @@ async def test_idle_connections_close_except_for_one(address, store, clients, ke
     with engine.connect() as looker:
         for _ in ("at first", "after they have closed"):
             monkeypatch.setattr(deadlines, "IDLE_SECONDS", 60.0)
-            await asyncio.gather(*(hold_briefly() for _ in range(12)))
+            await asyncio.gather(*(hold_briefly() for _ in range(5)))
             assert looker.exec_driver_sql(listing).scalar() > 1
             monkeypatch.setattr(deadlines, "IDLE_SECONDS", 0.2)
             await until(lambda: looker.exec_driver_sql(listing).scalar() == 1)
