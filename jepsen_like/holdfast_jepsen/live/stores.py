@@ -52,8 +52,11 @@ A contended key is free for only milliseconds, less than one poll takes on a bus
 REPLICATION_TIMEOUT_SECONDS: Final = 30.0
 """The time for a Redis replica to copy a few kilobytes from its primary, on a busy machine."""
 POLL_SECONDS: Final = 0.01
-POSTGRES_SETTINGS: Final = ("fsync=off",)
-"""PostgreSQL settings without fsync. A process crash keeps the page cache, and with fsync a recovery syncs the whole directory."""
+POSTGRES_SETTINGS: Final = ("fsync=off", "authentication_timeout=3")
+"""PostgreSQL settings without fsync. A process crash keeps the page cache, and with fsync a recovery syncs the whole directory.
+
+An immediate shutdown may wait for connections that have sent nothing yet, by default for a minute.
+"""
 FIRST_PAUSE_SECONDS: Final = 8.0
 """The duration of a run's first pause of a database server, chosen to exceed the client's deadline for a round trip."""
 SERVING_SECONDS: Final = 1.5
