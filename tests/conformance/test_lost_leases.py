@@ -6,12 +6,17 @@ import pytest
 from sqlalchemy import NullPool, create_engine
 
 import holdfast
-from holdfast.stores.sql.calls import lost_leases
+from holdfast.stores.sql.schema import mysql_tables
 from kit.mysql import to_sqlalchemy_url
 
 from .shop import OPERATOR
 
 STORES = ("sqlite", "postgres", "mysql", "mariadb")
+
+
+@pytest.fixture(autouse=True)
+def repair_at_once(monkeypatch):
+    monkeypatch.setattr(mysql_tables, "POLLS_BEFORE_REPAIR", 0)
 
 
 def drop_tables(address, *names):
@@ -47,12 +52,9 @@ async def test_call_during_the_pause_raises_instead_of_reporting_a_holder_until_
     assert await client.acquire_lock(key)
 
 
-async def test_long_lease_of_another_session_pauses_grants_only_up_to_a_limit(
-    address, clients, key, monkeypatch
-):
+async def test_long_lease_of_another_session_does_not_lengthen_the_pause(address, clients, key):
     """The waiter's `wait` covers the pause, although its `timeout` does not."""
-    monkeypatch.setattr(lost_leases, "OTHER_LEASE_MS_MAX", 2_500)
     assert await clients(ttl=3600.0).acquire_lock(f"{key}/nightly")
     drop_tables(address, "queue")
-    async with clients(ttl=2.0, timeout=2.0).lock(key, wait=30.0) as grant:
+    async with clients(ttl=2.5, timeout=2.0).lock(key, wait=30.0) as grant:
         assert grant.previous is None

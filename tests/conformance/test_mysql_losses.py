@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from sqlalchemy import make_url
 
+from holdfast.stores.sql.dialects import mysql
 from holdfast.stores.sql.schema import mysql_tables
 from holdfast_jepsen.servers.mysql import MariadbServer
 from kit.mysql import EPHEMERAL, SERVERS
@@ -17,13 +18,15 @@ from .shop import EITHER_CLIENT, lose
 STORES = tuple(SERVERS)
 NAMES = [each.name for each in mysql_tables.TABLES]
 DROP_ALL = f"DROP TABLE {', '.join(NAMES)};"
+TRUNCATE_ALL = "".join(f"TRUNCATE {name};" for name in NAMES)
 
 HARMS = {
     "restored": ([], "", "restore"),
     "only_records_restored": (["holdfast_records"], "", "restore"),
+    "only_rows_restored": (["--no-create-info"], TRUNCATE_ALL, "restore"),
     "restored_without_rows": (["--no-data"], "", "missing_tables"),
     "all_dropped": (None, DROP_ALL, "missing_tables"),
-    "all_truncated": (None, "".join(f"TRUNCATE {name};" for name in NAMES), "missing_tables"),
+    "all_truncated": (None, TRUNCATE_ALL, "missing_tables"),
     "records_deleted": (None, "DELETE FROM holdfast_records;", "missing_tables"),
     "locks_dropped": (None, "DROP TABLE holdfast_locks;", "missing_tables"),
     "marker_dropped": (None, "DROP TABLE holdfast_requests;", "missing_tables"),
@@ -32,7 +35,8 @@ HARMS = {
 
 
 @pytest.fixture
-def server(store, request):
+def server(store, request, monkeypatch):
+    monkeypatch.setattr(mysql_tables, "POLLS_BEFORE_REPAIR", 2)
     return request.getfixturevalue(f"{store}_server")
 
 
@@ -54,9 +58,7 @@ def test_store_starts_one_period_after_a_loss(server, address, shop, name, is_li
             dumps.append(server.dump(address, *options))
 
     def harm():
-        if cause == "restore":
-            wait_for_next_second(server)
-        server.run_script(address, b"".join(dumps) + script.encode())
+        server.run_script(address, script.encode() + b"".join(dumps))
 
     shop.assert_one_period(lose(shop, address, back_up, harm, is_live=is_live), address, cause)
 
@@ -83,6 +85,41 @@ def test_loss_is_noticed_although_the_client_that_made_the_tables_again_has_died
         shop, address, lambda: None, lambda: server.run_script(address, harm), is_live=False
     )
     shop.assert_one_period(client, address, "missing_tables")
+
+
+def test_table_that_is_replaced_by_an_exact_older_copy_starts_one_period(
+    server, address, shop, monkeypatch
+):
+    monkeypatch.setattr(mysql, "REVIEW_SECONDS", 0)
+
+    def back_up():
+        wait_for_next_second(server)
+        server.run_script(
+            address,
+            b"CREATE TABLE copy LIKE holdfast_records; INSERT INTO copy SELECT * FROM holdfast_records",
+        )
+
+    swap = b"DROP TABLE holdfast_records; RENAME TABLE copy TO holdfast_records"
+    client = lose(shop, address, back_up, lambda: server.run_script(address, swap), is_live=True)
+    shop.assert_one_period(client, address, "restore")
+
+
+def test_slow_restore_beside_a_running_client_ends_and_repeats_nothing(
+    server, address, shop, monkeypatch
+):
+    """The client must not create a table between the dump's DROP and CREATE."""
+    monkeypatch.setattr(mysql_tables, "POLLS_BEFORE_REPAIR", 200)
+    shop.pay(client := shop.connect(address), "first")
+    dump = server.dump(address).replace(
+        b"CREATE TABLE `holdfast_s", b"DO SLEEP(0.4); CREATE TABLE `holdfast_s"
+    )
+    shop.pay(client, "second")
+    with ThreadPoolExecutor() as pool:
+        restore = pool.submit(server.run_script, address, dump)
+        block_until(lambda: client.verification_periods() and restore.done())
+        restore.result()
+    shop.pay(client, "first", "second")
+    assert shop.provider.charges == ["first", "second"]
 
 
 def test_live_client_notices_that_its_database_was_made_again(server, address, shop):

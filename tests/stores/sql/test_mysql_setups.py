@@ -135,10 +135,10 @@ def test_table_that_was_made_unsafe_is_refused(server, url, change, message):
 
 def test_account_without_ddl_is_told_to_run_the_script_and_then_works_without_a_period(server, url):
     user = f"worker_{secrets.token_hex(4)}"
-    server.query(f"CREATE USER {user}@'127.0.0.1' IDENTIFIED BY 'p@ss'")
+    server.query(f"CREATE USER {user}@'127.0.0.1' IDENTIFIED BY 'p@ss€'")
     server.query("CREATE TABLE orders (id integer)", url)
     server.query(f"GRANT SELECT ON orders TO {user}@'127.0.0.1'", url)
-    as_worker = url.replace("root@", f"{user}:p@ss@")
+    as_worker = url.replace("root@", f"{user}:p@ss€@")
     with pytest.raises(holdfast.Unsuitable, match="sql-schema --mysql"):
         pay(as_worker)
     assert "there is no store in" in run("doctor", "--endpoints", as_worker).output
@@ -176,6 +176,7 @@ def test_engine_of_the_application_lends_its_parameters_and_hooks(server, url):
         ("mariadb://u:secret@one,two/shop", "several hosts"),
         ("mysql+mysqldb://u:secret@host/shop", r"write mysql://u:\*\*\*@host/shop"),
         ("mysql+aiomysql://u:secret@host/shop", "asyncio driver"),
+        ("mysql://u:secret@host/shop?ssl_ca=/no/ca.pem", "ssl_ca=/no/ca.pem"),
         ("mysql://u:secret@host/shop?sslmode=require", "no option sslmode="),
     ],
 )
@@ -183,6 +184,35 @@ def test_invalid_address_is_refused_without_connecting(address, message):
     with pytest.raises(ValueError, match=message) as refused:
         holdfast.connect(address)
     assert "secret" not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    ("options", "is_accepted"),
+    [
+        ("ssl=true", True),
+        ("ssl_ca={ca}&ssl_verify_cert=true&ssl_verify_identity=false", True),
+        ("ssl_ca={ca}", False),  # the generated certificate names no host
+        ("ssl_verify_identity=true", False),
+    ],
+)
+def test_tls_options_verify_what_they_name(mysql_server, mysql_url, options, is_accepted):
+    url = f"{mysql_url}?{options.format(ca=mysql_server.directory / 'data' / 'ca.pem')}"
+    with (
+        contextlib.nullcontext()
+        if is_accepted
+        else pytest.raises(holdfast.Unreachable, match="certificate")
+    ):
+        assert pay(url) == "p"
+
+
+def test_required_tls_refuses_a_server_without_it(mariadb_url):
+    with pytest.raises(holdfast.Unreachable, match="SSL is required"):
+        pay(f"{mariadb_url}?ssl=true")
+
+
+def test_client_warns_once_of_a_server_that_does_not_flush_each_commit(url, caplog):
+    pay(url)
+    assert caplog.text.count("does not flush each commit") == 1
 
 
 def test_sweep_keeps_only_the_highest_token_row(server, url):

@@ -4,7 +4,8 @@
     time 1  another worker gets the same lock at once, while the first one learns of its loss only at its next renewal
 
 The lost leases are unknown. They are assumed to be no longer than the requester's own, or than those of the sessions that the store
-still has. Another session's lease counts only up to `OTHER_LEASE_MS_MAX`, so that one long hold cannot stop all workers for hours.
+still has. Another session counts only if its lease is at most `OTHER_LEASE_MS_MAX`, so that neither one long hold nor a
+reconciler's heartbeat stops all workers.
 """
 
 from __future__ import annotations
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
 OTHER_LEASE_MS_MAX: Final = 60_000
 RETRY_AFTER_MS_MAX: Final = 500
 
-_LONGEST_LEASE: Final = select(func.max(sessions.c.ttl_ms))
-
 
 def require_lost_leases_ended(
     connection: Connection, keys: Sequence[str], session: Row[Any], periods: Periods
@@ -50,5 +49,6 @@ def require_lost_leases_ended(
 
 def _find_pause_left(connection: Connection, ttl_ms: int, passed_ms: int) -> int:
     if passed_ms < OTHER_LEASE_MS_MAX:
-        ttl_ms = max(ttl_ms, min(connection.scalar(_LONGEST_LEASE) or 0, OTHER_LEASE_MS_MAX))
+        others = select(func.max(sessions.c.ttl_ms)).where(sessions.c.ttl_ms <= OTHER_LEASE_MS_MAX)
+        ttl_ms = max(ttl_ms, connection.scalar(others) or 0)
     return int(ttl_ms - passed_ms)

@@ -256,7 +256,7 @@ class Database:
             if is_kept:
                 self._kept.append((connection, prepared))
             else:
-                connection.close()  # which rolls back
+                _close(connection)
         self._losses.note_outcome(outcome)
         return outcome
 
@@ -271,10 +271,7 @@ class Database:
                 connection.detach()  # it is probably broken too, and its pool may have been replaced
             elif kept_under is prepared:
                 return connection
-            try:
-                connection.close()
-            except DBAPIError as error:
-                log.debug("an idle connection was broken: %s", error.orig)
+            _close(connection)
         return None
 
     def close(self) -> None:
@@ -377,3 +374,12 @@ class Database:
             f"{self._shown}: {reason or describe_driver_error(error)}",
             is_lasting=reason is not None,
         )
+
+
+def _close(connection: Connection) -> None:
+    """Roll back and return a connection to the pool. If the connection is lost meanwhile, the server rolls back."""
+    try:
+        connection.close()
+    except DBAPIError as error:
+        log.debug("a connection was lost before its rollback: %s", error.orig)
+        connection.close()

@@ -11,7 +11,6 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
-import inspect
 import math
 import re
 import socket
@@ -20,10 +19,15 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import pymysql
 from pymysql.constants import CLIENT, ER
 from sqlalchemy import bindparam, create_engine, event, text
-from sqlalchemy.util import asbool
 
 from holdfast.errors import Unsuitable
-from holdfast.stores.sql.connections import borrowing, driver_errors, engines, pipeline
+from holdfast.stores.sql.connections import (
+    borrowing,
+    driver_errors,
+    engines,
+    mysql_options,
+    pipeline,
+)
 
 if TYPE_CHECKING:
     from sqlalchemy import URL, Connection, Engine
@@ -40,7 +44,6 @@ _SERVER: Final = "holdfast_server"
 _IDLE_SECONDS: Final = "holdfast_idle_seconds"
 _BEGIN: Final = text("SET wait_timeout = :idle").bindparams(bindparam("idle"))
 _BEGIN_READ: Final = text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
-_BOOLEAN_OPTIONS: Final = ("ssl_disabled", "ssl_verify_cert", "ssl_verify_identity")
 _OWN_OPTIONS: Final = {
     "charset": "utf8mb4",
     "collation": "utf8mb4_bin",
@@ -87,20 +90,14 @@ def open_mysql(
     `lock_seconds` limits the wait for a row lock. Connecting raises `Unsuitable` for a server that cannot be used safely.
 
     Raises:
-        ValueError: The address has an unknown option.
+        ValueError: The address has an invalid option.
     """
-    known = inspect.signature(pymysql.Connection).parameters.keys() | {
-        "ssl_capath",
-        "ssl_cipher",
-        "ssl_check_hostname",
-    }
-    if unknown := sorted(url.query.keys() - known):
-        raise ValueError(
-            f"a MySQL address has no option {unknown[0]}=; its options are fence_floor and PyMySQL's connection "
-            "parameters, such as ssl_ca= and unix_socket="
-        )
+    mysql_options.check_options(url)
     engine = create_engine(
-        url.set(drivername="mysql+pymysql"),  # the dialect recognizes MariaDB by itself
+        # The dialect recognizes MariaDB by itself.
+        url.set(drivername="mysql+pymysql").difference_update_query(
+            each for each in url.query if each.startswith("ssl")
+        ),
         hide_parameters=True,
         paramstyle="format",
         pool_use_lifo=True,
@@ -118,10 +115,9 @@ def open_mysql(
         if given is not None and not borrowed:
             borrowed.update(borrowing.read_mysql_parameters(given))
         defaults = {"connect_timeout": connect_seconds, "program_name": engines.APPLICATION_NAME}
-        parameters = defaults | (borrowed or named) | _OWN_OPTIONS
-        parameters |= {
-            name: asbool(parameters[name]) for name in _BOOLEAN_OPTIONS if name in parameters
-        }
+        parameters = (
+            defaults | (borrowed or mysql_options.correct_parameters(url, named)) | _OWN_OPTIONS
+        )
         try:
             connection, entry.info[_SERVER] = _connect(parameters, watchdog, timeouts)
         except pymysql.OperationalError as error:

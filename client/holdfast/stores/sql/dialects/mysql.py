@@ -5,12 +5,16 @@ Invariants:
   inserts the clock's value, which lifts the counter. So tokens rise whatever has happened to the tables.
 * No statement that locks or changes rows has a subquery, because InnoDB may lock the subquery's rows too. For the same reason no
   acquire locks its session's row: a shared lock would block the renewal. The sweep deletes only long-ended sessions.
-* A dump keeps every row as it was, so a restore shows only in the creation time of `holdfast_records`. Every grant compares that
-  time, and looks for the table's sentinel row (`mysql_tables.py`).
+* Every grant compares the sentinel row of `holdfast_records` (`mysql_tables.py`). Its FLOAT, which a dump rounds, shows restored
+  rows. Its time of the last loss shows that a running restore has put back an older marker.
+* An exact copy of that table shows only in its creation time, which takes MySQL half a millisecond to read. So a connection reads
+  it at most once in `REVIEW_SECONDS`.
 """
 
 from __future__ import annotations
 
+import logging
+import math
 import secrets
 from typing import TYPE_CHECKING, Any, Final
 
@@ -20,6 +24,7 @@ from sqlalchemy.dialects import mysql
 
 from holdfast.connection.transport import NotSent
 from holdfast.errors import Unsuitable
+from holdfast.runtime.clock import BootClock
 from holdfast.stores.fence_recovery import FENCES_PER_MS
 from holdfast.stores.sql.connections import driver_errors, pipeline
 from holdfast.stores.sql.connections.pipeline import Rows, send
@@ -48,6 +53,10 @@ if TYPE_CHECKING:
     from holdfast.stores.sql.schema.namespaces import Placement
     from holdfast.stores.store_address import StoreAddress
 
+log = logging.getLogger("holdfast")
+
+REVIEW_SECONDS: Final = 0.1
+
 _DRAWN: Final = sa.func.last_insert_id()
 _LIFT: Final = {
     "token": now_ms() * FENCES_PER_MS,
@@ -62,7 +71,14 @@ _READ_KEY_ROWS: Final = sa.select(locks).where(
 _SETTINGS: Final = sa.text(
     f"SELECT @@read_only AS is_read_only, {markers.MYSQL_IS_DURABLE} AS is_durable"
 )
-_RECORDS: Final = sa.text(f"SELECT {markers.MYSQL_HAS_SENTINEL}, {markers.MYSQL_RECORDS_CREATED}")
+_RECORDS: Final = sa.text(
+    f"SELECT {markers.MYSQL_SENTINEL_STATE} AS state,"  # noqa: S608 - a constant
+    " TIMESTAMPDIFF(SECOND, '1970-01-01', create_time) AS created"
+    " FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = 'holdfast_records'"
+)
+_SET_CANARY: Final = sa.text("UPDATE holdfast_records SET canary = :canary WHERE `key` = ''")
+_CHECKED_FILE: Final = "holdfast_records_file"
+_REVIEWED_AT: Final = "holdfast_reviewed_at"
 
 
 class MysqlDialect(Dialect):
@@ -95,11 +111,16 @@ class MysqlDialect(Dialect):
         self, connection: Connection, address: StoreAddress, *, is_new_place: bool
     ) -> None:
         self.require_writable(connection)
-        if address.requires_disk and not connection.execute(_SETTINGS).one().is_durable:
-            raise Unsuitable(
-                f"durability=disk is required, but {address.shown} does not flush each commit, and no client can override "
-                "that; set innodb_flush_log_at_trx_commit=1, and sync_binlog=1 if the server has a binary log"
-            )
+        if connection.execute(_SETTINGS).one().is_durable:
+            return
+        fault = (
+            f"{address.shown} does not flush each commit, so a power cut loses the last locks and records; set "
+            "innodb_flush_log_at_trx_commit=1, and sync_binlog=1 if the server has a binary log"
+        )
+        if address.requires_disk:
+            raise Unsuitable(f"durability=disk is required, but {fault}")
+        if is_new_place:
+            log.warning("%s", fault)
 
     def require_writable(self, connection: Connection) -> None:
         if connection.execute(_SETTINGS).one().is_read_only:
@@ -162,12 +183,10 @@ class MysqlDialect(Dialect):
         send(connection, _INSERT_TOKEN, {})
 
     def send_token_draw(self, connection: Connection) -> Rows:
-        send(connection, _INSERT_TOKEN, {})
-        return send(connection, _READ_TOKEN, {})
+        return _draw_token(connection, _READ_TOKEN, {})
 
     def send_token_draw_if_unused(self, connection: Connection, keys: Sequence[str]) -> Rows:
-        send(connection, _INSERT_TOKEN, {})
-        return send(connection, _READ_TOKEN_IF_UNUSED, {"some_keys": keys})
+        return _draw_token(connection, _READ_TOKEN_IF_UNUSED, {"some_keys": keys})
 
     def draw_tokens(self, connection: Connection, count: int) -> Sequence[int]:
         first, salt = self.draw_waiter_number(connection), -secrets.randbits(62) - 1
@@ -221,18 +240,19 @@ class MysqlDialect(Dialect):
             )
         return f"{reason} Set binlog_format to ROW or MIXED" if state == "0A000" else None
 
+    def watch(self, connection: Connection, checked: Marker, witnesses: Witnesses) -> None:
+        super().watch(connection, checked, witnesses)
+        connection.info[_CHECKED_FILE] = checked.records_file
+
     def build_stamp(self, marker: Marker) -> str:
         is_durable = marker.server is not None and marker.server.is_durable
-        return f"{marker.loss_ms or 0}/{marker.records}/{marker.records_file}/0/{is_durable:d}"
+        return f"{marker.loss_ms or 0}/{marker.records_path}/0/{is_durable:d}"
 
     def identify_store(self, connection: Connection, marker: Marker) -> Marker:
         name, started_seconds = self.identify_place(connection)
         is_durable = bool(connection.execute(_SETTINGS).one().is_durable)
-        has_sentinel, created = connection.execute(_RECORDS).one()
         server = Server(started_seconds * 1_000_000, timeline=name, is_durable=is_durable)
-        return replace(
-            marker, records=has_sentinel or None, records_file=int(created), server=server
-        )
+        return _identify_records(connection, replace(marker, server=server))
 
     def find_loss_of_server(
         self, connection: Connection, before: Server, now: Server
@@ -249,8 +269,30 @@ class MysqlDialect(Dialect):
     def seal_store(
         self, connection: Connection, marker: Marker, witnesses: Witnesses
     ) -> tuple[Marker, int]:
-        connection.execute(self.record_upsert, mysql_tables.SENTINEL)
-        return replace(marker, records=1), marker.loss_token
+        connection.execute(
+            self.record_upsert, mysql_tables.SENTINEL | {"recovering": marker.loss_ms}
+        )
+        connection.execute(_SET_CANARY, {"canary": markers.MYSQL_CANARY})
+        return _identify_records(connection, marker), marker.loss_token
+
+
+def _identify_records(connection: Connection, marker: Marker) -> Marker:
+    state, created = connection.execute(_RECORDS).one()
+    if state is None:
+        return replace(marker, records=None, records_file=None, records_path=None)
+    return replace(marker, records=1, records_file=state + created, records_path=str(state))
+
+
+def _draw_token(connection: Connection, query: sa.Select[Any], values: dict[str, Any]) -> Rows:
+    """Draw a token and send the `query` that reads it. Raise `LossSuspected` if a review finds `holdfast_records` replaced."""
+    send(connection, _INSERT_TOKEN, {})
+    rows, info, now = send(connection, query, values), connection.info, BootClock.now()
+    if _CHECKED_FILE in info and now - info.get(_REVIEWED_AT, -math.inf) >= REVIEW_SECONDS:
+        found = [(each.state or 0) + each.created for each in send(connection, _RECORDS, {})]
+        if found != [info[_CHECKED_FILE]]:
+            raise markers.LossSuspected
+        info[_REVIEWED_AT] = now
+    return rows
 
 
 def _build_release_queries(which: sa.ColumnElement[bool]) -> tuple[sa.Select[Any], sa.Select[Any]]:

@@ -7,8 +7,8 @@ session, so they neither list nor sweep them.
 
 On PostgreSQL, the marker's stamp is the id of the transaction that wrote its row, with the path of `holdfast_records`. It changes
 if the row or its database is copied or replaced, and if that table is emptied, dropped or rewritten. Every grant compares the
-current stamp with the stamp that the client saw at its last check for lost data. On MySQL, the stamp has the sentinel row and the
-creation time of `holdfast_records`, and the server's settings.
+current stamp with the stamp that the client saw at its last check for lost data. On MySQL, the stamp has the sentinel row of
+`holdfast_records` and the server's settings.
 """
 
 from __future__ import annotations
@@ -38,11 +38,13 @@ CHECKED_LOSS_MS: Final = "holdfast_loss_ms"
 TOKENS_DRAWN_MAX: Final = 1_000_000
 """The most tokens that a role without the right to set the counter skips by drawing them, which takes less than a second."""
 
-MYSQL_HAS_SENTINEL: Final = "EXISTS (SELECT 1 FROM holdfast_records WHERE `key` = '')"
-MYSQL_RECORDS_CREATED: Final = (
-    "(SELECT TIMESTAMPDIFF(SECOND, '1970-01-01', create_time) FROM information_schema.tables"
-    " WHERE table_schema = DATABASE() AND table_name = 'holdfast_records')"
+MYSQL_CANARY: Final = 2**24 - 1
+"""A number that a FLOAT column stores exactly, but that the server rounds to six digits when it sends it to a dump."""
+MYSQL_SENTINEL_STATE: Final = (
+    f"(SELECT IF(canary = {MYSQL_CANARY}, 1 + coalesce(recovering, 0), 0)"  # noqa: S608 - a constant
+    " FROM holdfast_records WHERE `key` = '')"
 )
+"""A SQL expression that changes when the rows of `holdfast_records` are loaded anew. It is null without the sentinel row."""
 MYSQL_IS_DURABLE: Final = (
     "(@@innodb_flush_log_at_trx_commit IN (1, 3) AND (@@sync_binlog = 1 OR @@log_bin = 0))"
 )
@@ -90,8 +92,9 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
         loss_ms: The time at which a loss was last found. The row's column `number` repeats it, for `LAST_LOSS_MS`.
         is_loss_unlikely: Whether that loss was only a `Loss.is_unlikely` (PostgreSQL).
         records: The oid of `holdfast_records`, if that table exists. On SQLite and MySQL it is 1.
-        records_file: The file number of `holdfast_records` (PostgreSQL), or its creation time (MySQL).
-        records_path: The file path of `holdfast_records`, which contains the oid of the database (PostgreSQL).
+        records_file: The file number of `holdfast_records` (PostgreSQL), or its creation time plus `records_path` (MySQL).
+        records_path: The file path of `holdfast_records`, which contains the oid of the database (PostgreSQL), or
+            `MYSQL_SENTINEL_STATE`.
         database: The oid of the database (PostgreSQL).
         writer: The transaction that wrote the marker (PostgreSQL).
         server: The server on which the marker was written (PostgreSQL and MySQL).
@@ -136,8 +139,7 @@ def _stamp_postgresql(element: object, compiler: object, **options: Any) -> str:
 def _stamp_mysql(element: object, compiler: object, **options: Any) -> str:
     parts = (
         "coalesce(marker.number, 0)",
-        MYSQL_HAS_SENTINEL,
-        MYSQL_RECORDS_CREATED,
+        MYSQL_SENTINEL_STATE,
         "@@read_only + 0",
         MYSQL_IS_DURABLE,
     )

@@ -58,12 +58,13 @@ def build_script(
     return "".join(dedent(each).strip().replace(" \n\t", "\n\t") + ";\n" for each in statements)
 
 
-def build_mysql_table(table: sa.Table) -> str:
-    """Return the statement that creates a missing MySQL table with its indexes. It is one statement, because each commits."""
+def build_mysql_table(table: sa.Table, *additions: str) -> str:
+    """Return the statement that creates a missing MySQL table with its indexes and `additions`, in a single commit."""
     dialect = mysql.dialect(paramstyle="qmark")
     columns, _, options = str(
         CreateTable(table, if_not_exists=True).compile(dialect=dialect)
     ).rpartition("\n)")
+    columns += "".join(f",\n\t{each}" for each in additions)
     for index in sorted(table.indexes, key=lambda index: str(index.name)):
         names = ", ".join(quote_mysql(each.name) for each in index.columns)
         columns += f",\n\t{'UNIQUE ' * index.unique}KEY {index.name} ({names})"

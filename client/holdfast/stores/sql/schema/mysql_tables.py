@@ -7,17 +7,22 @@ kept in the database, by steps that any number of clients may run at once or rep
   created, and is written again only by the transaction that checks for lost data.
 * The empty procedure `holdfast_origin` outlasts DROP TABLE, and is in no dump without `--routines`. It is created after the row of
   `holdfast_store`. If that row has to be inserted while the procedure exists, its `number` says that there was a store before.
+
+A restore drops and creates one table after the other, and aborts if a client has created one in between. So a client repairs a
+store only after it has stayed incomplete for a while.
 """
 
 from __future__ import annotations
 
 import logging
+import time
 from typing import TYPE_CHECKING, Final
 
 import sqlalchemy as sa
 from sqlalchemy.exc import DBAPIError
 
 from holdfast.errors import Unsuitable
+from holdfast.stores.base import overloaded_refusal
 from holdfast.stores.sql.connections.driver_errors import describe_driver_error, get_sqlstate
 from holdfast.stores.sql.losses.markers import MARKER_ROW, is_reserved_row
 from holdfast.stores.sql.schema import ddl, tables
@@ -31,6 +36,9 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection
 
 log = logging.getLogger("holdfast")
+
+POLL_SECONDS: Final = 0.05
+POLLS_BEFORE_REPAIR: Final = 30
 
 token_rows: Final = sa.Table(
     "holdfast_tokens",
@@ -49,6 +57,11 @@ SENTINEL: Final = dict.fromkeys(records.c.keys()) | {
     "expires_ms": 2**62,
 }
 
+_ADDITIONS: Final = {
+    records.name: ["canary FLOAT"],
+    requests.name: ["KEY holdfast_requests_token (session, token)"],
+}
+_ALREADY_EXISTS: Final = "42723"
 _IS_OURS: Final = "table_schema = DATABASE() AND table_name IN ({})".format(
     ", ".join(f"'{each.name}'" for each in TABLES)
 )
@@ -57,10 +70,7 @@ _HAS_ORIGIN: Final = (
     f" WHERE routine_schema = DATABASE() AND routine_name = '{ORIGIN}')"
 )
 _ENGINES: Final = f"SELECT table_name, engine FROM information_schema.tables WHERE {_IS_OURS}"  # noqa: S608
-_PRIMARY_KEYS: Final = (
-    "SELECT table_name, column_name, data_type FROM information_schema.columns"  # noqa: S608
-    f" WHERE {_IS_OURS} AND column_key = 'PRI'"
-)
+_COLUMNS: Final = f"SELECT table_name, column_name, data_type, column_key FROM information_schema.columns WHERE {_IS_OURS}"  # noqa: S608
 _DELETE_SENTINEL: Final = (
     f"DELETE FROM {records.name} WHERE `key` = ''"  # noqa: S608
     f" AND (SELECT count(*) FROM information_schema.tables WHERE {_IS_OURS}) < {len(TABLES)}"
@@ -77,7 +87,7 @@ def _list_creation_steps(present: Collection[str]) -> list[str]:
     steps = []
     for table in TABLES:
         if table.name not in present:
-            steps.append(ddl.build_mysql_table(table))
+            steps.append(ddl.build_mysql_table(table, *_ADDITIONS.get(table.name, ())))
         if table is records and len(present) < len(TABLES):
             steps.append(_DELETE_SENTINEL)
     return [*steps, _INSERT_STORE_ROW, "COMMIT"]
@@ -103,13 +113,28 @@ def _has_origin(connection: Connection) -> bool:
 
 def are_tables_ready(connection: Connection) -> bool:
     """Return whether all tables exist with the current schema version. Raise `Unsuitable` if one is not safe to use."""
-    is_complete = len(_list_safe_tables(connection)) == len(TABLES)
-    return is_complete and connection.scalar(sa.select(store.c.version)) == VERSION
+    present, version = _read_state(connection)
+    return len(present) == len(TABLES) and version == VERSION
+
+
+def _read_state(connection: Connection) -> tuple[set[str], int | None]:
+    """Return the names of the tables that exist, and the version in `holdfast_store` if it has its row."""
+    present = _list_safe_tables(connection)
+    return present, connection.scalar(sa.select(store.c.version)) if store.name in present else None
 
 
 def prepare_tables(connection: Connection) -> bool:
     """Create and commit what is missing. Then lock the row of `holdfast_store`, and return whether the store has no marker."""
-    for step in _list_creation_steps(_list_safe_tables(connection)):
+    present, version = state = _read_state(connection)
+    if (len(present) < len(TABLES) or version is None) and (present or _has_origin(connection)):
+        for _ in range(POLLS_BEFORE_REPAIR):
+            connection.exec_driver_sql(
+                "COMMIT"
+            )  # or the restore would wait to drop the table that was read
+            time.sleep(POLL_SECONDS)
+            if _read_state(connection) != state:
+                raise overloaded_refusal("the lock tables are being created or restored")
+    for step in _list_creation_steps(present):
         connection.exec_driver_sql(step)
     if not _has_origin(connection):
         _create_origin(connection)
@@ -128,10 +153,7 @@ def _create_origin(connection: Connection) -> None:
     try:
         connection.exec_driver_sql(_CREATE_ORIGIN.format(""))
     except DBAPIError as error:
-        if get_sqlstate(error) not in (
-            DENIED_STATE,
-            "42723",
-        ):  # another client may have been faster
+        if get_sqlstate(error) not in (DENIED_STATE, _ALREADY_EXISTS):
             raise
         log.info(
             "did not create %s, which shows a loss of all tables: %s",
@@ -143,10 +165,13 @@ def _create_origin(connection: Connection) -> None:
 def _list_safe_tables(connection: Connection) -> set[str]:
     """Return the names of the tables that exist. Raise `Unsuitable` if one lacks transactions or an exact primary key."""
     engines = {row[0]: row[1] for row in connection.exec_driver_sql(_ENGINES)}
-    keys: dict[str, dict[str, str]] = {name: {} for name in engines}
-    for name, column, kind in connection.exec_driver_sql(_PRIMARY_KEYS):
-        keys.get(name, {})[column] = kind
-    for table in (each for each in TABLES if each.name in engines):
+    keys: dict[str, dict[str, str]] = {}
+    for name, column, kind, index in connection.exec_driver_sql(_COLUMNS):
+        keys.setdefault(name, {}).update({column: kind} if index == "PRI" else {})
+    present = (
+        engines.keys() & keys.keys()
+    )  # a table may be created or dropped between the two queries
+    for table in (each for each in TABLES if each.name in present):
         if (engine := engines[table.name]) != "InnoDB":
             raise Unsuitable(
                 f"the table {table.name} uses the storage engine {engine}, but locks need InnoDB's transactions; run "
@@ -161,4 +186,4 @@ def _list_safe_tables(connection: Connection) -> set[str]:
                 f"the table {table.name} lacks its primary key, or its keys do not compare as bytes; restore its "
                 "definition, which `holdfast sql-schema --mysql` prints"
             )
-    return set(engines)
+    return present
