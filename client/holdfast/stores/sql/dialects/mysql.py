@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("holdfast")
 
-REVIEW_SECONDS: Final = 0.1
+REVIEW_SECONDS: Final = 1.0
 
 _DRAWN: Final = sa.func.last_insert_id()
 _LIFT: Final = {
