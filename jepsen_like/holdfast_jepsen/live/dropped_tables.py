@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from holdfast_jepsen.live.stores import ServerFault, Store
+    from holdfast_jepsen.live.nemesis.clients import ServerFault
+    from holdfast_jepsen.live.stores import Store
     from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.workload.once.backend import Backend
 

@@ -28,17 +28,15 @@ from holdfast_jepsen.servers import CannotStart
 from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+    from collections.abc import AsyncIterator, Callable, Mapping
     from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
     from holdfast.stores.store_address import StoreAddress
+    from holdfast_jepsen.live.nemesis.clients import ServerFault
     from holdfast_jepsen.nemesis.schedule import Fault
     from holdfast_jepsen.servers.mysql import MysqlServer
     from holdfast_jepsen.servers.postgres import PostgresServer
     from holdfast_jepsen.servers.redis import RedisServer
-
-    ServerFault = Callable[[Fault, Callable[[str], None]], Awaitable[bool]]
-    """Injects a server fault for its whole duration, reports its actions to the callback, and returns whether it had an effect."""
 
 GROUPS: Final[dict[str, tuple[str, ...]]] = {"clients": ("pause-client", "crash-client")}
 """The `--nemesis` groups that every store supports. `STORE_KINDS` adds the faults of servers that the run starts."""

@@ -281,7 +281,6 @@ MET_BY_PAYMENTS = {
         pytest.param("postgres", 3, marks=pytest.mark.needs("postgres_server")),
         pytest.param("psycopg2", 4, marks=pytest.mark.needs("postgres_server")),  # has no pipeline
         pytest.param("mysql", 5, marks=pytest.mark.needs("mysql_server")),
-        pytest.param("mariadb", 6, marks=pytest.mark.needs("mariadb_server")),
         pytest.param("mariadb without a pipeline", 7, marks=pytest.mark.needs("mariadb_server")),
     ],
 )

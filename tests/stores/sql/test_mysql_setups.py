@@ -230,7 +230,8 @@ class GaleraNode(MariadbServer):
     """A node of a Galera cluster on loopback. A joiner counts as a member, although it skips the state transfer."""
 
     def join(self, group_port, peer):
-        options = f"gmcast.listen_addr=tcp://127.0.0.1:{group_port};ist.recv_addr=127.0.0.1:{find_free_ports(1)[0]};gcache.size=1M"
+        transfers = f"ist.recv_addr=127.0.0.1:{find_free_ports(1)[0]}"  # codespell:ignore ist
+        options = f"gmcast.listen_addr=tcp://127.0.0.1:{group_port};{transfers};gcache.size=1M"
         self.settings += [
             *(
                 "wsrep-on=ON",

@@ -20,9 +20,11 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from holdfast_jepsen.live.client_pool import ClientPool
-    from holdfast_jepsen.live.stores import ServerFault
     from holdfast_jepsen.live.verdict import DamageReport
     from holdfast_jepsen.nemesis.schedule import Fault
+
+    ServerFault = Callable[[Fault, Callable[[str], None]], Awaitable[bool]]
+    """Injects a server fault for its whole duration, reports its actions to the callback, and returns whether it had an effect."""
 
     Action = Callable[[Fault, Rng], Awaitable[bool]]
     """Injects a fault for its whole duration, and returns whether it had an effect."""

@@ -60,7 +60,10 @@ def _build_tls_parameters(url: URL) -> dict[str, Any]:
         return {"ssl_disabled": True}
     if not options:
         return {}  # PyMySQL then uses TLS if the server offers it
-    authorities = {"cafile": options.get("ssl_ca"), "capath": options.get("ssl_capath")}
+    authorities: dict[str, Any] = {
+        "cafile": options.get("ssl_ca"),
+        "capath": options.get("ssl_capath"),
+    }
     verifies = asbool(options.get("ssl_verify_cert", any(authorities.values())))
     context = ssl.create_default_context(**authorities)
     context.verify_flags &= (
