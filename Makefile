@@ -19,8 +19,8 @@ PYTEST = $(BIN)/pytest --numprocesses $(WORKERS) --dist worksteal
 # The client's tests for `make newest`, without those that only read the source or judge the checker's rules.
 NEWEST_TESTS := tests/client tests/interruption tests/testing \
   --ignore tests/client/test_types.py --ignore tests/client/test_import_cycles.py --ignore tests/testing/test_checker_verdicts.py
-# The frameworks' tests, without those that start brokers, clusters or web servers.
-NEWEST_CONTRIB_TESTS := tests/contrib \
+# The frameworks' tests, without those that start brokers, clusters, MySQL or web servers.
+NEWEST_CONTRIB_TESTS := tests/contrib -k "not mysql and not mariadb" \
   $(foreach name,celery_tasks/test_celery_brokers celery_tasks/test_celery_prefork test_examples test_forking_servers,--ignore tests/contrib/$(name).py)
 NEWEST_PYTEST := $(VENV)/newest/bin/pytest --numprocesses 2 --dist worksteal --quiet
 # How long `make torture` goes on; it may be left overnight.

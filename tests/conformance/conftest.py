@@ -42,6 +42,8 @@ COLUMNS = (*STORES, "testing")
 """A module may name its own `STORES`. `testing` is `holdfast.testing`, which has no address."""
 WHOLE = ("memory", *CLUSTERS)
 """Those that run the lock table itself, and so have all of it."""
+STYLES_BY_STORE = {"mysql": ("blocking",), "mariadb": ("async",)}
+"""The two servers run the same code of the client, so they share the two styles of calling it."""
 PATIENCE_SECONDS = 20.0
 TTL_SECONDS = 1.0
 """The shortest that there is: whoever waits for a lease to end waits for so long."""
@@ -49,15 +51,25 @@ TTL_SECONDS = 1.0
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Parametrize by store. Without `tryfirst`, its place in a test id would depend on when pytest loads this file."""
+    """Parametrize by store and style. Without `tryfirst`, their place in a test id would depend on when pytest loads this file."""
     if "store" not in metafunc.fixturenames:
         return
     names = NETWORKED if "proxied" in metafunc.fixturenames else STORES
     names = WHOLE if "whole_table" in metafunc.fixturenames else names
     names = getattr(metafunc.module, "STORES", names)
     marks = {store: pytest.mark.needs(fixture) for store, fixture in NEEDS.items()}
+    if "style" not in metafunc.fixturenames:
+        metafunc.parametrize(
+            "store",
+            [pytest.param(each, marks=marks.get(each, ())) for each in names],
+            scope="function",
+        )
+        return
+    pairs = [(each, style) for each in names for style in STYLES_BY_STORE.get(each, STYLES)]
     metafunc.parametrize(
-        "store", [pytest.param(each, marks=marks.get(each, ())) for each in names], scope="function"
+        ("store", "style"),
+        [pytest.param(*each, marks=marks.get(each[0], ())) for each in pairs],
+        scope="function",
     )
 
 
@@ -118,11 +130,6 @@ async def clients(address: str, store: str) -> AsyncIterator[Callable[..., holdf
 async def site(store: str, address: str) -> AsyncIterator[Site]:
     async with Site(store, address) as made:
         yield made
-
-
-@pytest.fixture(params=STYLES)
-def style(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
 
 
 @pytest.fixture

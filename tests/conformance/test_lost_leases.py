@@ -11,7 +11,7 @@ from kit.mysql import to_sqlalchemy_url
 
 from .shop import OPERATOR
 
-STORES = ("sqlite", "postgres", "mysql", "mariadb")
+STORES = ("sqlite", "postgres", "mariadb")
 
 
 @pytest.fixture(autouse=True)

@@ -58,6 +58,8 @@ def test_store_starts_one_period_after_a_loss(server, address, shop, name, is_li
             dumps.append(server.dump(address, *options))
 
     def harm():
+        if name == "only_records_restored":
+            wait_for_next_second(server)  # so that two signs change at once
         server.run_script(address, script.encode() + b"".join(dumps))
 
     shop.assert_one_period(lose(shop, address, back_up, harm, is_live=is_live), address, cause)

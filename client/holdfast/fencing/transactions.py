@@ -39,9 +39,8 @@ def require_transaction(*connections: object) -> Iterator[None]:
     for each in connections:
         if getattr(each, "in_transaction", True) is False:  # sqlite3: cases not detectable earlier
             raise _autocommit_error()
-        if hasattr(
-            each, "server_status"
-        ):  # PyMySQL: out of date after an error, such as a deadlock
+        # PyMySQL's status is out of date after an error, such as a deadlock.
+        if hasattr(each, "server_status"):
             refuse_autocommit(each)
 
 

@@ -75,7 +75,8 @@ UNSUPPORTED_CALL_MESSAGE: Final = (
     "has exclusive locks, but no history, explanations or forced release"
 )
 RECORD_STORES_HINT: Final = (
-    "Use a SQL database, a cluster or memory://; require='calls=once' checks this when connecting"
+    "Use SQLite, PostgreSQL, MySQL, a cluster or memory://; "
+    "require='calls=once' checks this when connecting"
 )
 FULL_STORES_HINT: Final = (
     "Use a cluster or memory://; require='calls=all' checks this when connecting"

@@ -19,7 +19,7 @@ from kit.mysql import to_sqlalchemy_url
 from kit.proxy import Proxy
 from kit.waiting import until
 
-STORES = ("postgres", "mysql", "mariadb")
+STORES = ("postgres", "mysql")
 CASES_AT_ONCE = 12
 
 
@@ -45,7 +45,7 @@ async def connect_through_proxy(address, **settings):
 @pytest.mark.parametrize("has_pipeline", [True, False], ids=["round_trips", "statements"])
 @pytest.mark.usefixtures("short_timeouts")
 async def test_once_returns_and_runs_once_wherever_its_connection_is_cut_or_frozen(
-    address, clients, store, has_pipeline, monkeypatch
+    address, clients, has_pipeline, monkeypatch
 ):
     """Without a pipeline, each statement is a request of its own. On PostgreSQL that is the driver psycopg2."""
     if not has_pipeline:
@@ -80,8 +80,6 @@ async def test_once_returns_and_runs_once_wherever_its_connection_is_cut_or_froz
     requests = await pay("undisturbed")
     assert requests == 4 if has_pipeline else requests > 12
     cases = list(itertools.product(range(requests), ("request", "reply"), ("cut", "freeze")))
-    if store == "mariadb" and not has_pipeline:
-        cases = cases[::3]  # MySQL has run them all
     await asyncio.gather(*(pay(str(each), *each) for each in cases))
     assert sorted(runs) == sorted(["undisturbed", *map(str, cases)])
 

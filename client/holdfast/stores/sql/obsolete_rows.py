@@ -18,7 +18,7 @@ from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast.stores.sql.rows import generations, key_rows, once_codec
 from holdfast.stores.sql.rows.access import can_use_records_table
-from holdfast.stores.sql.rows.statements import session_is_alive
+from holdfast.stores.sql.rows.statements import select_unsettled, session_is_alive
 from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
 from holdfast.wire import MS_PER_SECOND
 
@@ -84,7 +84,7 @@ def _search(
     """Find up to `count` keys that meet `condition`, in a bounded scan after the key `after`. Stored `once` results are skipped."""
     ordered = select(key).order_by(key)
     if key is records.c.key:
-        ordered = select(key).where(_IS_UNSETTLED).order_by(records.c.expires_ms, key)
+        ordered = select_unsettled(select(key))
     window, last = _read_window(connection, key, ordered, after, SEARCHED_ROWS)
     keys = list(connection.execute(window.where(condition).limit(count)).scalars())
     return Found(keys, keys[-1] if len(keys) == count else last)

@@ -382,4 +382,4 @@ def _close(connection: Connection) -> None:
         connection.close()
     except DBAPIError as error:
         log.debug("a connection was lost before its rollback: %s", error.orig)
-        connection.close()
+        connection.close()  # the first call has only discarded the transaction

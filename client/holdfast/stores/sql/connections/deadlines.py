@@ -126,9 +126,7 @@ class Watchdog:
                 threading.Thread(
                     target=_run, args=(own,), name="holdfast: deadlines", daemon=True
                 ).start()
-            except (
-                RuntimeError
-            ) as error:  # the interpreter is ending, or the process has too many threads
+            except RuntimeError as error:  # as when the interpreter is ending
                 own.running.release()
                 log.warning(
                     "a database connection has no deadline, because no thread can be started: %s",

@@ -24,7 +24,6 @@ _MYSQL_STATES: Final = {
     **dict.fromkeys((1205, 1412), "55P03"),  # a lock timeout, or a table that has just been rebuilt
     **dict.fromkeys((1317, 1969, 3024), "57014"),  # the statement was canceled
     **dict.fromkeys((1264, 1366, 1406), "22001"),  # a value does not fit its column
-    1304: "42723",  # the procedure exists
     1054: "42703",
     1665: "0A000",  # binlog_format=STATEMENT cannot log a READ COMMITTED transaction
 }

@@ -27,7 +27,7 @@ from holdfast.errors import Unsuitable
 from holdfast.runtime.clock import BootClock
 from holdfast.stores.fence_recovery import FENCES_PER_MS
 from holdfast.stores.sql.connections import driver_errors, pipeline
-from holdfast.stores.sql.connections.pipeline import Rows, send
+from holdfast.stores.sql.connections.pipeline import Rows, first_value, send
 from holdfast.stores.sql.dialects.base import (
     CONNECT_SECONDS,
     IDLE_TIMEOUT_SECONDS,
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from sqlalchemy.exc import DBAPIError
 
     from holdfast.stores.sql.connections.deadlines import Watchdog
-    from holdfast.stores.sql.losses.markers import Marker
+    from holdfast.stores.sql.losses.markers import Marker, StoredMarker
     from holdfast.stores.sql.losses.witnesses import Witnesses
     from holdfast.stores.sql.schema.namespaces import Placement
     from holdfast.stores.store_address import StoreAddress
@@ -69,11 +69,10 @@ _READ_KEY_ROWS: Final = sa.select(locks).where(
     locks.c.key.in_(sa.bindparam("some_keys", expanding=True))
 )
 _SETTINGS: Final = sa.text(
-    f"SELECT @@read_only AS is_read_only, {markers.MYSQL_IS_DURABLE} AS is_durable"
+    f"SELECT {markers.MYSQL_IS_READ_ONLY} AS is_read_only, {markers.MYSQL_IS_DURABLE} AS is_durable"
 )
 _RECORDS: Final = sa.text(
-    f"SELECT {markers.MYSQL_SENTINEL_STATE} AS state,"  # noqa: S608 - a constant
-    " TIMESTAMPDIFF(SECOND, '1970-01-01', create_time) AS created"
+    f"SELECT TIMESTAMPDIFF(SECOND, '1970-01-01', create_time), {markers.MYSQL_SENTINEL_STATE}"  # noqa: S608 - a constant
     " FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = 'holdfast_records'"
 )
 _SET_CANARY: Final = sa.text("UPDATE holdfast_records SET canary = :canary WHERE `key` = ''")
@@ -254,6 +253,9 @@ class MysqlDialect(Dialect):
         server = Server(started_seconds * 1_000_000, timeline=name, is_durable=is_durable)
         return _identify_records(connection, replace(marker, server=server))
 
+    def is_restored_copy(self, connection: Connection, stored: StoredMarker, here: Marker) -> bool:
+        return here.records_path not in (None, stored.marker.records_path)
+
     def find_loss_of_server(
         self, connection: Connection, before: Server, now: Server
     ) -> Loss | None:
@@ -277,10 +279,10 @@ class MysqlDialect(Dialect):
 
 
 def _identify_records(connection: Connection, marker: Marker) -> Marker:
-    state, created = connection.execute(_RECORDS).one()
+    created, state = connection.execute(_RECORDS).one()
     if state is None:
         return replace(marker, records=None, records_file=None, records_path=None)
-    return replace(marker, records=1, records_file=state + created, records_path=str(state))
+    return replace(marker, records=1, records_file=created, records_path=str(state))
 
 
 def _draw_token(connection: Connection, query: sa.Select[Any], values: dict[str, Any]) -> Rows:
@@ -288,8 +290,7 @@ def _draw_token(connection: Connection, query: sa.Select[Any], values: dict[str,
     send(connection, _INSERT_TOKEN, {})
     rows, info, now = send(connection, query, values), connection.info, BootClock.now()
     if _CHECKED_FILE in info and now - info.get(_REVIEWED_AT, -math.inf) >= REVIEW_SECONDS:
-        found = [(each.state or 0) + each.created for each in send(connection, _RECORDS, {})]
-        if found != [info[_CHECKED_FILE]]:
+        if first_value(send(connection, _RECORDS, {})) != info[_CHECKED_FILE]:
             raise markers.LossSuspected
         info[_REVIEWED_AT] = now
     return rows

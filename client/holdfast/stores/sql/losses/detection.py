@@ -257,9 +257,8 @@ def _raise_tokens(
     Return the updated `Marker`, and a warning if the database role lacks the privilege to advance the counter far enough.
     """
     dialect, here, last = get_dialect(connection), found.here, found.last_token
-    is_new_run = here.server is not None and (
-        found.stored is None or found.stored.marker.server != here.server
-    )
+    before = None if found.stored is None else found.stored.marker.server
+    is_new_run = here.server is not None and (before is None or before.run != here.server.run)
     if not (is_lost or is_new_run or found.is_new):
         return here, None
     may_lack_tokens = is_lost

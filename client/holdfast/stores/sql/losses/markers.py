@@ -45,6 +45,8 @@ MYSQL_SENTINEL_STATE: Final = (
     " FROM holdfast_records WHERE `key` = '')"
 )
 """A SQL expression that changes when the rows of `holdfast_records` are loaded anew. It is null without the sentinel row."""
+MYSQL_IS_READ_ONLY: Final = "(concat(@@read_only) NOT IN ('0', 'OFF'))"
+"""Whether the server is read-only. From MariaDB 12 on, the variable is text."""
 MYSQL_IS_DURABLE: Final = (
     "(@@innodb_flush_log_at_trx_commit IN (1, 3) AND (@@sync_binlog = 1 OR @@log_bin = 0))"
 )
@@ -82,6 +84,11 @@ class Server(msgspec.Struct, frozen=True, omit_defaults=True):
     is_durable: bool = True
     address: str | None = None
 
+    @property
+    def run(self) -> tuple[int, str | None]:
+        """What tells this run from every other. A setting may change within a run."""
+        return self.started_us, self.timeline
+
 
 class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
     """The identity and location of a SQL store, as recorded at its last check for lost records.
@@ -92,7 +99,7 @@ class Marker(msgspec.Struct, frozen=True, omit_defaults=True):
         loss_ms: The time at which a loss was last found. The row's column `number` repeats it, for `LAST_LOSS_MS`.
         is_loss_unlikely: Whether that loss was only a `Loss.is_unlikely` (PostgreSQL).
         records: The oid of `holdfast_records`, if that table exists. On SQLite and MySQL it is 1.
-        records_file: The file number of `holdfast_records` (PostgreSQL), or its creation time plus `records_path` (MySQL).
+        records_file: The file number of `holdfast_records` (PostgreSQL), or its creation time (MySQL).
         records_path: The file path of `holdfast_records`, which contains the oid of the database (PostgreSQL), or
             `MYSQL_SENTINEL_STATE`.
         database: The oid of the database (PostgreSQL).
@@ -140,7 +147,7 @@ def _stamp_mysql(element: object, compiler: object, **options: Any) -> str:
     parts = (
         "coalesce(marker.number, 0)",
         MYSQL_SENTINEL_STATE,
-        "@@read_only + 0",
+        MYSQL_IS_READ_ONLY,
         MYSQL_IS_DURABLE,
     )
     return f"concat(concat_ws('/', {', '.join(parts)}), ' ')"

@@ -23,7 +23,7 @@ from holdfast.stores.sql.rows.access import (
     require_records_table,
 )
 from holdfast.stores.sql.rows.once_codec import KeyRecord, decode_record
-from holdfast.stores.sql.rows.statements import session_is_alive
+from holdfast.stores.sql.rows.statements import select_unsettled, session_is_alive
 from holdfast.stores.sql.schema.tables import locks, now_ms, records, sessions
 from holdfast.table.once.attempts import check_closed_key_refusal
 from holdfast.table.once.closed_views import build_closed_key_view
@@ -65,8 +65,7 @@ _ALL: Final = (
     .outerjoin(_writer, and_(_IS_ATTEMPT, _writer.c.id == records.c.session))
 )
 _CURRENT: Final = _ALL.where(or_(_IS_ATTEMPT, records.c.expires_ms > now_ms()))
-# This order makes PostgreSQL use the index on both columns, which skips all done records.
-_UNSETTLED: Final = _ALL.where(_IS_ATTEMPT).order_by(records.c.expires_ms, records.c.key)
+_UNSETTLED: Final = select_unsettled(_ALL)
 _SELECT_BY_TOKEN: Final = _OWN.add_columns(null().label("hold_ended")).where(
     records.c.token == bindparam("a_token")
 )
@@ -120,6 +119,9 @@ def list_closed_keys(
         return []
     if by in (None, "done"):
         query = (_CURRENT if by is None else _CURRENT.where(~_IS_ATTEMPT)).order_by(records.c.key)
+        query = query.with_hint(
+            records, "FORCE INDEX (PRIMARY)", "mysql"
+        )  # or it may sort all unexpired rows
     else:
         query = _UNSETTLED.where(_IS_PENDING) if by == "pending" else _UNSETTLED
     page: list[ClosedView] = []

@@ -116,6 +116,14 @@ COUNT_WAITERS_AHEAD: Final = COUNT_WAITERS.where(queue.c.number < bindparam("a_n
 """The query that counts, for each of `some_keys`, the live waiters ahead of waiter `a_number`."""
 
 
+def select_unsettled(query: Select[Any]) -> Select[Any]:
+    """Limit a query of `holdfast_records` to attempts and doubts, in key order, by the index that skips all done records."""
+    unsettled = query.where(records.c.expires_ms.is_(None)).order_by(
+        records.c.expires_ms, records.c.key
+    )
+    return unsettled.with_hint(records, "FORCE INDEX (holdfast_records_expiry)", "mysql")
+
+
 def bind_all_columns(table: Table) -> dict[str, Any]:
     """Map each column of `table` to a bind parameter of the same name, for use as the values of an INSERT."""
     return {each.name: bindparam(each.name, type_=each.type) for each in table.c}

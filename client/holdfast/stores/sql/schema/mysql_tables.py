@@ -23,11 +23,10 @@ from sqlalchemy.exc import DBAPIError
 
 from holdfast.errors import Unsuitable
 from holdfast.stores.base import overloaded_refusal
-from holdfast.stores.sql.connections.driver_errors import describe_driver_error, get_sqlstate
+from holdfast.stores.sql.connections.driver_errors import describe_driver_error
 from holdfast.stores.sql.losses.markers import MARKER_ROW, is_reserved_row
 from holdfast.stores.sql.schema import ddl, tables
 from holdfast.stores.sql.schema.mysql_types import TABLE_OPTIONS
-from holdfast.stores.sql.schema.namespaces import DENIED_STATE
 from holdfast.stores.sql.schema.tables import ORIGIN, VERSION, records, requests, store
 
 if TYPE_CHECKING:
@@ -39,6 +38,7 @@ log = logging.getLogger("holdfast")
 
 POLL_SECONDS: Final = 0.05
 POLLS_BEFORE_REPAIR: Final = 30
+"""How often a client must find the same tables missing before it creates them again."""
 
 token_rows: Final = sa.Table(
     "holdfast_tokens",
@@ -61,7 +61,7 @@ _ADDITIONS: Final = {
     records.name: ["canary FLOAT"],
     requests.name: ["KEY holdfast_requests_token (session, token)"],
 }
-_ALREADY_EXISTS: Final = "42723"
+"""What a table has only here: the column for `markers.MYSQL_CANARY`, and an index that saves a scan of a session's requests."""
 _IS_OURS: Final = "table_schema = DATABASE() AND table_name IN ({})".format(
     ", ".join(f"'{each.name}'" for each in TABLES)
 )
@@ -128,9 +128,8 @@ def prepare_tables(connection: Connection) -> bool:
     present, version = state = _read_state(connection)
     if (len(present) < len(TABLES) or version is None) and (present or _has_origin(connection)):
         for _ in range(POLLS_BEFORE_REPAIR):
-            connection.exec_driver_sql(
-                "COMMIT"
-            )  # or the restore would wait to drop the table that was read
+            # Otherwise the restore would wait to drop the table that was read.
+            connection.exec_driver_sql("COMMIT")
             time.sleep(POLL_SECONDS)
             if _read_state(connection) != state:
                 raise overloaded_refusal("the lock tables are being created or restored")
@@ -141,20 +140,17 @@ def prepare_tables(connection: Connection) -> bool:
     tables.require_version(
         connection.execute(sa.select(store.c.version).with_for_update()).scalar_one()
     )
-    return (
-        connection.scalar(
-            sa.select(requests.c.request_id).where(is_reserved_row(requests, MARKER_ROW))
-        )
-        is None
-    )
+    marker = sa.select(requests.c.request_id).where(is_reserved_row(requests, MARKER_ROW))
+    return connection.scalar(marker) is None
 
 
 def _create_origin(connection: Connection) -> None:
     try:
         connection.exec_driver_sql(_CREATE_ORIGIN.format(""))
     except DBAPIError as error:
-        if get_sqlstate(error) not in (DENIED_STATE, _ALREADY_EXISTS):
+        if error.connection_invalidated:
             raise
+        # The account may lack the privilege, or another client was faster.
         log.info(
             "did not create %s, which shows a loss of all tables: %s",
             ORIGIN,
@@ -168,9 +164,8 @@ def _list_safe_tables(connection: Connection) -> set[str]:
     keys: dict[str, dict[str, str]] = {}
     for name, column, kind, index in connection.exec_driver_sql(_COLUMNS):
         keys.setdefault(name, {}).update({column: kind} if index == "PRI" else {})
-    present = (
-        engines.keys() & keys.keys()
-    )  # a table may be created or dropped between the two queries
+    # A table may be created or dropped between the two queries.
+    present = engines.keys() & keys.keys()
     for table in (each for each in TABLES if each.name in present):
         if (engine := engines[table.name]) != "InnoDB":
             raise Unsuitable(
