@@ -9,6 +9,9 @@ import pytest
 from sqlalchemy import NullPool, create_engine, event, make_url
 
 import holdfast
+from holdfast.stores.address import parse_store_address
+from holdfast.stores.base import Refusal, overloaded_refusal
+from holdfast.stores.sql.connections.database import Database
 from holdfast.stores.sql.dialects import get_dialect
 from holdfast_coordinator.local_cluster import find_free_ports
 from holdfast_jepsen.servers.mysql import MariadbServer
@@ -260,3 +263,16 @@ def test_galera_node_is_refused_once_there_is_a_second_writer():
         second.join(ports[1], f"127.0.0.1:{ports[0]}")
         with pytest.raises(holdfast.Unsuitable, match="several writers"):
             pay(url)
+
+
+def test_refusal_is_reported_although_the_connection_is_lost_before_the_rollback(server, url):
+    database = Database(parse_store_address(url))
+
+    def refuse(connection):
+        server.query(f"KILL {connection.exec_driver_sql('SELECT CONNECTION_ID()').scalar()}")
+        raise overloaded_refusal("the refusal")
+
+    with pytest.raises(Refusal, match="the refusal"):
+        database.transact(refuse)
+    assert database.engine.pool.checkedout() == 0
+    database.close()

@@ -222,7 +222,7 @@ def test_listing_of_unsettled_keys_skips_done_records_by_an_index(engine: Engine
         explain = "EXPLAIN QUERY PLAN" if engine.name == "sqlite" else "EXPLAIN"
         query, parameters = queries[-1]
         plan = connection.exec_driver_sql(f"{explain} {query}", parameters).all()
-    assert "holdfast_records_expiry" in str([getattr(each, "key", each) for each in plan])
+    assert "holdfast_records_expiry" in str([getattr(each, "key", tuple(each)) for each in plan])
 
 
 async def test_old_lock_rows_are_deleted_even_when_no_new_session_is_opened(
