@@ -168,7 +168,7 @@ MEMORY_WITH_FILE: Final = replace(
 _SQL_RECORDS: Final = "Attempts and done records are rows of the table `holdfast_records`."
 _WAITS_OUT_LEASES: Final = (
     "Their holders learn it at the next renewal. Once a client has noticed the failover, new grants wait for one lease."
-    " Until then a key can have two holders."
+    " Before it is noticed, a key can have two holders."
 )
 SQLITE: Final = Capabilities(
     store="sqlite",

@@ -266,7 +266,8 @@ def _delete_expired_generations(connection: Connection, batch: Batch, keys: list
 
 
 def _find_token_rows(connection: Connection, _batch: Batch, _after: str) -> Found:
-    return Found([""] * get_dialect(connection).has_token_rows, None)
+    # Token rows have no lock key. One placeholder makes the sweep call `_delete_token_rows`.
+    return Found([""] if get_dialect(connection).has_token_rows else [], None)
 
 
 def _delete_token_rows(connection: Connection, batch: Batch, _keys: list[str]) -> bool:

@@ -2,7 +2,7 @@
 
 Invariants:
 * An import locks the rows of its keys as an acquire does, so it sees every attempt that was granted before it.
-* The number of statements does not depend on the number of new records.
+* The number of round trips does not depend on the number of new records.
 * Every imported record has a token of its own, and no row in `holdfast_locks` unless its key had one.
 """
 

@@ -19,7 +19,7 @@ from sqlalchemy.dialects.postgresql import psycopg as psycopg_dialect
 from sqlalchemy.exc import DBAPIError
 
 from holdfast.stores.sql.connections import poolers
-from holdfast.stores.sql.connections.driver_errors import READ_ONLY_STATE
+from holdfast.stores.sql.connections.driver_errors import is_read_only
 from holdfast.stores.sql.connections.engines import READ_ONLY_OPTION
 from holdfast.stores.sql.connections.prebuilt import (
     Compiled,
@@ -139,8 +139,7 @@ class LibpqPipeline:
         for (queued, name), result in zip(steps, results, strict=True):
             if result.status == _FAILED:
                 cause = _build_driver_error(result)
-                is_read_only = cause.sqlstate == READ_ONLY_STATE
-                error = wrap_error(connection, cause, is_disconnect=is_read_only)
+                error = wrap_error(connection, cause, is_disconnect=is_read_only(cause))
                 if queued.compiled is _COMMIT:
                     return error
                 raise error from cause

@@ -66,9 +66,8 @@ def _build_tls_parameters(url: URL) -> dict[str, Any]:
     }
     verifies = asbool(options.get("ssl_verify_cert", any(authorities.values())))
     context = ssl.create_default_context(**authorities)
-    context.verify_flags &= (
-        ~ssl.VERIFY_X509_STRICT
-    )  # which the certificates that MySQL generates fail
+    # The certificates that MySQL generates fail the strict checks.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.check_hostname = asbool(
         options.get("ssl_verify_identity", options.get("ssl_check_hostname", verifies))
     )

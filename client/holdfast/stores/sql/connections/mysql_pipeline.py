@@ -102,9 +102,8 @@ class MysqlPipeline:
         except pymysql.Error as cause:
             dialect: Any = connection.dialect
             is_lost = not cursor.connection.open or dialect.is_disconnect(cause, None, None)
-            is_lost |= answered > len(
-                queue
-            )  # it has committed, but keeps the settings of a transaction
+            # After a failure behind the COMMIT, the connection still has the transaction's settings, so discard it.
+            is_lost |= answered > len(queue)
             error = wrap_error(connection, cause, is_disconnect=is_lost or is_read_only(cause))
             if commits and (is_lost or answered == len(queue)):
                 return error

@@ -31,7 +31,7 @@ LOCK_SECONDS: Final = 3
 """How long a transaction waits for a database lock. Transactions are short, so a timeout indicates a fault."""
 STATEMENT_SECONDS: Final = 5
 ROUND_TRIP_SECONDS: Final = STATEMENT_SECONDS + 1
-"""How long the client waits for a response. A server that works has ended the statement by then."""
+"""How long the client waits for a response. It exceeds the statement timeout, so expiry means that the server is unresponsive."""
 IDLE_TIMEOUT_SECONDS: Final = 5
 """The timeout for unacknowledged TCP data and for idle transactions."""
 
@@ -110,11 +110,11 @@ class Dialect(ABC):
 
     @abstractmethod
     def lock_many_rows(self, connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
-        """Do what `send_row_locks` does for the many keys of an import, without compiling a statement for each count."""
+        """Create or lock, and return, the `holdfast_locks` rows of an import. One compiled statement serves any number of keys."""
 
     @abstractmethod
     def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
-        """Build the condition that `column` has one of many `keys`."""
+        """Build the SQL condition `column IN keys` in the form that is fastest for thousands of keys on this database."""
 
     def delete_rows(self, connection: Connection, key: sa.Column[str], keys: Sequence[str]) -> None:
         """Delete the rows whose primary key `key` is one of `keys`, without waiting for any other row."""
@@ -171,7 +171,7 @@ class Dialect(ABC):
         """Draw a fencing token. The one row has the token, and `markers.STORED_PERIODS`."""
 
     def send_token_draw_if_unused(self, connection: Connection, keys: Sequence[str]) -> Rows:
-        """Do what `send_token_draw` does if `statements.ARE_KEYS_UNUSED`. No row is returned otherwise, or if it saves nothing."""
+        """Draw a token early if `statements.ARE_KEYS_UNUSED` holds, to save a round trip. With no row, the caller draws later."""
         return ()
 
     @abstractmethod
@@ -205,7 +205,7 @@ class Dialect(ABC):
     def choose_placement(
         self, connection: Connection, named: str | None, earlier: Placement | None
     ) -> Placement | None:
-        """Do what `find_placement` does, and lock out other clients that may create tables."""
+        """Return the schema for the tables, or None if there are no schemas, and lock out other clients that create tables."""
         return None
 
     def lock_or_await_creator(self, connection: Connection) -> bool:

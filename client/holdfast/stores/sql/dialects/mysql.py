@@ -1,10 +1,10 @@
-"""The SQL store on MySQL and MariaDB, which have neither RETURNING, notifications nor transactional DDL. MySQL has no sequences.
+"""The SQL store on MySQL and MariaDB, which have no notifications, transactional DDL or UPDATE ... RETURNING.
 
 Invariants:
 * Tokens are AUTO_INCREMENT values of `holdfast_tokens`, so grants of different keys do not wait for each other. Each draw first
   inserts the clock's value, which lifts the counter. So tokens rise whatever has happened to the tables.
-* No statement that locks or changes rows has a subquery, because InnoDB may lock the subquery's rows too. For the same reason no
-  acquire locks its session's row: a shared lock would block the renewal. The sweep deletes only long-ended sessions.
+* No statement that locks or changes rows has a subquery, because InnoDB may lock the subquery's rows too.
+* No acquire locks its session's row, which would block the renewal. That is safe: the sweep deletes only long-ended sessions.
 * Every grant compares the sentinel row of `holdfast_records` (`mysql_tables.py`). Its FLOAT, which a dump rounds, shows restored
   rows. Its time of the last loss shows that a running restore has put back an older marker.
 * An exact copy of that table shows only in its creation time, which takes MySQL half a millisecond to read. So a connection reads
@@ -109,8 +109,7 @@ class MysqlDialect(Dialect):
     def check_server(
         self, connection: Connection, address: StoreAddress, *, is_new_place: bool
     ) -> None:
-        self.require_writable(connection)
-        if connection.execute(_SETTINGS).one().is_durable:
+        if self._read_settings_if_writable(connection).is_durable:
             return
         fault = (
             f"{address.shown} does not flush each commit, so a power cut loses the last locks and records; set "
@@ -122,9 +121,15 @@ class MysqlDialect(Dialect):
             log.warning("%s", fault)
 
     def require_writable(self, connection: Connection) -> None:
-        if connection.execute(_SETTINGS).one().is_read_only:
+        self._read_settings_if_writable(connection)
+
+    def _read_settings_if_writable(self, connection: Connection) -> Row[Any]:
+        """Return the row of `_SETTINGS`, or raise `NotSent` if the server is read-only."""
+        settings = connection.execute(_SETTINGS).one()
+        if settings.is_read_only:
             connection.invalidate()  # the same name may lead to the new primary by now
             raise NotSent(driver_errors.READ_ONLY_SERVER)
+        return settings
 
     def build_upsert(self, table: sa.Table, rows: Any, *changed: str) -> Any:
         statement = mysql.insert(table).values(rows)

@@ -145,9 +145,8 @@ class PostgresDialect(Dialect):
         return connection.execute(locking.returning(*locks.c)).all()
 
     def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
-        return column == sa.any_(
-            sa.func.array(_select_listed(keys).scalar_subquery())
-        )  # which uses the index
+        # Comparing with an array makes the planner use the index.
+        return column == sa.any_(sa.func.array(_select_listed(keys).scalar_subquery()))
 
     def write_many_records(
         self, connection: Connection, rows: Sequence[Mapping[str, object]]

@@ -119,9 +119,8 @@ def list_closed_keys(
         return []
     if by in (None, "done"):
         query = (_CURRENT if by is None else _CURRENT.where(~_IS_ATTEMPT)).order_by(records.c.key)
-        query = query.with_hint(
-            records, "FORCE INDEX (PRIMARY)", "mysql"
-        )  # or it may sort all unexpired rows
+        # Without the hint, MySQL may sort all unexpired rows.
+        query = query.with_hint(records, "FORCE INDEX (PRIMARY)", "mysql")
     else:
         query = _UNSETTLED.where(_IS_PENDING) if by == "pending" else _UNSETTLED
     page: list[ClosedView] = []

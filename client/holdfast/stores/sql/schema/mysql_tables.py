@@ -66,17 +66,17 @@ _IS_OURS: Final = "table_schema = DATABASE() AND table_name IN ({})".format(
     ", ".join(f"'{each.name}'" for each in TABLES)
 )
 _HAS_ORIGIN: Final = (
-    "EXISTS (SELECT 1 FROM information_schema.routines"  # noqa: S608
+    "EXISTS (SELECT 1 FROM information_schema.routines"  # noqa: S608 - constants
     f" WHERE routine_schema = DATABASE() AND routine_name = '{ORIGIN}')"
 )
-_ENGINES: Final = f"SELECT table_name, engine FROM information_schema.tables WHERE {_IS_OURS}"  # noqa: S608
-_COLUMNS: Final = f"SELECT table_name, column_name, data_type, column_key FROM information_schema.columns WHERE {_IS_OURS}"  # noqa: S608
+_ENGINES: Final = f"SELECT table_name, engine FROM information_schema.tables WHERE {_IS_OURS}"  # noqa: S608 - constants
+_COLUMNS: Final = f"SELECT table_name, column_name, data_type, column_key FROM information_schema.columns WHERE {_IS_OURS}"  # noqa: S608 - constants
 _DELETE_SENTINEL: Final = (
-    f"DELETE FROM {records.name} WHERE `key` = ''"  # noqa: S608
+    f"DELETE FROM {records.name} WHERE `key` = ''"  # noqa: S608 - constants
     f" AND (SELECT count(*) FROM information_schema.tables WHERE {_IS_OURS}) < {len(TABLES)}"
 )
 _INSERT_STORE_ROW: Final = (
-    f"INSERT INTO {store.name} (id, version, token, number, swept_ms)"  # noqa: S608
+    f"INSERT INTO {store.name} (id, version, token, number, swept_ms)"  # noqa: S608 - constants
     f" VALUES (1, {VERSION}, 0, {_HAS_ORIGIN}, 0) ON DUPLICATE KEY UPDATE id = id"
 )
 _CREATE_ORIGIN: Final = f"CREATE PROCEDURE {{}}{ORIGIN}() SQL SECURITY INVOKER DO 0"
