@@ -370,7 +370,8 @@ class AsyncClient(ClusterCalls):
                 to run the body again.
                 `verify`: True declares that `recover` asks the provider. It then also runs before a first attempt while the store
                 may lack records, as after a restore; with `"always"`, at all times.
-                `final`: exception classes that are results, such as a decline. Duplicates raise them again.
+                `final`: exception classes that are results, such as a decline. Duplicates raise them again. A mapping, such
+                as `{"CardDeclined": stripe.CardError}`, gives the names to store, which other languages can share.
                 `no_effect`: exception classes that prove that this run of the body changed nothing, so the next call may run it.
                 `keep`: True, or names of arguments, to store while the key is in doubt, for `reconcile`; at most 4 KiB.
                 `payload`: the arguments that must match between duplicates; the default is all but `self` and `cls`.

@@ -412,8 +412,11 @@ class OnceTask(_GuardedTask):
     """A scoped SQLAlchemy session, or its getter, whose commit the result awaits besides Django's. False waits for neither."""
     once_no_effect: type[Exception] | Sequence[type[Exception]] = ()
     """Exceptions after which the body certainly had no effect, also as `self.retry(exc=...)`."""
-    once_final: type[Exception] | Sequence[type[Exception]] = ()
-    """Exceptions of the body or `once_recover` that are results, such as a decline. They are stored, and never retried."""
+    once_final: type[Exception] | Sequence[type[Exception]] | Mapping[str, type[Exception]] = ()
+    """Exceptions of the body or `once_recover` that are results, such as a decline. They are stored, and never retried.
+
+    A mapping gives each class the name under which it is stored.
+    """
     once_keep: bool | str | Sequence[str] = False
     """True, or names of arguments, to store while the key is in doubt or pending, for `reconcile`."""
     once_renamed: Mapping[str, str] = MappingProxyType({})

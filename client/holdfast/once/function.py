@@ -6,6 +6,7 @@ import functools
 import inspect
 import logging
 from collections import deque
+from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypedDict, Unpack
@@ -28,9 +29,10 @@ from holdfast.options import AttemptOptions, lock_options, option_values
 from holdfast.runtime.durations import Duration, confirm_seconds
 from holdfast.runtime.functions import function_name, is_coroutine_or_generator, signature_of
 from holdfast.stores.capabilities import SupportedOperations
+from holdfast.wire import ERROR_BYTES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Sequence
     from contextlib import AbstractContextManager
 
     from holdfast.grant import Grant
@@ -68,7 +70,7 @@ class OnceKeywords(TypedDict, total=False):
     recover: Callable[..., object] | None
     verify: bool | Literal["always"]
     no_effect: type[BaseException] | Sequence[type[BaseException]]
-    final: type[Exception] | Sequence[type[Exception]]
+    final: type[Exception] | Sequence[type[Exception]] | Mapping[str, type[Exception]]
     keep: bool | str | Sequence[str]
     payload: str | Sequence[str] | None
     renamed: Mapping[str, str]
@@ -151,11 +153,11 @@ class OnceFunction:
             )
         self.retain_ms: int = retention_to_ms(retain := options.pop("retain", RETAIN_SECONDS))
         confirm_seconds("retain", retain)
-        final = _parse_exception_classes("final", options.pop("final", ()))
+        final, error_names = _parse_final(options.pop("final", ()))
         self._error_kinds = _assign_error_kinds(
             final, _parse_exception_classes("no_effect", options.pop("no_effect", ()))
         )
-        self.final_codec: FinalErrorCodec = FinalErrorCodec(final)
+        self.final_codec: FinalErrorCodec = FinalErrorCodec(final, error_names)
         self._recover: Callable[..., Any] | None = options.pop("recover", None)
         self._verify = _check_verify(options.pop("verify", False), has_recover=self.has_recover)
         self._warned_periods: deque[int] = deque(maxlen=_WARNED_PERIODS_MAX)
@@ -396,6 +398,22 @@ def _parse_exception_classes(option: str, given: Any) -> tuple[type[Exception], 
         if not (isinstance(each, type) and issubclass(each, Exception)):
             raise TypeError(f"{option} takes subclasses of Exception, not {each!r}")
     return classes
+
+
+def _parse_final(given: Any) -> tuple[tuple[type[Exception], ...], dict[str, type[Exception]]]:
+    """Return the classes of the option `final`, and their explicit names if the option is a mapping."""
+    if not isinstance(given, Mapping):
+        return _parse_exception_classes("final", given), {}
+    for name in given:
+        if not isinstance(name, str):
+            raise TypeError(
+                f'final has the key {name!r}; map names to classes, as in final={{"CardDeclined": CardError}}'
+            )
+        if not (name.strip() and name.isprintable() and len(name.encode()) <= ERROR_BYTES_MAX):
+            raise ValueError(
+                f"final has the name {name!r}; use 1 to {ERROR_BYTES_MAX} bytes of printable text"
+            )
+    return _parse_exception_classes("final", list(given.values())), dict(given)
 
 
 def _assign_error_kinds(

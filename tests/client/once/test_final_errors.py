@@ -18,6 +18,7 @@ import stripe
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+import holdfast.testing
 from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.once.serialization.results import CONVERSION_ERRORS, ResultCodec
 from holdfast.wire import build_error_result, stored_error_name
@@ -311,3 +312,112 @@ def test_result_that_imitates_an_error_stays_a_result(annotation):
         stored = codec.encode(value)
         assert stored_error_name(stored) is None
         assert codec.decode(stored) == value
+
+
+# -- explicit names
+
+
+def named_codec(**names):
+    return FinalErrorCodec(tuple(names.values()), names)
+
+
+def write_foreign(name, message, attributes):
+    return json.dumps(
+        {"$holdfast": ["$error", name, {"message": message, "attributes": attributes}]}
+    )
+
+
+def test_error_is_stored_under_the_first_name_of_its_nearest_listed_class():
+    base = define("Refused")
+    middle = define("CardRefused", base)
+    leaf = define("Expired", middle)
+    codec = named_codec(Any=base, Card=middle, OldCard=middle)
+    text = codec.encode(leaf("no"))
+    assert (stored_error_name(text), stored_error_name(codec.encode(base()))) == ("Card", "Any")
+    assert type(codec.decode(text)) is type(FinalErrorCodec((base,)).decode(text)) is leaf
+    assert type(codec.decode(build_error_result("OldCard"))) is middle
+
+
+def test_explicit_name_finds_a_renamed_class_and_wins_over_the_stored_class():
+    old, new = define("Old", Declined), define("New")
+    text = named_codec(Card=old).encode(old("no", code="51"))
+    for codec in (named_codec(Card=new), named_codec(Card=new, Other=old)):
+        error = codec.decode(text)
+        assert (type(error), str(error), error.code) == (new, "no", "51")
+
+
+def test_error_stored_under_its_class_name_is_read_after_a_change_to_a_mapping():
+    codec = named_codec(Card=Declined)
+    for text in (FinalErrorCodec((Declined,)).encode(Declined()), build_error_result("Declined")):
+        assert type(codec.decode(text)) is Declined
+
+
+def test_unknown_name_suggests_a_mapping():
+    with pytest.raises(ValueError, match=r"final=\{'Card': YourError\}"):
+        named_codec(Other=Declined).decode(build_error_result("Card"))
+
+
+def test_longest_name_is_stored_whole():
+    name = '"' * 200
+    codec = named_codec(**{name: Declined})
+    text = codec.encode(Declined("x" * 9_000))
+    assert (stored_error_name(text), len(text.encode()) <= 4096) == (name, True)
+
+
+def test_stripe_decline_of_another_language_has_its_message_and_plain_fields():
+    fields = {"code": "card_declined", "decline_code": "lost_card", "statusCode": 402}
+    text = write_foreign("CardDeclined", "Declined.", fields | {"rate": ["float", "1.5"]})
+    error = named_codec(CardDeclined=stripe.CardError).decode(text)
+    assert (type(error), str(error), error.user_message) == (stripe.CardError, *["Declined."] * 2)
+    assert vars(error).items() >= (fields | {"rate": 1.5, "http_status": None}).items()
+
+
+class Unbuildable(Exception):
+    def __init__(self, response):
+        self.code = response.code
+
+
+@pytest.mark.parametrize("kind", [stripe.CardError, Required, Unbuildable, Slotted, KeyError])
+def test_fields_of_another_language_replace_no_method_property_or_special_name(kind):
+    reserved = ("add_note", "with_traceback", "args", "__notes__", "__class__", "__dict__")
+    text = write_foreign("Card", "no", dict.fromkeys(reserved, "x") | {"code": "51"})
+    error = named_codec(Card=kind).decode(text)
+    assert (isinstance(error, kind), str(error), error.code) == (True, "no", "51")
+    assert vars(error).keys().isdisjoint(reserved)
+
+
+def test_error_of_another_language_may_have_null_members():
+    error = named_codec(Card=Declined).decode(write_foreign("Card", None, None))
+    assert (type(error), str(error)) == (Declined, "Card")
+
+
+def test_once_stores_a_stripe_decline_under_its_explicit_name():
+    with holdfast.testing.Cluster() as cluster:
+        hf = cluster.connect_sync()
+
+        @hf.once("p/{payment}", final={"CardDeclined": stripe.CardError})
+        def collect(payment: str) -> str:
+            raise stripe.CardError("Declined.", None, "card_declined", http_status=402)
+
+        for _ in range(2):
+            with pytest.raises(stripe.CardError, match="Declined") as raised:
+                collect("1")
+            assert (raised.value.code, raised.value.http_status) == ("card_declined", 402)
+        assert hf.read_lock("p/1").closed.error == "CardDeclined"
+
+
+@pytest.mark.parametrize(
+    "final",
+    [
+        *({name: Declined} for name in ("", " ", "a\n", "\ud800", "é" * 101, 5)),
+        {Declined: "Card"},
+        {"Card": (Declined,)},
+        {"Card": TimeoutError},
+    ],
+)
+def test_invalid_mapping_is_refused_at_decoration(final):
+    with (
+        holdfast.testing.Cluster() as cluster,
+        pytest.raises((TypeError, ValueError), match="final"),
+    ):
+        cluster.connect_sync().once("p/{payment}", final=final)(lambda payment: None)

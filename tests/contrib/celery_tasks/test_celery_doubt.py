@@ -146,6 +146,13 @@ def test_undecided_error_under_a_listed_base_class_is_retried_and_recovered(
     assert (payments.deliver(), payments.body.call_count) == ("paid", 1)
 
 
+def test_final_error_is_stored_under_its_explicit_name(payments):
+    define(payments, once_final={"CardDeclined": stripe.CardError})
+    payments.body.side_effect = stripe.CardError("Declined.", None, "no_funds", http_status=402)
+    assert [payments.deliver(), payments.deliver()] == [stripe.CardError] * 2
+    assert (read_closure(payments), payments.body.call_count) == (("declined", "CardDeclined"), 1)
+
+
 def test_stored_error_is_final_even_if_its_class_looks_undecided(payments):
     @define(payments).once(KEY, final=DeclinedAfterTimeout, payload=())
     def collect_before_deploy():

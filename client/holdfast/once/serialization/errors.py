@@ -4,17 +4,18 @@ The JSON is `{"$holdfast":["$error",name,content]}`. Invariant: no successful re
 two items in that array. So no release reads an error as a success.
 
 Decoding imports nothing: it selects only among the `final=` classes and their loaded subclasses. An exception's constructor
-runs only if the error was stored by name alone, for example by an operator.
+runs only if the error was stored without Python's class names, by an operator or by a client in another language.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import itertools
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from enum import Enum
 from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, Final
@@ -43,8 +44,14 @@ _ELLIPSIS: Final = "..."
 class FinalErrorCodec:
     """Encodes and decodes the exceptions that one `once` function stores with its `final=` option."""
 
-    def __init__(self, classes: tuple[type[Exception], ...]) -> None:
+    def __init__(
+        self,
+        classes: tuple[type[Exception], ...],
+        names: Mapping[str, type[Exception]] | None = None,
+    ) -> None:
+        """Create a codec for `classes` and their subclasses. `names` maps stored names to them; a class's first name is written."""
         self._classes = classes
+        self._classes_by_name = dict(names or {})
 
     def encode(self, error: Exception) -> str:
         """Encode `error` as JSON within the result size limit. This never fails: values that cannot be stored are left out."""
@@ -56,7 +63,9 @@ class FinalErrorCodec:
         with contextlib.suppress(Exception):  # the class alone is still a final answer
             content = _describe(error)
         content["classes"] = list(names)
-        start = f"{ERROR_RESULT_PREFIX}{_to_json(_shorten(kind.__name__, NAME_BYTES_MAX))},"
+        explicit = [name for name, each in self._classes_by_name.items() if each in listed[:1]]
+        name = explicit[0] if explicit else _shorten(kind.__name__, NAME_BYTES_MAX)
+        start = f"{ERROR_RESULT_PREFIX}{_to_json(name)},"
         _shrink(content, RESULT_BYTES_MAX - len(start.encode()) - len("]}"))
         return start + _to_json(content) + "]}"
 
@@ -64,26 +73,32 @@ class FinalErrorCodec:
         """Rebuild an exception from the stored JSON `text`.
 
         Raises:
-            ValueError: `text` is not a stored error, or the error's class is not among the `final=` classes and their subclasses.
+            ValueError: `text` is not a stored error, or `final=` has neither the error's name, nor its class or a base class.
         """
         try:
             _, name, given = json.loads(text)["$holdfast"]
-            # An operator, or a program in another language, gives only the name and perhaps a message.
-            content = {"classes": [name], "attributes": {}, **given}
+            # An operator, or a program in another language, gives only the name, and perhaps a message and attributes.
+            content = {"classes": [name], **given}
             content.setdefault("args", [content.get("message") or name])
             names = [each.rpartition(":")[::2] for each in content["classes"]]
-            content |= {"args": list(content["args"]), "attributes": dict(content["attributes"])}
+            attributes = dict(content.get("attributes") or {})
+            content |= {"args": list(content["args"]), "attributes": attributes}
+            named = self._classes_by_name.get(name)
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
             raise ValueError(
                 "the result is not a stored error that this version can read; correct it with `holdfast resolve`"
             ) from None
-        for kind in self._find_classes(names):
-            if "classes" not in given and (error := _construct(kind, content["args"])) is not None:
-                return error
-            if (error := _build(kind, content)) is not None:
+        if is_foreign := "classes" not in given:
+            content["is_exact"] = bool(content.get("message"))
+        kinds = list(self._find_classes(names))
+        if named is not None:
+            kinds = [*(each for each in kinds if not is_foreign and issubclass(each, named)), named]
+        for kind in kinds:
+            if (error := (_build_foreign if is_foreign else _build)(kind, content)) is not None:
                 return _with_message(error, content)
         raise ValueError(
-            f"the stored error is a {name}, which is not among the classes of final=; add that class or a base class of it"
+            f"the stored error is a {name}, which is not among the classes of final=; add that class or a base class of it, "
+            f"or map the name to a class, as in final={{{name!r}: YourError}}"
         )
 
     def _find_classes(self, names: list[tuple[str, str]]) -> Iterator[type[Exception]]:
@@ -261,6 +276,27 @@ def _construct(kind: type[Exception], args: list[Any]) -> Exception | None:
         return None
 
 
+def _build_foreign(kind: type[Exception], content: dict[str, Any]) -> Exception | None:
+    """Create a `kind` exception from `content` that an operator or another language has stored, or return None.
+
+    The constructor runs first, because `content` lacks the attributes that the class's own methods need.
+    """
+    plain = {name: each for name, each in content["attributes"].items() if _is_field(kind, name)}
+    if (error := _construct(kind, content["args"])) is None:
+        return _build(kind, content | {"attributes": plain})
+    types = _types_of(kind)
+    _set_attributes(error, {name: read_value(each, types) for name, each in plain.items()})
+    return error
+
+
+def _is_field(kind: type[Exception], name: object) -> bool:
+    """Return whether an instance of `kind` can take the attribute `name` without hiding a method, a property or a special name."""
+    if type(name) is not str or name.startswith("__"):
+        return False
+    found = inspect.getattr_static(kind, name, None)
+    return type(found) is MemberDescriptorType or not (callable(found) or hasattr(found, "__get__"))
+
+
 def _build(kind: type[Exception], content: dict[str, Any]) -> Exception | None:
     """Create a `kind` exception with the `args` and attributes in `content`. Return None if the class cannot be instantiated."""
     types = _types_of(kind)
@@ -284,15 +320,19 @@ def _assemble(kind: Any, args: tuple[Any, ...], attributes: dict[str, Any]) -> E
         except TypeError:  # another base decides the layout of an instance
             continue
         _ARGS.__set__(error, args)
-        slots = _slots_of(kind)
-        for name, value in attributes.items():
-            if name in slots:
-                with contextlib.suppress(AttributeError, TypeError):  # read-only, or of one type
-                    slots[name].__set__(error, value)
-            else:
-                object.__getattribute__(error, "__dict__")[name] = value
+        _set_attributes(error, attributes)
         return error
     return None
+
+
+def _set_attributes(error: Exception, attributes: dict[str, Any]) -> None:
+    slots = _slots_of(type(error))
+    for name, value in attributes.items():
+        if name in slots:
+            with contextlib.suppress(AttributeError, TypeError):  # read-only, or of one type
+                slots[name].__set__(error, value)
+        else:
+            object.__getattribute__(error, "__dict__")[name] = value
 
 
 def _with_message(error: Exception, content: dict[str, Any]) -> Exception:
