@@ -1,7 +1,14 @@
 """Rebuilds the original call of a `once` function for `reconcile`, from the key and the arguments that `keep=` has stored.
 
-Invariant: an argument that identifies the request is never guessed, because `recover` would miss an existing charge if given a
-wrong value. Each such argument was stored, is confirmed by the stored argument hash, or becomes a placeholder that raises on use.
+Invariant: "not found" is trusted only if no argument was guessed, because `recover` would miss an existing charge if given a wrong
+value. Completeness is judged by what the attempt has stored, since a deploy may have changed `keep` and `payload`:
+
+    time 0  a call passes account="a", which is neither kept nor compared; the charge succeeds, and its response is lost
+    time 1  a deploy adds `account` to `keep` and `payload`
+    time 2  the default of `account` gives the stored hash, which omits defaults, and `recover` searches the wrong account
+
+A deploy that only adds `account` as an optional parameter leaves the same record. So such a default serves to find a result, and
+counts as a guess unless the attempt is known to have kept all its arguments.
 """
 
 from __future__ import annotations
@@ -12,12 +19,15 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 from holdfast.runtime.functions import signature_of
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from holdfast.once.flow import OnceCall
     from holdfast.once.function import OnceFunction
 
 _SESSION_REMEDY: Final = "give the session a default, or pass a scoped session as transaction="
+
+_ALL_KEPT_SUFFIX: Final = "} "
+"""The end of the kept arguments of a client that declares them to be all arguments of the call."""
 
 
 class ArgumentsUnavailable(Exception):
@@ -25,13 +35,21 @@ class ArgumentsUnavailable(Exception):
 
 
 class RestoredCall(NamedTuple):
-    """A `once` call rebuilt for `reconcile`. `is_complete` is false if a placeholder replaces an argument that was not stored.
-
-    `NOT_DONE` from an incomplete call is not trusted: `recover` may have tested the placeholder with `is None`, which cannot raise.
-    """
+    """A `once` call rebuilt for `reconcile`, in which a placeholder or a guessed default may replace an argument."""
 
     call: OnceCall
-    is_complete: bool
+    has_placeholder: bool = False
+    has_guessed_default: bool = False
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the call has the attempt's arguments, so that "not found" can be trusted. The call must hold its key.
+
+        A placeholder is no protection: `recover` may have tested it with `is None`, which cannot raise.
+        """
+        # A key has a note only if payments made all its attempts, and a payment keeps all its arguments.
+        has_kept_all = self.call.hold.response.attempt.doubt_note is not None
+        return not self.has_placeholder and (has_kept_all or not self.has_guessed_default)
 
 
 class _NotKept:
@@ -121,7 +139,11 @@ def _build_calls(
     calls = []
     if not (required or function.accepts_any_digest):
         args, kwargs = keeper.build_call(kept or "{}", known)
-        calls.append(RestoredCall(function.prepare_lookup(args, kwargs, any_digest=False), True))
+        call = function.prepare_lookup(args, kwargs, any_digest=False)
+        is_guessed = not (kept or "").endswith(_ALL_KEPT_SUFFIX) and any(
+            _is_default_guessed(function, each.name) for each in _list_unknown(parameters, known)
+        )
+        calls.append(RestoredCall(call, has_guessed_default=is_guessed))
     # If nothing is missing, or the instance counts, another digest means other work.
     may_differ = (placeholders or function.accepts_any_digest) and not any(
         map(function.is_compared, bound)
@@ -129,7 +151,7 @@ def _build_calls(
     if kept is not None and may_differ and not any(map(_is_variadic, optional)):
         args, kwargs = keeper.build_call(kept, bound | placeholders)
         call = function.prepare_lookup(args, kwargs, any_digest=True)
-        calls.append(RestoredCall(call, not placeholders))
+        calls.append(RestoredCall(call, has_placeholder=bool(placeholders)))
     if not calls:
         missing = f"the argument {absent[0].name!r}" if absent else "an argument"
         is_session = [each.name for each in absent] == [session]
@@ -139,6 +161,27 @@ def _build_calls(
             "and deliver this message again or resolve the key"
         )
     return calls
+
+
+def _list_unknown(
+    parameters: Mapping[str, inspect.Parameter], known: Mapping[str, Any]
+) -> list[inspect.Parameter]:
+    """Return the parameters that have no value in `known`, not even in its `**kwargs`."""
+    names = set(known)
+    for each in parameters.values():
+        if each.kind is each.VAR_KEYWORD:
+            names.update(known.get(each.name, ()))
+    return [each for each in parameters.values() if each.name not in names]
+
+
+def _is_default_guessed(function: OnceFunction, name: str) -> bool:
+    """Return whether an attempt that did not store the optional argument `name` may have passed another value than its default."""
+    if name == function.transaction.parameter:
+        return False
+    if function.is_keeping and name in function.keeper.names:
+        # If this function would have stored it, the attempt ran under other options, and its hash may not cover the argument.
+        return function.keeper.can_keep_default(name)
+    return not function.is_compared(name)
 
 
 def _read_arguments_in_key(function: OnceFunction, key: str) -> dict[str, Any]:

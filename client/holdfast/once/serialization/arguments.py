@@ -114,6 +114,17 @@ class ArgumentKeeper:
             self._check_keys(arguments, name, member)
         return text
 
+    def can_keep_default(self, name: str) -> bool:
+        """Return whether `encode` would store the default of the optional parameter `name`, instead of omitting it."""
+        parameter = self._parameters[name]
+        if parameter.kind in _COLLECTIONS:
+            return True
+        try:
+            (self._codecs.get(name) or self._build_codec(name)).encode(parameter.default)
+        except _NotKeepable:
+            return False
+        return True
+
     def _check_keys(self, arguments: Mapping[str, Any], name: str, member: str) -> None:
         """Raise `TypeError` if encoding and decoding the argument `name` would change the lock key, as with a named time zone."""
         original = dict(arguments)

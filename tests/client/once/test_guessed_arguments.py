@@ -1,0 +1,152 @@
+"""`reconcile` trusts "not found" only if it has the arguments of the attempt, whatever a deploy has changed since."""
+
+import pytest
+
+import holdfast
+from holdfast.once.serialization.arguments import ArgumentKeeper
+from holdfast.testing import Cluster
+
+KEY = "p/{payment}"
+NOW = {"older_than": 0, "reopen_after": 0}
+ONLY_AMOUNT = {"keep": "amount", "payload": "amount"}
+CONNECTION = object()
+
+
+@pytest.fixture
+def cluster():
+    with Cluster() as made:
+        yield made
+
+
+@pytest.fixture
+def hf(cluster):
+    return cluster.connect_sync()
+
+
+def before(payment: str, amount: int = 5):
+    raise TimeoutError
+
+
+def required(payment: str, amount: int = 5, *, account: str):
+    raise TimeoutError
+
+
+def optional(payment: str, amount: int = 5, account: str | None = None):
+    raise TimeoutError
+
+
+def variadic(payment: str, amount: int = 5, **extra: str):
+    raise TimeoutError
+
+
+def find_nothing(*args, **kwargs):
+    return holdfast.NOT_DONE
+
+
+def declare_payment(hf, function, resend_for=3600, **options):
+    callbacks = dict.fromkeys(("find", "book"), lambda *args, **kwargs: None)
+    return hf.payment(KEY, **callbacks, resend_for=resend_for, **options)(function)
+
+
+def leave_in_doubt(function, **kwargs):
+    with pytest.raises(TimeoutError):
+        function("1", **kwargs)
+
+
+def reconcile(hf, function, **options):
+    (key,) = hf.reconcile(function, **NOW, **options).keys
+    return key.outcome
+
+
+each_deploy = pytest.mark.parametrize(
+    ("function", "old", "payload"),
+    [
+        (function, old, payload)
+        for function in (required, optional, variadic)
+        for old, payload in (
+            (ONLY_AMOUNT, "amount"),
+            ({"payload": "payment"}, "payment"),
+            ({"keep": "amount", "payload": ("payment", "amount")}, None),
+            ({"payload": "payment"}, None),
+            ({"keep": "amount"}, None),
+            (ONLY_AMOUNT, ()),
+            ({"keep": "amount", "payload": ()}, "amount"),
+        )
+    ],
+)
+
+
+@each_deploy
+def test_key_is_neither_reopened_nor_rerun_after_keep_grows(hf, function, old, payload):
+    leave_in_doubt(hf.once(KEY, **old)(function), account="a")
+    deployed = hf.once(KEY, recover=find_nothing, keep=True, payload=payload)(function)
+    assert [reconcile(hf, deployed, rerun=each) for each in (True, False)] == ["no_arguments"] * 2
+
+
+@each_deploy
+def test_payment_neither_resends_nor_declines_a_key_of_once_with_fewer_arguments(
+    cluster, function, old, payload
+):
+    with cluster.connect_sync() as hf:
+        leave_in_doubt(hf.once(KEY, **old)(function), account="a")
+    cluster.advance_sync(3700)
+    hf = cluster.connect_sync()
+    for resend_for in (86_400, 0):
+        deployed = declare_payment(hf, function, resend_for, payload=payload)
+        assert reconcile(hf, deployed) == "no_arguments"
+
+
+@pytest.mark.parametrize("function", [optional, variadic])
+def test_argument_that_is_neither_kept_nor_compared_is_a_guess_without_a_deploy(hf, function):
+    collect = hf.once(KEY, recover=find_nothing, **ONLY_AMOUNT)(function)
+    leave_in_doubt(collect, account="a")
+    assert reconcile(hf, collect) == "no_arguments"
+
+
+@pytest.mark.parametrize("keep", [False, "amount", True])
+@pytest.mark.parametrize("function", [optional, variadic])
+def test_default_that_was_kept_or_compared_reopens_the_key(hf, function, keep):
+    collect = hf.once(KEY, recover=find_nothing, keep=keep)(function)
+    leave_in_doubt(collect)
+    assert reconcile(hf, collect) == "reopened"
+
+
+def test_default_that_cannot_be_kept_reopens_the_key(hf):
+    @hf.once(KEY, recover=find_nothing, keep=True, payload="payment")
+    def collect(payment: str, connection=CONNECTION):
+        raise TimeoutError
+
+    leave_in_doubt(collect)
+    assert reconcile(hf, collect) == "reopened"
+
+
+def test_kept_keyword_that_became_a_parameter_reopens_the_key(hf):
+    options = {"recover": find_nothing, "keep": True, "payload": "amount"}
+    leave_in_doubt(hf.once(KEY, **options)(variadic), account="a")
+
+    @hf.once(KEY, **options)
+    def deployed(payment: str, amount: int = 5, account: str | None = None, **extra: str): ...
+
+    assert reconcile(hf, deployed) == "reopened"
+
+
+def test_new_optional_parameter_of_once_gets_its_default_to_find_a_result(hf):
+    leave_in_doubt(hf.once(KEY, keep=True)(before))
+    deployed = hf.once(KEY, recover=lambda payment, amount, account: [account], keep=True)(optional)
+    assert (reconcile(hf, deployed), deployed("1")) == ("settled", [None])
+
+
+@pytest.mark.parametrize("payload", [None, "amount"])
+def test_payment_is_sent_again_after_a_deploy_that_adds_an_optional_parameter(hf, payload):
+    def send(payment: str, amount: int = 5, account: str | None = None):
+        return holdfast.Paid("ch_1")
+
+    leave_in_doubt(declare_payment(hf, before, payload=payload))
+    assert reconcile(hf, declare_payment(hf, send, payload=payload)) == "settled"
+
+
+def test_final_space_of_kept_arguments_declares_them_complete(hf, monkeypatch):
+    monkeypatch.setattr(ArgumentKeeper, "encode", lambda *_: '{"payment":"1","amount":5} ')
+    leave_in_doubt(hf.once(KEY, keep=True)(before))
+    assert hf.read_lock("p/1").closed.doubt.arguments.endswith(" ")
+    assert reconcile(hf, hf.once(KEY, recover=find_nothing, keep=True)(optional)) == "reopened"
