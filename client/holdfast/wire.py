@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 from enum import StrEnum
 from typing import Annotated, Any, Final, Literal, TypeVar
 
@@ -111,8 +112,40 @@ RESOLVED_NOTE_PREFIX: Final = '{"$holdfast":["$resolved",'
 _read_json_value: Final = json.JSONDecoder().raw_decode
 
 
+def _match_json_string(text: str) -> str:
+    """Return a pattern for the JSON string of the ASCII `text`, in which each character may be escaped."""
+    return '"' + "".join(rf"(?:{re.escape(each)}|\\u(?i:{ord(each):04x}))" for each in text) + '"'
+
+
+_SPACE: Final = r"[ \t\n\r]*+"
+_TAGS: Final = "|".join(map(_match_json_string, ("$error", "$payment", "$resolved")))
+_match_tagged_prefix: Final = re.compile(
+    rf"{_SPACE}\{{{_SPACE}{_match_json_string('$holdfast')}{_SPACE}:{_SPACE}"
+    rf"(?:\[{_SPACE}({_TAGS}){_SPACE},{_SPACE})?"
+).match
+
+
+def normalize_prefix(text: str) -> str:
+    """Remove white space and escapes from the prefix that marks a result or a note as tagged, as an error or as a payment's.
+
+    The lock table compares these prefixes exactly, so a request is normalized before it enters the log. Other text is unchanged.
+    """
+    if (found := _match_tagged_prefix(text)) is None:
+        return text
+    tag = "" if found[1] is None else f'["{json.loads(found[1])}",'
+    return f'{{"$holdfast":{tag}{text[found.end() :]}'
+
+
+def read_error_name(result: str) -> str | None:
+    """Return the name of the final error in `result`, or None. Clients use this, because older nodes stored any spelling."""
+    return stored_error_name(normalize_prefix(result))
+
+
 def stored_error_name(result: str) -> str | None:
-    """Return the class name of an error that is stored as a result, or None for an ordinary result."""
+    """Return the class name of an error that is stored as a result, or None for an ordinary result.
+
+    This is a rule of the lock table, so it accepts only the exact prefix, and old logs replay to the same state.
+    """
     if not result.startswith(ERROR_RESULT_PREFIX):
         return None
     name = None

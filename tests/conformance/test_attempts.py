@@ -71,6 +71,25 @@ async def resolve(raw: Raw, key: str, token: int, **more: Any) -> bool:
     return bool((await raw.call("/locks/resolve", **body)).body["resolved"])
 
 
+async def test_prefix_of_a_result_or_a_note_is_stored_without_spaces_and_escapes(
+    raw: Raw, key: str
+) -> None:
+    error = '\n{ "\\u0024holdfast" : [ "$error" , "X",{}]}'
+    hold, _ = await begin(raw, key, FIRST)
+    for _ in range(2):  # a repeat is recognized
+        await send(raw, "complete", hold, result=error, retain_ms=HOUR_MS)
+    assert await resolve(raw, f"{key}/2", await fail(raw, f"{key}/2"), result=error)
+    for each in (key, f"{key}/2"):
+        refusal = await refusal_of(raw, each, FIRST)
+        assert refusal["code"] == "declined"
+        assert refusal["closed"]["result"] == wire.build_error_result("X")
+    hold, _ = await begin(raw, f"{key}/3", {**RECOVER, "payment": True})
+    note = '{"$holdfast": ["$payment", {}]}'
+    await send(raw, "mark", hold, mark="pending", check_after_ms=0, note=note)
+    await send(raw, "release", hold)
+    assert (await read_closed(raw, f"{key}/3"))["doubt"]["note"] == note.replace(" ", "")
+
+
 async def test_attempt_that_has_waited_is_granted_with_the_idempotency_key(
     raw: Raw, key: str, queue_is: QueueIs
 ) -> None:

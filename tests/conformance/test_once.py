@@ -16,6 +16,7 @@ from sqlalchemy import Engine, create_engine, event
 import holdfast
 import holdfast.testing
 from holdfast.fencing.idempotency import idempotency_uuid
+from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.stores.memory import node as memory_node
 from holdfast.table.limits.definitions import Limits
 from holdfast_jepsen.servers.mysql import MysqlServer
@@ -85,6 +86,18 @@ async def test_once_holds_its_locks_while_the_function_runs_and_then_stores_the_
     with pytest.raises(holdfast.AlreadyDone):
         async with site.hf.lock(key):
             pytest.fail("a done key was granted")
+
+
+async def test_final_error_that_is_written_with_spaces_declines_the_key(
+    site: Site, style: str, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each style of client completes on its own path."""
+    spaced = ' { "$holdfast": [ "$error", "Declined", {}]}'
+    monkeypatch.setattr(FinalErrorCodec, "encode", lambda *_: spaced)
+    with pytest.raises(Declined):
+        await site.once(style, Provider([Declined()]).charge, final=Declined)(key, 5)
+    (closed,) = (await site.hf.closures(key)).closed
+    assert (closed.by, closed.result) == ("declined", '{"$holdfast":["$error","Declined", {}]}')
 
 
 async def test_duplicate_call_returns_the_stored_result_with_the_same_value_and_type(

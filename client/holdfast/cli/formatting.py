@@ -92,7 +92,7 @@ def format_count(count: int, noun: str) -> str:
 
 def format_result(result: str) -> str:
     """Return a stored result for display: unchanged, or as "declined with" and the class name if it encodes an error."""
-    error = wire.stored_error_name(result)
+    error = wire.read_error_name(result)
     return result if error is None else f"declined with {error}"
 
 
@@ -189,7 +189,7 @@ def format_import(record: holdfast.Record) -> str:
 
 def _describe_resolution(record: holdfast.Record) -> str:
     if record.marked_done:
-        is_declined = wire.stored_error_name(record.result_after or "") is not None
+        is_declined = wire.read_error_name(record.result_after or "") is not None
         return "marked declined" if is_declined else "marked done"
     new_idempotency_key = record.context == wire.CONTEXT_NEW_IDEMPOTENCY_KEY
     return "reopened with a new idempotency key" if new_idempotency_key else "reopened"

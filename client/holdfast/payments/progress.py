@@ -100,7 +100,7 @@ def decode_note(note: str | None) -> Progress:
     """
     if not note:
         return Progress()
-    if not note.startswith((_NOTE_PREFIX, wire.RESOLVED_NOTE_PREFIX)):
+    if not wire.normalize_prefix(note).startswith((_NOTE_PREFIX, wire.RESOLVED_NOTE_PREFIX)):
         return _decode_finished(note)
     try:
         content = json.loads(note)[_TAG][1]
@@ -127,7 +127,7 @@ def _decode_finished(result: str) -> Progress:
 def decode_result(result: str) -> Decision:
     """Decode a stored `result` as a payment outcome. A plain `once` or operator result is `Paid`; a stored error is `Declined`."""
     value = _parse_result(result)
-    if (name := wire.stored_error_name(result)) is not None:
+    if (name := wire.read_error_name(result)) is not None:
         kind = Reversed if name == Reversed.__name__ else Declined
         match value:
             case [_, "Declined" | "Reversed", {"message": str(message)}]:

@@ -237,22 +237,25 @@ def parse_mark_request(body: bodies.MarkBody) -> operations.MarkAttempt:
     if not body.note:
         raise bad_request("note", "must not be empty")
     fields.validate_payload_size("note", body.note, wire.NOTE_BYTES_MAX)
-    return operations.MarkWithNote(session, token, body.mark, delay_ms, body.note)
+    note = wire.normalize_prefix(body.note)
+    return operations.MarkWithNote(session, token, body.mark, delay_ms, note)
 
 
 def parse_complete_request(body: bodies.CompleteBody) -> Complete:
     """Build a validated `Complete` from a request body."""
-    _validate_result_and_retention(body.result, body.retain_ms)
+    result = _parse_result(body.result, body.retain_ms)
     session, token = fields.validate_session_id(body.session), fields.validate_token(body.token)
     if body.keys is None:
-        return Complete(session, token, body.result, body.retain_ms)
+        return Complete(session, token, result, body.retain_ms)
     keys = fields.validate_keys(body.keys, wire.KEYS_PER_ACQUIRE_MAX)
-    return operations.CompleteKeys(session, token, body.result, body.retain_ms, keys)
+    return operations.CompleteKeys(session, token, result, body.retain_ms, keys)
 
 
-def _validate_result_and_retention(result: str, retain_ms: int) -> None:
+def _parse_result(result: str, retain_ms: int) -> str:
+    """Validate a result and its retention, and return the text to store."""
     fields.validate_range("retain_ms", retain_ms, wire.RETAIN_MS_MIN, wire.RETAIN_MS_MAX)
     fields.validate_payload_size("result", result, wire.RESULT_BYTES_MAX)
+    return wire.normalize_prefix(result)
 
 
 def parse_checkpoint_request(body: bodies.CheckpointBody) -> operations.Checkpoint:
@@ -308,8 +311,8 @@ def parse_resolve_request(body: bodies.ResolveClosedKeyBody) -> operations.Resol
     if body.new_idempotency_key:
         raise bad_request("new_idempotency_key", "reopens the key, so it cannot have a result")
     retain_ms = wire.RETAIN_MS_MAX if body.retain_ms is None else body.retain_ms
-    _validate_result_and_retention(body.result, retain_ms)
-    return operations.ResolveDone(key, token, reason, operator, body.result, retain_ms)
+    result = _parse_result(body.result, retain_ms)
+    return operations.ResolveDone(key, token, reason, operator, result, retain_ms)
 
 
 def _validate_reason_and_operator(reason: str, operator: str) -> tuple[str, str]:

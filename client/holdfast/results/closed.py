@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any, Literal, TypeAlias
 
 from holdfast.runtime.mistakes import AlwaysTrue
-from holdfast.wire import stored_error_name
+from holdfast.wire import read_error_name
 
 ClosedBy: TypeAlias = Literal["delay", "in_doubt", "pending", "done"]
 
@@ -75,7 +75,7 @@ class Closure:
     def error(self) -> str | None:
         """The class name of the exception that declined the key or first left it in doubt, or None."""
         if self.result is not None:
-            return stored_error_name(self.result)
+            return read_error_name(self.result)
         return None if self.doubt is None else self.doubt.error
 
     @property

@@ -49,9 +49,9 @@ def build_acquire_error(
         return InDoubt(f"{describe_doubt(keys, closed)}; {remedy}", keys=keys, closed=closed)
     if closed is None:  # the node gave no details
         return NotAcquired(f"{describe_keys(keys)} was not acquired: {code}", keys=keys, code=code)
-    if code == Code.ALREADY_DONE:
+    if code == Code.ALREADY_DONE and closed.error is None:
         return AlreadyDone(f"{closed.key!r} is done already", keys=keys, closed=closed)
-    if code == Code.DECLINED:
+    if code in (Code.ALREADY_DONE, Code.DECLINED):
         return AlreadyDone(
             f"{closed.key!r} was declined with {closed.error}", keys=keys, closed=closed
         )

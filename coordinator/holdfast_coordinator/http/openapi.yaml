@@ -222,12 +222,14 @@ paths:
       operationId: complete
       summary: End a hold and store the result of the work.
       description: |
-        For `retain_ms` an acquire of its keys gets `already_done` with the result. Exclusive holds only. A repeat with the same result gets the
-        same response, with the remaining time; 0 if the result has been dropped. A result is never dropped early: if no more can be stored, the
-        call is refused (`limit_reached`), and the hold continues. An attempt has reserved its room, and completes only its first key.
+        `retain_ms` is required: for that long, an acquire of its keys gets `already_done` with the result. Exclusive holds only. A repeat with
+        the same result gets the same response, with the remaining time; 0 if the result has been dropped. A result is never dropped early: if
+        no more can be stored, the call is refused (`limit_reached`), and the hold continues. An attempt has reserved its room, and completes
+        only its first key.
 
         A result that begins with `{"$holdfast":["$error",` is a final error, such as `{"$holdfast":["$error","CardDeclined",{}]}`. An acquire
-        then gets `declined` instead of `already_done`.
+        then gets `declined` instead of `already_done`. White space and escapes in a leading `{"$holdfast":` and in its tag are removed before
+        the result is stored.
       requestBody: {$ref: "#/components/requestBodies/Complete"}
       responses:
         "200":
@@ -286,7 +288,7 @@ paths:
           keeps its token. After `body`, this mark has no effect.
         * `body`: the holder of a lookup is about to do the work. Wait for the response first.
         * `pending`: the provider has accepted the work and will decide later. When the hold ends without a result, the key is pending, and
-          overdue `check_after_ms` after this mark. Only a lookup can take such a key, and it cannot mark `body` or `not_done`.
+          overdue after `check_after_ms`, which this mark requires. Only a lookup can take such a key, and it cannot mark `body` or `not_done`.
         * `not_done`: the lookup has shown that no earlier attempt had an effect, or can still have one. This ends the inherited doubt.
       requestBody: {$ref: "#/components/requestBodies/Mark"}
       responses:

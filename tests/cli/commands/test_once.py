@@ -171,6 +171,23 @@ def test_held_key_gives_the_conflict_exit_code(job, endpoints):
     assert job.runs == []
 
 
+def test_error_with_spaces_is_no_success_even_if_an_older_node_stored_it_as_done(
+    job, endpoints, monkeypatch
+):
+    spaced = '{"$holdfast": ["$error", "CardDeclined", {}]}'
+    assert job.run(f"--result={spaced}").exit_code == 2
+    with (
+        monkeypatch.context() as older_node,
+        holdfast.connect_sync(endpoints) as client,
+        client.lock(job.key) as grant,
+    ):
+        older_node.setattr("holdfast.wire.normalize_prefix", lambda text: text)
+        grant.complete(spaced, retain=60)
+    result = job.run()
+    assert (result.exit_code, job.runs) == (1, [])
+    assert "declined with CardDeclined" in result.stderr
+
+
 @every_store
 def test_key_is_shared_with_a_python_function(job, endpoints):
     with holdfast.connect_sync(endpoints) as client:

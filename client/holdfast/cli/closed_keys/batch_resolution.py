@@ -225,9 +225,10 @@ def _compare_with_same_token(
 def awaits_booking(closed: holdfast.Closure | None, result: str | None) -> bool:
     """Return whether an operator has resolved a payment with `result`, but the payment's `book` callback has yet to record it."""
     doubt = None if closed is None else closed.doubt
-    return (
-        doubt is not None and result is not None and doubt.note == wire.build_resolved_note(result)
-    )
+    if doubt is None or result is None:
+        return False
+    # An older node stores the result as it was sent.
+    return doubt.note in map(wire.build_resolved_note, (result, wire.normalize_prefix(result)))
 
 
 def _records_decision(event: holdfast.Record, decision: Decision) -> bool:

@@ -179,8 +179,8 @@ def is_same_result(one: str | None, other: str | None) -> bool:
     """Return whether two stored results are equal, ignoring JSON whitespace and field order. Errors are compared by class."""
     if one is None or other is None or one == other:
         return one == other
-    if (error := wire.stored_error_name(one)) is not None:
-        return error == wire.stored_error_name(other)
+    if (error := wire.read_error_name(one)) is not None:
+        return error == wire.read_error_name(other)
     canonical = _canonicalize_json(one)
     return canonical is not None and canonical == _canonicalize_json(other)
 
@@ -306,7 +306,7 @@ def _read_result(action: str, typed: str, options: ReadOptions, *, is_exact: boo
             "done needs the function's return value in the column result; or pass --result for all such rows "
             "(null for None)"
         )
-    if wire.stored_error_name(result) is not None:
+    if wire.read_error_name(result) is not None:
         raise InvalidCell(
             "the result of done is a stored error; write declined, and the error's class"
         )

@@ -37,7 +37,7 @@ def _check_result(context: click.Context, option: click.Parameter, text: str) ->
         msgspec.json.decode(text)
     except (msgspec.DecodeError, RecursionError):
         raise click.BadParameter(f"{text!r} is not JSON; put text in double quotes") from None
-    if wire.stored_error_name(text) is not None:
+    if wire.read_error_name(text) is not None:
         raise click.BadParameter(f"{text!r} would mark the key as declined; give a plain value")
     return text
 

@@ -274,7 +274,7 @@ def _confirm_or_exit(
     if not risks:
         return
     after = _describe_outcome(result, new_idempotency_key=new_idempotency_key)
-    if result is not None and wire.stored_error_name(result) is None:
+    if result is not None and wire.read_error_name(result) is None:
         after = f"done: {result}"
     print_notice(f"before: {format_closed_key_reason(closed)}")
     print_notice(f"after:  {after}")
@@ -288,6 +288,6 @@ def _describe_outcome(result: str | None, *, new_idempotency_key: bool) -> str:
     if result is None:
         renewal = ", under a new idempotency key" if new_idempotency_key else ""
         return f"open: the next request runs the work again{renewal}"
-    if wire.stored_error_name(result) is not None:
+    if wire.read_error_name(result) is not None:
         return f"{format_result(result)}: requests get that error instead of running the work"
     return "done: requests get the result instead of running the work"

@@ -65,7 +65,7 @@ class ResultCodec:
 
     def decode(self, text: str) -> Any:
         """Decode a stored result. If the function returns text, input that is not JSON is returned unchanged."""
-        if text.startswith(TAGGED_PREFIX):
+        if wire.normalize_prefix(text).startswith(TAGGED_PREFIX):
             return _call_discreetly(from_tagged, msgspec.json.decode(text)[_TAG], self.types)
         reasons, values = [], []
         for decoder in self._decoders:

@@ -99,8 +99,8 @@ class DirectCalls:
             return partial(self._transact, endings.mark_attempt, mark)
         if kind is entries.ShortCompleteEntry:
             whole = entries.CompleteEntry(*astuple(entry))
-            operations.parse_complete_request(whole)
-            done = DoneResult(entry.result, entry.retain_ms, self._attempts.find(entry.token))
+            result = operations.parse_complete_request(whole).result
+            done = DoneResult(result, entry.retain_ms, self._attempts.find(entry.token))
             end: tuple[Any, ...] = (done, None)
             work: Callable[..., object] = endings.complete_hold
         elif kind is entries.ShortReleaseEntry:
