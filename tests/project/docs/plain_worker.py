@@ -1,6 +1,7 @@
 """A `once` worker that follows docs/guide/http.md and docs/reference/once-protocol.md, and imports nothing of Holdfast.
 
-It has only JSON's types, with one type of number. Its work is short, so it does not renew its lease.
+It has only JSON's types, with one type of number. Its work is short, so it does not renew its lease. `once`, `_work` and `_end` are
+the procedures `call`, `work` and `end` of the page's pseudocode, line by line.
 """
 
 import hashlib
@@ -27,6 +28,10 @@ class FinalError(Exception):
 
 class StillPending(Exception):
     pass
+
+
+class NoEffect(Exception):
+    """The provider has provably done nothing, as at a rate limit."""
 
 
 def encode_for_digest(value):
@@ -94,8 +99,11 @@ def read_result(text):
     return untag(json.loads(text)["$holdfast"]) if text.startswith(TAGGED) else json.loads(text)
 
 
-def write_error(name, message):
-    return to_json({"$holdfast": ["$error", name, {} if message is None else {"message": message}]})
+def write_error(name, message, attributes=None):
+    content = {} if message is None else {"message": message}
+    if attributes:
+        content["attributes"] = {field: tag(each) for field, each in attributes.items()}
+    return to_json({"$holdfast": ["$error", name, content]})
 
 
 def read_error(text):
@@ -116,7 +124,7 @@ class Worker:
     """Runs `work(arguments, idempotency_key)` once for each key. `recover(arguments)` returns its result or `NOTHING`."""
 
     def __init__(self, urls, work, recover, defaults):
-        self._urls, self._work, self._recover, self._defaults = urls, work, recover, defaults
+        self._urls, self._body, self._recover, self._defaults = urls, work, recover, defaults
 
     def send(self, url, body):
         request = urllib.request.Request(  # noqa: S310 - a node of the tests
@@ -154,7 +162,7 @@ class Worker:
         if "code" in (response := self.post(f"locks/{call}", hold | fields)):
             raise Refused(response["code"])
 
-    def _run(self, grant, function, *arguments):
+    def _end(self, grant, function, *arguments):
         """Run the work or the lookup, and end the attempt unless it has found nothing."""
         try:
             result = function(*arguments)
@@ -165,6 +173,10 @@ class Worker:
             self._tell("mark", grant, mark="pending", check_after_ms=HOUR_MS)
             self._tell("release", grant)
             raise
+        except NoEffect:
+            is_below_level_8 = "recovering" in grant and "doubt_age_ms" not in grant
+            self._tell("release", grant, outcome="failed" if is_below_level_8 else "no_effect")
+            raise
         except Exception as error:
             self._tell("release", grant, outcome="failed", error=type(error).__name__)
             raise
@@ -173,28 +185,37 @@ class Worker:
         return result
 
     def once(self, key, arguments):
-        grant = self._acquire(key, arguments, verify=True)
-        is_lookup = "verification" in grant
+        flags = {"verify": True}
+        grant = self._acquire(key, arguments, **flags)
         if grant.get("code") == "in_doubt" and grant["closed"]["by"] == "pending":
-            grant, is_lookup = self._acquire(key, arguments, lookup=True), True
+            flags["lookup"] = True
+            grant = self._acquire(key, arguments, **flags)
         if grant.get("code") == "already_done":
             return read_result(grant["closed"]["result"])
         if grant.get("code") == "declined":
             raise FinalError(*read_error(grant["closed"]["result"]))
         if "code" in grant:
             raise Refused(grant["code"])
+        is_lookup = "lookup" in flags or "verification" in grant
         if not is_lookup and "doubt_age_ms" in grant:
             self._tell("mark", grant, mark="lookup")
             is_lookup = True
         must_ask = is_lookup or "recovering" in grant
-        if must_ask and (found := self._run(grant, self._recover, arguments)) is not NOTHING:
+        if must_ask and (found := self._end(grant, self._recover, arguments)) is not NOTHING:
             return found
         if "doubt_check_after_ms" in grant:
             self._tell("release", grant, outcome="no_effect")
             raise StillPending
+        return self._work(grant, arguments, is_lookup)
+
+    def _work(self, grant, arguments, is_lookup):
         if is_lookup:
-            self._tell("mark", grant, mark="body")
-        return self._run(grant, self._work, arguments, grant["idempotency_key"])
+            try:
+                self._tell("mark", grant, mark="body")
+            except TimeoutError:
+                self._tell("release", grant, outcome="unused")
+                raise
+        return self._end(grant, self._body, arguments, grant["idempotency_key"])
 
     def reconcile(self, prefix, reopen_after_ms):
         """Look up the first page of keys in doubt."""
@@ -206,7 +227,7 @@ class Worker:
             listed = (entry["token"], entry["doubt"]["later_attempts"])
             if (grant.get("recovering"), grant.get("doubt_later_attempts")) != listed:
                 self._tell("release", grant, outcome="unused")
-            elif self._run(grant, self._recover, arguments) is NOTHING:
+            elif self._end(grant, self._recover, arguments) is NOTHING:
                 if "doubt_check_after_ms" not in grant and grant["doubt_age_ms"] >= reopen_after_ms:
                     self._tell("mark", grant, mark="not_done")
                 self._tell("release", grant, outcome="no_effect")

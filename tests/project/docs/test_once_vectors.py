@@ -1,6 +1,7 @@
 """The Python client passes every vector of once-vectors.json, and a worker with only JSON types passes its share."""
 
 import hashlib
+import json
 import re
 import uuid
 from pathlib import Path
@@ -58,7 +59,9 @@ def test_final_error_is_written_and_read_as_in_the_vector(vector):
     assert (type(error), str(error), vars(error)) == (kind, message or name, attributes)
     assert plain_worker.read_error(text) == (name, message)
     written = (
-        plain_worker.write_error(name, message) if vector["json_only"] else codec.encode(error)
+        plain_worker.write_error(name, message, attributes)
+        if vector["json_only"]
+        else codec.encode(error)
     )
     assert written == text
 
@@ -103,6 +106,15 @@ def test_note_advances_as_in_the_vector(vector):
     found = build_outcome(vector["found"])
     after = before.advance(found, has_whole_history=vector["whole_history"])
     assert (None if after == before else after.encode_note()) == vector["after"]
+
+
+def test_json_only_vectors_have_no_floats_and_no_notation():
+    sections = [each for each in VECTORS.values() if isinstance(each, list)]
+    text = json.dumps([each for section in sections for each in section if each["json_only"]])
+    floats = []
+    json.loads(text, parse_float=floats.append)
+    assert floats == []
+    assert [name for name in VECTORS["notation"] if f'"{name}"' in text] == []
 
 
 def test_stored_texts_on_the_page_are_vectors():

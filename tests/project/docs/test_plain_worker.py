@@ -3,6 +3,7 @@
 Each test runs in both directions. The provider's books decide; it honours idempotency keys, and records those that it gets.
 """
 
+import json
 import uuid
 from dataclasses import dataclass
 from decimal import Decimal
@@ -73,6 +74,7 @@ class Shop:
         self.requests.append(idempotency_key)
         fault, self.fault = self.fault, None
         errors = {"late": TimeoutError, "pending": pending, "declined": decline}
+        errors["rate limit"] = plain_worker.NoEffect
         if fault in errors:
             raise errors[fault]("no funds")
         self.charges.setdefault(idempotency_key, self.receipt)
@@ -196,3 +198,41 @@ def test_plain_worker_looks_before_it_charges_in_a_verification_period(shop):
     shop.charges["before the restore"] = RECEIPT
     assert shop.deliver("plain") == shop.deliver("python") == RECEIPT
     assert shop.requests == []
+
+
+def test_plain_worker_frees_the_key_after_no_effect_but_keeps_an_earlier_doubt(shop):
+    shop.fail("plain", "rate limit", plain_worker.NoEffect)
+    assert shop.hf.read_lock(shop.key).closed is None
+    shop.fail("plain", "late")
+    token = shop.hf.read_lock(shop.key).closed.token
+    shop.fail("plain", "rate limit", plain_worker.NoEffect)
+    assert shop.hf.read_lock(shop.key).closed.token == token
+
+
+def test_plain_worker_does_not_work_if_its_body_mark_stays_unanswered(shop, monkeypatch):
+    shop.fail("plain", "late")
+    before, send = shop.hf.read_lock(shop.key).closed, shop.worker.send
+
+    def lose_responses_to_body_mark(url, body):
+        response = send(url, body)
+        if body.get("mark") == "body":
+            raise ConnectionResetError
+        return response
+
+    monkeypatch.setattr(shop.worker, "send", lose_responses_to_body_mark)
+    shop.fail("plain", None)
+    assert (shop.hf.read_lock(shop.key).closed, len(shop.requests)) == (before, 1)
+
+
+def test_node_takes_a_final_error_with_spaces_for_a_decline_over_http(
+    shop, cluster_endpoints, monkeypatch
+):
+    spaced = json.dumps({"$holdfast": ["$error", "CardDeclined", {}]})
+    monkeypatch.setattr(plain_worker, "write_error", lambda *_: spaced)
+    shop.fail("plain", "declined", plain_worker.FinalError)
+    with (
+        holdfast.connect_sync(cluster_endpoints, stream=False) as over_msgpack,
+        over_msgpack.lock(f"{shop.prefix}p-2") as grant,
+    ):
+        grant.complete(spaced, retain=60)
+    assert [each.by for each in shop.hf.closures(shop.prefix).closed] == ["declined"] * 2
