@@ -168,8 +168,8 @@ rules:
 typescript:
   Problem: {schema: Problem, omit: [type, title, limit, ended, holders, holder_count, queue_length, cycle, first_revision]}
   ClosedKey: {schema: Closure, omit: [ended, remaining_ms, owner, context]}
-  Doubt: {schema: Doubt, omit: [error, note]}
-  OnceAttempt: {schema: Attempt, omit: [payment, reopen]}
+  Doubt: {schema: Doubt, omit: [error]}
+  OnceAttempt: {schema: Attempt}
   Grant: {schema: Grant, omit: [fence, mode, session, remaining_ms, previous, previous_horizon, checkpoint, limit]}
   Renewed: {schema: Renewed}
   Periods: {schema: Periods, omit: [consistency, age_ms]}

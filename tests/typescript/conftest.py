@@ -11,10 +11,21 @@ from pathlib import Path
 
 import pytest
 
+from kit.cluster import run_in_background
 from kit.requirements import cannot_run
 
 ROOT = Path(__file__).parents[2]
-QUIET = ("--prefer-offline", "--no-audit", "--no-fund")
+NPM_SETTINGS = {
+    "npm_config_prefer_offline": "true",
+    "npm_config_audit": "false",
+    "npm_config_fund": "false",
+}
+PAGES = {
+    "guide/typescript.md": ("payments.ts", "worker.ts", "locks.ts"),
+    "guide/typescript-testing.md": ("holdfast.setup.ts", "vitest.config.ts", "payments.test.ts"),
+    "reference/typescript.md": ("once.ts",),
+}
+"""The file under which each example of a page is saved."""
 TSC_OPTIONS = ("--strict", "--module", "node16", "--target", "es2022", "--skipLibCheck")
 
 
@@ -28,7 +39,7 @@ def run_program(external_programs):
         ended = subprocess.run(  # noqa: S603 - our own commands
             command,
             cwd=folder,
-            env=os.environ | variables,
+            env=os.environ | NPM_SETTINGS | variables,
             capture_output=True,
             text=True,
             timeout=110,
@@ -53,8 +64,6 @@ def package(tmp_path_factory, run_program, package_index):
             built = shutil.ignore_patterns("node_modules", "dist", "*.tgz")
             shutil.copytree(ROOT / "client" / "typescript", folder, ignore=built)
             (folder.parents[1] / "docs").symlink_to(ROOT / "docs")
-            run_program(folder, "npm", "ci", *QUIET)
-            run_program(folder, "npm", "pack")  # checks the types, and builds
             build_project(folder, run_program)
             (folder / "ready").touch()
     return folder
@@ -62,22 +71,48 @@ def package(tmp_path_factory, run_program, package_index):
 
 @pytest.fixture(scope="session")
 def project(package):
-    """Return the project, which has `programs/` and the compiled examples of the guide."""
+    """Return the project, which has `programs/` and the compiled examples of the pages."""
     return package.parents[1] / "project"
 
 
+@pytest.fixture(scope="module")
+def endpoint(new_shared_cluster):
+    cluster = new_shared_cluster(nodes=1)
+    with run_in_background(cluster):
+        yield cluster.endpoints
+
+
 def build_project(package, run_program):
+    """Install the unbuilt `package` with the guide's command, and compile the examples."""
     project = package.parents[1] / "project"
     shutil.copytree(Path(__file__).parent / "programs", project)
-    (project / "package.json").write_text("{}")
-    (archive,) = package.glob("*.tgz")
-    run_program(project, "npm", "install", *QUIET, archive)
     guide = (ROOT / "docs" / "guide" / "typescript.md").read_text()
-    handler, locks = re.findall(r"^```ts\n(.*?)^```$", guide, re.MULTILINE | re.DOTALL)
-    (project / "handler.mts").write_text(handler)
-    (project / "locks.mts").write_text(locks)
+    command = re.search(r"^npm install .*", guide, re.MULTILINE)[0]
+    run_program(project, "sh", "-c", command.replace("/path/to/holdfast", str(package.parents[1])))
+    for page, names in PAGES.items():
+        text = (ROOT / "docs" / page).read_text()
+        examples = re.findall(r"^```ts\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+        for name, example in zip(names, examples, strict=True):
+            (project / name).write_text(example)
     tools = package / "node_modules"
     schema = ROOT / "coordinator" / "holdfast_coordinator" / "http" / "openapi.yaml"
     run_program(project, tools / ".bin" / "openapi-typescript", schema, "--output", "api.d.mts")
     types = ("--typeRoots", tools / "@types", "--types", "node")
-    run_program(project, tools / ".bin" / "tsc", *TSC_OPTIONS, *types, *project.glob("*.?ts"))
+    run_program(project, tools / ".bin" / "tsc", *TSC_OPTIONS, *types, *project.glob("*.*ts"))
+    for name in ("payments.test.js", "vitest.config.js", "holdfast.setup.js"):
+        (project / name).unlink()  # Vitest reads the sources
+    # A killed worker's keys wait for its lease, so that is shorter.
+    mock = (
+        'host: "127.0.0.1", port: process.env.STRIPE_PORT, protocol: "http", maxNetworkRetries: 0'
+    )
+    changes = {"connect()": "connect(undefined, { ttlMs: 4000 })", "timeout: 20_000": mock}
+    copy_with_changes(project / "payments.js", changes | {"sk_test_none": "sk_test_node"})
+    copy_with_changes(project / "worker.js", {"./payments.js": "./payments_on_mock.js"})
+
+
+def copy_with_changes(path, changes):
+    text = path.read_text()
+    for old, new in changes.items():
+        assert old in text
+        text = text.replace(old, new)
+    path.with_stem(f"{path.stem}_on_mock").write_text(text)

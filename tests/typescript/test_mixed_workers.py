@@ -1,6 +1,6 @@
 """Node and Python workers take payments from one queue under faults, and the provider's books show one charge for each.
 
-The Node worker runs the handler of the guide. A payment's name begins with the fault that its first charge meets.
+Both use their `stripe` SDK on the mock. The Node worker is a minified bundle of the guide's handler.
 """
 
 from __future__ import annotations
@@ -11,16 +11,14 @@ import json
 import os
 import subprocess
 import sys
-from collections import defaultdict
 
-from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 import holdfast
+from typescript.stripe_provider import AMOUNT, Provider, build_order
 
 OTHER = {"node": "python", "python": "node"}
 DELIVERIES_MAX = 20
-AMOUNT = 1999
 NAME_SUFFIX = "größe-💳"
 
 
@@ -34,7 +32,7 @@ class Worker:
         self._numbers = itertools.count()
         self._readers = []
 
-    async def deliver(self, message):
+    async def deliver(self, action, payment):
         """Return the outcome of one delivery."""
         async with self._starting:
             if self._process is None:
@@ -48,7 +46,9 @@ class Worker:
                 self._readers.append(asyncio.create_task(self._read(self._process, self._waiting)))
         number = next(self._numbers)
         outcome = self._waiting[number] = asyncio.get_running_loop().create_future()
-        self._process.stdin.write(json.dumps([number, message]).encode() + b"\n")
+        self._process.stdin.write(
+            json.dumps([number, action, build_order(payment)]).encode() + b"\n"
+        )
         return await outcome
 
     def kill(self):
@@ -72,149 +72,146 @@ class Worker:
                 each.set_result({"error": f"the worker exited with {process.returncode}"})
 
 
-class Provider:
-    """A payment provider that honours idempotency keys, and causes the faults."""
-
-    def __init__(self, kill_leader):
-        self.workers = {}
-        self.books = defaultdict(dict)
-        """The charges of each payment, by idempotency key."""
-        self.senders = defaultdict(list)
-        """The language of each request to charge a payment."""
-        self.lookups = defaultdict(list)
-        self.late = []
-        self._kill_leader = kill_leader
-        self.app = web.Application()
-        self.app.router.add_post("/{language}/charges", self._charge)
-        self.app.router.add_get("/{language}/charges", self._look_up)
-
-    def book(self, payment, key):
-        charges = self.books[payment]
-        return charges.setdefault(key, {"id": f"{payment}#{len(charges)}"})
-
-    async def _charge(self, request):
-        payment, key = (await request.json())["payment"], request.headers["Idempotency-Key"]
-        language = request.match_info["language"]
-        fault = None if self.senders[payment] else payment.partition("-")[0]
-        self.senders[payment].append(language)
-        if payment.startswith("declined"):
-            return web.Response(status=402, text="no funds")
-        if fault == "late":
-            self.late.append((payment, key))
-            return web.Response(status=504)
-        charge = self.book(payment, key)
-        if fault == "kill":
-            self.workers[language].kill()
-        elif fault == "leader":
-            await self._kill_leader()
-        return web.json_response(charge, status=504 if fault in ("timeout", "lost") else 200)
-
-    async def _look_up(self, request):
-        payment = request.query["payment"]
-        self.lookups[payment].append(request.match_info["language"])
-        return web.json_response(list(self.books.get(payment, {}).values()))
-
-
-async def deliver_until(worker, message, accept):
-    """Deliver a message again, as a queue does, until `accept` takes the outcome."""
+async def deliver_until(worker, action, payment, accept=lambda outcome: "error" not in outcome):
+    """Deliver a message again, as a queue does, until `accept` takes the outcome. Return its result."""
     for _ in range(DELIVERIES_MAX):
-        if accept(outcome := await worker.deliver(message)):
-            return outcome
-    raise AssertionError(f"{message} still ends with {outcome}")
+        if accept(outcome := await worker.deliver(action, payment)):
+            return outcome.get("result")
+    raise AssertionError(f"{action} of {payment} still ends with {outcome}")
 
 
-def is_acknowledged(outcome):
-    return "error" not in outcome
+class Workload:
+    """The deliveries of each kind of payment, which one language begins and the other one finishes."""
+
+    def __init__(self, provider, workers):
+        self.provider, self.workers = provider, workers
+
+    async def start(self, payment, language, action="collect"):
+        """Deliver a payment to one language until its request has reached the provider."""
+        has_arrived = lambda _: self.provider.senders[payment]  # noqa: E731 - a predicate for one call
+        await deliver_until(self.workers[language], action, payment, has_arrived)
+
+    async def deliver_to_both(self, payment, action="collect"):
+        """Return the outcome on which both languages agree."""
+        first, second = await asyncio.gather(
+            *(deliver_until(each, action, payment) for each in self.workers.values())
+        )
+        assert first == second
+        return first
+
+    async def expect_paid(self, payment):
+        outcome = await self.deliver_to_both(payment)
+        assert [outcome] == [["paid", each["id"]] for each in self.provider.list_intents(payment)]
+
+    async def fail_and_recover(self, payment, language):
+        await self.start(payment, language)
+        await deliver_until(self.workers[OTHER[language]], "collect", payment)
+        await self.expect_paid(payment)
+
+    async def leave_unpaid(self, payment, language, expected):
+        await deliver_until(self.workers[language], "collect", payment)
+        assert await self.deliver_to_both(payment) == expected
+
+    async def lose_and_reconcile(self, payment, language):
+        await self.start(payment, language)
+        settled = {"result": {f"payments/{payment}/collect": "settled"}}
+        await deliver_until(self.workers[OTHER[language]], "reconcile", "", settled.__eq__)
+        await self.expect_paid(payment)
+
+    async def settle(self, payment, language):
+        await deliver_until(self.workers[OTHER[language]], "settle", payment)
+        await self.expect_paid(payment)
+
+    async def run_once(self, payment, language):
+        """`final` lists the SDK's base class too, so only a real decline may be stored."""
+        await self.start(payment, language, "once")
+        outcome = await self.deliver_to_both(payment, "once")
+        (intent,) = self.provider.list_intents(payment)
+        declined = ["declined", "card_declined", "Your card was declined."]
+        assert outcome == (declined if payment.startswith("declined") else intent["id"])
 
 
-async def start_payment(provider, payment, language):
-    """Deliver a payment to one language until its charge has reached the provider."""
-    message = {"payment": payment, "amount": AMOUNT}
-    await deliver_until(provider.workers[language], message, lambda _: provider.senders[payment])
-
-
-async def deliver_to_both(provider, payment):
-    message = {"payment": payment, "amount": AMOUNT}
-    outcomes = await asyncio.gather(
-        *(deliver_until(each, message, is_acknowledged) for each in provider.workers.values())
-    )
-    is_declined = payment.startswith("declined")
-    expected = {"declined": "no funds"} if is_declined else {"result": {"id": f"{payment}#0"}}
-    assert outcomes == [expected, expected]
-
-
-async def fail_and_recover(provider, payment, language):
-    """Let one language meet the payment's fault and the other one finish it, and then deliver duplicates."""
-    await start_payment(provider, payment, language)
-    message = {"payment": payment, "amount": AMOUNT}
-    await deliver_until(provider.workers[OTHER[language]], message, is_acknowledged)
-    if payment.startswith(("kill", "late", "timeout")):
-        assert provider.lookups[payment][-1] == OTHER[language]
-    await deliver_to_both(provider, payment)
-
-
-async def lose_and_reconcile(provider, payment, language):
-    await start_payment(provider, payment, language)
-    settled = {"result": {f"payments/{payment}/collect": "settled"}}
-    await deliver_until(provider.workers[OTHER[language]], {"reconcile": True}, settled.__eq__)
-    await deliver_to_both(provider, payment)
-
-
-async def run_workload(provider):
-    """Return the payments that must have been charged."""
-    faults = ("kill", "late", "late", "timeout", "timeout", "declined")
-    faulty = {
+def name_payments(*faults):
+    """Return a payment for each fault and language, with the language that begins it."""
+    return {
         f"{fault}-{language}-{number}-{NAME_SUFFIX}": language
         for language in OTHER
         for number, fault in enumerate(faults)
-    } | {"leader-node": "node"}
-    plain = [f"plain-{number}" for number in range(24)]
+    }
+
+
+async def run_workload(workload):
+    """Return the amount that the shop's books must show for each payment."""
+    faulty = name_payments("kill", "late", "late", "timeout", "failed", "reset")
+    faulty["leader-node"] = "node"
+    plain = [f"plain-{number}" for number in range(16)]
+    lost, declined = name_payments("lost"), name_payments("declined")
+    later = name_payments("authenticated", "debit")
+    unpaid = {
+        "declined": ["declined", "card_declined"],
+        "authenticated": ["declined", "authentication_required"],
+        "debit": ["processing", None],
+    }
     async with asyncio.TaskGroup() as tasks:
         for payment, language in faulty.items():
-            tasks.create_task(fail_and_recover(provider, payment, language))
+            tasks.create_task(workload.fail_and_recover(payment, language))
         for payment in plain:
-            tasks.create_task(deliver_to_both(provider, payment))
-    lost = {f"lost-{language}-{NAME_SUFFIX}": language for language in OTHER}
+            tasks.create_task(workload.expect_paid(payment))
     for payment, language in lost.items():
-        await lose_and_reconcile(provider, payment, language)
-    return [each for each in (*faulty, *plain, *lost) if not each.startswith("declined")]
+        await workload.lose_and_reconcile(payment, language)
+    async with asyncio.TaskGroup() as tasks:
+        for payment, language in (declined | later).items():
+            expected = unpaid[payment.partition("-")[0]]
+            tasks.create_task(workload.leave_unpaid(payment, language, expected))
+        for payment, language in name_payments("declined", "timeout", "failed", "reset").items():
+            tasks.create_task(workload.run_once(f"{payment}-once", language))
+
+    provider = workload.provider
+    assert len(provider.late) == 4
+    for write in provider.late:
+        assert provider.account.write(*write)[0] == 200
+    provider.account.advance()
+    await asyncio.gather(*itertools.starmap(workload.settle, later.items()))
+    return dict.fromkeys((*faulty, *plain, *lost, *later), AMOUNT) | dict.fromkeys(declined, 0)
 
 
 async def test_each_language_recovers_the_other_and_every_payment_is_charged_once(
-    project, new_cluster
+    project, run_program, new_cluster, tmp_path
 ):
-    # The guide's handler with a shorter lease, which a killed worker's keys wait for.
-    handler = (project / "handler.mjs").read_text()
-    assert "connect()" in handler
-    (project / "short_lease.mjs").write_text(
-        handler.replace("connect()", "connect(undefined, { ttlMs: 4000 })")
-    )
-    commands = {
-        "node": ("node", project / "worker.mjs"),
-        "python": (sys.executable, project / "worker.py"),
-    }
+    bundle, books = tmp_path / "worker.cjs", tmp_path / "books"
+    options = ("--bundle", "--minify", "--platform=node", f"--outfile={bundle}")
+    run_program(project, "node_modules/.bin/esbuild", "worker.mjs", *options)
+    assert "class StripeCardError" not in bundle.read_text()
+    commands = {"node": ("node", bundle), "python": (sys.executable, project / "worker.py")}
+    provider, workers = Provider(), {}
+
+    async def kill_worker(language):
+        workers[language].kill()
+
     async with new_cluster() as cluster, holdfast.connect(cluster.endpoints) as hf:
         leader = (await hf.status()).leader
-        provider = Provider(lambda: cluster.kill(leader))
+        provider.faults = {"kill": kill_worker, "leader": lambda _: cluster.kill(leader)}
         endpoints = ",".join(map(cluster.url, sorted(cluster.names, key=leader.__ne__)))
         async with TestServer(provider.app, host="127.0.0.1") as server:
-            for language, command in commands.items():
-                url = str(server.make_url(f"/{language}"))
-                variables = {"HOLDFAST_ENDPOINTS": endpoints, "PROVIDER_URL": url}
-                provider.workers[language] = Worker(command, variables)
+            variables = {"HOLDFAST_ENDPOINTS": endpoints, "BOOKS": str(books)}
+            variables["STRIPE_PORT"] = str(server.port)
+            workers |= {name: Worker(command, variables) for name, command in commands.items()}
             try:
-                payments = await run_workload(provider)
+                amounts = await run_workload(Workload(provider, workers))
             finally:
-                await asyncio.gather(*(each.stop() for each in provider.workers.values()))
+                await asyncio.gather(*(each.stop() for each in workers.values()))
         assert leader not in cluster.running
-        assert [each async for each in hf.all_closures("payments/", by="in_doubt")] == []
+        for state in ("in_doubt", "pending"):
+            assert [each async for each in hf.all_closures(by=state)] == []
 
-    assert len(provider.late) == 4
-    for payment, key in provider.late:
-        provider.book(payment, key)
-    charges = {payment: len(each) for payment, each in provider.books.items()}
-    assert charges == dict.fromkeys(payments, 1)
-    # A charge that the provider had booked was found, and never sent again.
+    assert dict(map(json.loads, books.read_text().splitlines())) == amounts
+    received = {
+        each: [it["amount_received"] for it in provider.list_intents(each)] for each in amounts
+    }
+    assert received == {payment: [amount] for payment, amount in amounts.items()}
+    # A charge that the provider had made was found, and never sent again.
     repeated = {payment for payment, each in provider.senders.items() if len(each) > 1}
-    assert repeated >= {payment for payment, _ in provider.late}
-    assert not any(each.startswith(("kill", "timeout", "lost", "leader")) for each in repeated)
+    assert repeated >= {form["metadata[payment]"] for _, form, _ in provider.late}
+    assert not any(
+        each.startswith(("kill", "timeout", "failed", "lost", "leader")) for each in repeated
+    )

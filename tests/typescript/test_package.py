@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
+import os
 import re
+import sys
 import tarfile
 from pathlib import Path
 
@@ -13,7 +15,6 @@ import pytest
 import trustme
 
 import holdfast
-from kit.cluster import run_in_background
 
 SOURCE = Path(__file__).parents[2] / "client" / "typescript"
 TOKEN = "holdfast_the-worker-of-a-test"  # noqa: S105 - of a test
@@ -30,18 +31,12 @@ access:
 """
 
 
-@pytest.fixture(scope="module")
-def endpoint(new_shared_cluster):
-    cluster = new_shared_cluster(nodes=1)
-    with run_in_background(cluster):
-        yield cluster.endpoints
-
-
 def test_manifest_has_the_product_version_and_no_dependency_or_registry():
     manifest = json.loads((SOURCE / "package.json").read_text())
     assert manifest["version"] == holdfast.__version__
     assert "dependencies" not in manifest
-    assert '"resolved"' not in (SOURCE / "package-lock.json").read_text()
+    for folder in (SOURCE, Path(__file__).parent / "programs"):
+        assert '"resolved"' not in (folder / "package-lock.json").read_text()
 
 
 @pytest.mark.parametrize("script", ["lint", "test", "test:cluster"])
@@ -50,8 +45,8 @@ def test_npm_script_passes(package, run_program, endpoint, script):
     assert re.search(r"pass [1-9]|Prettier code style", output)
 
 
-def test_archive_has_only_the_build_and_its_notices(package):
-    with tarfile.open(next(package.glob("*.tgz"))) as archive:
+def test_archive_has_only_the_build_and_its_notices(project):
+    with tarfile.open(next(project.glob("*.tgz"))) as archive:
         names = {Path(each).parts[1] for each in archive.getnames()}
     assert names == {"dist", "package.json", "README.md", "LICENSE"}
 
@@ -61,12 +56,24 @@ def test_commonjs_and_esm_share_one_set_of_classes(project, run_program):
 
 
 def test_guide_and_readme_lock_examples_run_and_exit(project, run_program, endpoint):
-    output = run_program(project, "node", "locks.mjs", HOLDFAST_ENDPOINTS=endpoint)
-    assert re.fullmatch(r"write with fence \d+\nreport with fence \d+\n", output)
+    output = run_program(project, "node", "locks.js", HOLDFAST_ENDPOINTS=endpoint)
+    assert re.fullmatch(r"report with fence \d+\nwrite with fence \d+\n", output)
     (example,) = re.findall(r"```js\n(.*?)```", (SOURCE / "README.md").read_text(), re.DOTALL)
     example = re.sub(r'"http://.*?"', f'"{endpoint}"', example)
     output = run_program(project, "node", "--input-type=module", "-e", example)
     assert output.startswith("I hold the lock, with fence ")
+
+
+def test_once_example_runs(project, run_program, endpoint):
+    run_program(project, "node", "once.js", HOLDFAST_ENDPOINTS=endpoint)
+    with holdfast.connect_sync(endpoint) as hf:
+        assert hf.read_lock("mails/1234/receipt").closed.by == "done"
+
+
+def test_testing_page_runs_under_vitest_without_a_cluster(project, run_program):
+    path = os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"]))
+    output = run_program(project, "node_modules/.bin/vitest", "run", PATH=path, NO_COLOR="1")
+    assert "3 passed (3)" in output
 
 
 def test_held_lock_does_not_keep_a_finished_process_alive(project, run_program, endpoint):
@@ -79,7 +86,11 @@ async def test_secured_cluster_accepts_token_and_certificate_only(
 ):
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
-    for file, name in (("node.pem", "127.0.0.1"), ("worker.pem", "worker.example")):
+    for file, name in (
+        ("node.pem", "127.0.0.1"),
+        ("worker.pem", "worker.example"),
+        ("earlier.pem", "unknown.example"),
+    ):
         (tmp_path / file).touch(0o600)
         authority.issue_cert(name).private_key_and_cert_chain_pem.write_to_path(tmp_path / file)
     (tmp_path / "token").write_text(f"{TOKEN}\n")
@@ -96,4 +107,6 @@ async def test_secured_cluster_accepts_token_and_certificate_only(
         "unknown authority": "Unreachable",
         "token file": True,
         "certificate file": True,
+        "earlier certificate": "unauthenticated",
+        "renewed certificate": True,
     }

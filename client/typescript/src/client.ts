@@ -1,19 +1,27 @@
 // The client: its options, the choice of a session, and the public calls.
 
 import { setMaxListeners } from "node:events";
-import { readFileSync } from "node:fs";
 import { hostname } from "node:os";
 import { inspect } from "node:util";
-import { now } from "./clock.js";
+import { KeyedLocks } from "./callers.js";
+import { now } from "./connection/clock.js";
+import {
+  keepLastValue,
+  readEnvironmentTls,
+  readEnvironmentToken,
+  type TlsOptions,
+} from "./connection/credentials.js";
+import { type KnownCluster, recallCluster } from "./connection/known.js";
+import { Hold, Session } from "./connection/session.js";
+import { Transport } from "./connection/transport.js";
 import {
   ClientClosed,
   errorFromProblem,
-  LockLost,
   NotAcquired,
   UnknownOutcome,
   Unreachable,
 } from "./errors.js";
-import { type Attempt, Grant } from "./grant.js";
+import { type Attempt, type Grant, Lock } from "./grant.js";
 import {
   type CallOptions,
   type Core,
@@ -24,11 +32,15 @@ import {
   type OnceOptions,
 } from "./once.js";
 import { checkNames, checkRange, toList } from "./options.js";
-import { createHeartbeatWriter } from "./heartbeat.js";
-import { type KnownCluster, recallCluster } from "./known.js";
-import { reconcile, type ReconciledKey, type ReconcileOptions } from "./reconcile.js";
-import { Hold, Session } from "./session.js";
-import { type TlsOptions, Transport } from "./transport.js";
+import type { Outcome } from "./payments/outcomes.js";
+import {
+  PaymentDefinition,
+  type PaymentFunction,
+  type PaymentOptions,
+} from "./payments/payment.js";
+import { createHeartbeatWriter } from "./reconcile/heartbeat.js";
+import { reconcile, type ReconciledKey, type ReconcileOptions } from "./reconcile/pass.js";
+import type { TemplateOf } from "./template.js";
 import { DAY_MS, type OnceAttempt } from "./wire.js";
 
 /** The sessions that one acquire may outlive before it gives up, once its wait is over. */
@@ -43,8 +55,11 @@ export interface ClientOptions {
   owner?: string;
   /** A bearer token, or a function that returns the current one. The default is from `HOLDFAST_BEARER` or `HOLDFAST_BEARER_FILE`. */
   token?: string | (() => string);
-  /** The default is from `HOLDFAST_CA_FILE`, `HOLDFAST_CERTIFICATE_FILE` and `HOLDFAST_KEY_FILE`. */
-  tls?: TlsOptions;
+  /**
+   * PEM texts, or a function that returns the current ones. The default is from `HOLDFAST_CA_FILE`, `HOLDFAST_CERTIFICATE_FILE`
+   * and `HOLDFAST_KEY_FILE`. The function or the files are read again at most once a second.
+   */
+  tls?: TlsOptions | (() => TlsOptions);
 }
 
 export interface LockOptions {
@@ -68,8 +83,8 @@ export class Client {
   readonly #recallCluster: () => KnownCluster;
   readonly #closed = new AbortController();
   readonly #running = new Set<Promise<unknown>>();
-  /** The holds of `acquireLock` by key, oldest first. A lost one stays until its caller releases it. */
-  readonly #manual = new Map<string, { hold: Hold; grant: Grant }[]>();
+  readonly #unreleased = new Set<Lock>();
+  readonly #keyed = new KeyedLocks();
   readonly #definitions = new WeakMap<object, Definition>();
   #session: Session | undefined;
   #opening: Promise<Session> | undefined;
@@ -84,12 +99,15 @@ export class Client {
     if (tls && urls.some((each) => each.protocol !== "https:")) {
       throw new TypeError("tls is set, but an endpoint starts with http://; write https://");
     }
-    const readToken = () => (typeof token === "function" ? token() : token)?.trim() || undefined;
+    const readToken = keepLastValue(
+      "the token",
+      () => (typeof token === "function" ? token() : token)?.trim() || undefined,
+    );
     this.#transport = new Transport(
       urls,
       checkRange("timeoutMs", timeoutMs, 1, DAY_MS),
       readToken,
-      tls ?? readEnvironmentTls(),
+      typeof tls === "function" ? tls : () => tls ?? readEnvironmentTls(),
     );
     this.#ttlMs = checkRange("ttlMs", ttlMs, 1_000, DAY_MS);
     this.#owner = options.owner ?? `${hostname()}:${process.pid}`;
@@ -113,86 +131,99 @@ export class Client {
     return this.#track(async (): Promise<Awaited<T>> => {
       if (typeof work !== "function")
         throw new TypeError("withLock takes keys, a function and then options");
-      const hold = await this.#acquireLock(toList(keys), options);
+      const lock = await this.#acquireLock(keys, options);
       let result: Awaited<T>;
       try {
-        result = await work(new Grant(hold));
-        hold.throwIfLost();
+        result = await work(lock);
       } catch (error) {
-        await hold.release("failed");
+        await lock.release({ failed: true });
         throw error;
       }
-      if ((await hold.release()) === false) {
-        throw new LockLost(
-          `the lock ${inspect(keys)} had ended before its work did; see \`holdfast history\``,
-        );
-      }
+      await lock[Symbol.asyncDispose]();
       return result;
     });
   }
 
-  /** Acquire a lock and return true, or return false if it is not free. It is renewed until `releaseLock`. */
-  acquireLock(key: string, options: LockOptions = {}): Promise<boolean> {
-    return this.#track(async () => {
-      try {
-        const hold = await this.#acquireLock([key], options);
-        this.#manual.set(key, [...(this.#manual.get(key) ?? []), { hold, grant: new Grant(hold) }]);
-        return true;
-      } catch (error) {
-        if (error instanceof NotAcquired) return false;
-        throw error;
-      }
-    });
+  /**
+   * Return the lock of one or several keys, or null if it is not free within `waitMs`.
+   *
+   * Write `await using lock = await hf.tryLock(key)`, or call `lock.release()` in a `finally`.
+   */
+  tryLock(keys: string | readonly string[], options: LockOptions = {}): Promise<Lock | null> {
+    return this.#tryLock(keys, options);
   }
 
-  /** Return the latest grant of `acquireLock` for a key, with its fence and signal. */
+  /** Acquire a lock and return true, or return false if it is not free. It is renewed until `releaseLock`. Prefer `tryLock`. */
+  acquireLock(key: string, options: LockOptions = {}): Promise<boolean> {
+    return this.#keyed.acquire(key, (onRelease) => this.#tryLock([key], options, onRelease));
+  }
+
+  /** Return the grant of the caller's `acquireLock` for a key, with its fence and signal. It is never a later holder's. */
   grantOf(key: string): Grant | undefined {
-    return this.#manual.get(key)?.at(-1)?.grant;
+    return this.#keyed.findGrant(key);
   }
 
   /**
    * Release a lock of `acquireLock`. Call this once for each acquire that returned true, even after a loss.
    *
-   * @returns False if the lock was not held, or if the release is still being retried in the background.
+   * @returns False if the caller does not hold the lock, which also warns, if the lock was lost, or if the release is
+   *   still being retried in the background.
    */
-  releaseLock(lock: string | Grant, options: { failed?: boolean } = {}): Promise<boolean> {
-    return this.#track(async () => {
-      checkNames("releaseLock", options, "failed");
-      const key = lock instanceof Grant ? (lock.keys[0] as string) : lock;
-      const entries = this.#manual.get(key) ?? [];
-      const entry = entries.find((each) => lock === key || lock === each.grant);
-      if (!entry) return false;
-      entries.splice(entries.indexOf(entry), 1);
-      if (entries.length === 0) this.#manual.delete(key);
-      return (await entry.hold.release(options.failed ? "failed" : undefined)) === true;
-    });
+  async releaseLock(lock: string | Grant, options: { failed?: boolean } = {}): Promise<boolean> {
+    checkNames("releaseLock", options, "failed");
+    const found = lock instanceof Lock ? lock : this.#keyed.findToRelease(lock as string);
+    return (await found?.release(options)) ?? false;
   }
 
   /**
-   * Return a function that runs `body` at most once for each key, and gives duplicates its stored result.
+   * Return a function that runs `body` at most once for each key, and gives duplicates its stored result. For money, use `payment`.
    *
-   * @param key A template such as `payments/{payment}/collect`, which names properties of the arguments.
+   * @param key A template such as `mails/{order}/receipt`, which names properties of the arguments.
    */
-  once<Args extends object, Result>(
-    key: string,
+  once<
+    Args extends object,
+    Result,
+    Key extends string = string,
+    Further extends string = string,
+    Path extends string = string,
+  >(
+    key: TemplateOf<Args, Key>,
     body: (args: Args, attempt: Attempt) => Result | Promise<Result>,
-    options: OnceOptions<Args, Result> = {},
+    options: OnceOptions<Args, Result, Further, Path> = {},
   ): OnceFunction<Args, Result> {
-    const definition = new Definition(
-      key,
-      body as Definition["body"],
-      options as unknown as Definition["options"],
+    return this.#define(
+      new Definition(key, body as Definition["body"], options as unknown as Definition["options"]),
     );
-    const call = (args: Args, callOptions?: CallOptions) =>
-      this.#track(
-        async () =>
-          (await OnceCall.prepare(this.#core, definition, args, callOptions).run()) as Result,
-      );
-    this.#definitions.set(call, definition);
-    return call;
   }
 
-  /** Return the stored result of a call, or store what its `recover` finds, as in a webhook. The body never runs. */
+  /**
+   * Return a function that moves money once for each key, books each outcome, and returns the payment's outcome.
+   *
+   * If that function throws, the outcome is unknown or not yet booked: deliver the message again.
+   *
+   * @param key A template such as `payments/{payment}/collect`, which names properties of the arguments.
+   * @param send Sends the request, with the attempt's `idempotencyKey`. It runs only after `find` has returned null.
+   */
+  payment<
+    Args extends object,
+    Key extends string = string,
+    Further extends string = string,
+    Path extends string = string,
+  >(
+    key: TemplateOf<Args, Key>,
+    send: (args: Args, attempt: Attempt) => Outcome | Promise<Outcome>,
+    options: PaymentOptions<Args, Further, Path>,
+  ): PaymentFunction<Args> {
+    return this.#define(
+      new PaymentDefinition(
+        key,
+        send as Definition["body"],
+        options as PaymentDefinition["payment"],
+      ),
+    );
+  }
+
+  /** Store what `recover` or `find` finds for a call, as in a webhook, and return its result or outcome. The body never runs. */
   settle<Args extends object, Result>(
     once: OnceFunction<Args, Result>,
     args: Args,
@@ -204,7 +235,7 @@ export class Client {
     });
   }
 
-  /** Look up the keys of `once` functions that are in doubt or pending, and report on each. Any number of passes may run at once. */
+  /** Look up the keys of `once` functions and payments that are in doubt or pending, and report on each. Any number of passes may run at once. */
   reconcile(
     functions: OnceFunction<never, unknown> | readonly OnceFunction<never, unknown>[],
     options: ReconcileOptions = {},
@@ -229,12 +260,16 @@ export class Client {
    *
    * No lock is freed under its work: one that is still held is renewed until its release, or until the process exits.
    *
-   * @returns Whether all work has ended and all locks of `acquireLock` were released.
+   * @returns Whether all work has ended and all locks were released.
    */
   async close(options: { waitMs?: number } = {}): Promise<boolean> {
     checkNames("close", options, "waitMs");
     const waitMs = checkRange("waitMs", options.waitMs ?? 30_000, 0);
-    this.#closed.abort(new ClientClosed("the client was closed"));
+    this.#closed.abort(
+      new ClientClosed(
+        "the client was closed, so nothing has run; stop a queue's worker before its client",
+      ),
+    );
     let timer: NodeJS.Timeout | undefined;
     const timeout = new Promise(
       (resolve) => (timer = setTimeout(resolve, Math.min(waitMs, 2 ** 31 - 1))),
@@ -243,7 +278,7 @@ export class Client {
     clearTimeout(timer);
     await this.#session?.retire();
     this.#transport.disconnect();
-    return this.#running.size === 0 && this.#manual.size === 0;
+    return this.#running.size === 0 && this.#unreleased.size === 0;
   }
 
   async #track<T>(call: () => Promise<T>): Promise<T> {
@@ -256,29 +291,62 @@ export class Client {
     }
   }
 
+  #define<Args, Result>(definition: Definition): OnceFunction<Args, Result> {
+    const call = (args: Args, options?: CallOptions) =>
+      this.#track(
+        async () => (await OnceCall.prepare(this.#core, definition, args, options).run()) as Result,
+      );
+    this.#definitions.set(call, definition);
+    return call;
+  }
+
   #findRecoverable(once: object): Definition {
     const definition = this.#definitions.get(once);
     if (!definition)
       throw new TypeError(
-        `${inspect(once)} is not a once function of this client; pass what once returned`,
+        `${inspect(once)} is not a function of this client; pass what its once or payment returned`,
       );
-    if (!definition.options.recover)
+    if (!definition.isRecoverable)
       throw new TypeError(
         `'${definition.key.text}' has no recover, so nothing can look up its work; pass recover to once`,
       );
     return definition;
   }
 
-  #acquireLock(keys: readonly string[], options: LockOptions): Promise<Hold> {
+  #tryLock(
+    keys: string | readonly string[],
+    options: LockOptions,
+    onRelease?: () => void,
+  ): Promise<Lock | null> {
+    return this.#track(async () => {
+      try {
+        return await this.#acquireLock(keys, options, onRelease);
+      } catch (error) {
+        if (error instanceof NotAcquired) return null;
+        throw error;
+      }
+    });
+  }
+
+  async #acquireLock(
+    given: string | readonly string[],
+    options: LockOptions,
+    onRelease?: () => void,
+  ): Promise<Lock> {
     checkNames("a lock", options, "waitMs, signal");
+    const keys = toList(given);
     if (keys.length === 0 || keys.some((each) => typeof each !== "string")) {
       throw new TypeError(`a lock takes one or more strings as keys, not ${inspect(keys)}`);
     }
-    return this.#acquire(
-      [...new Set(keys)],
-      checkRange("waitMs", options.waitMs ?? 0, 0),
-      options.signal,
-    );
+    const waitMs = checkRange("waitMs", options.waitMs ?? 0, 0);
+    const hold = await this.#acquire([...new Set(keys)], waitMs, options.signal);
+    const lock = new Lock(hold, (releasing) => {
+      this.#unreleased.delete(lock);
+      onRelease?.();
+      void this.#track(() => Promise.allSettled([releasing]));
+    });
+    this.#unreleased.add(lock);
+    return lock;
   }
 
   async #acquire(
@@ -351,25 +419,6 @@ function parseEndpoints(given: string | readonly string[] | undefined): URL[] {
       `endpoint ${index + 1} must be a node's URL without a password, such as http://127.0.0.1:7601`,
     );
   });
-}
-
-/** The file is read for each request, so that a rotated token takes effect. */
-function readEnvironmentToken(): string | undefined {
-  return process.env.HOLDFAST_BEARER || readFileNamedBy("HOLDFAST_BEARER_FILE");
-}
-
-function readEnvironmentTls(): TlsOptions {
-  const cert = readFileNamedBy("HOLDFAST_CERTIFICATE_FILE");
-  return {
-    ca: readFileNamedBy("HOLDFAST_CA_FILE"),
-    cert,
-    key: readFileNamedBy("HOLDFAST_KEY_FILE") ?? cert,
-  };
-}
-
-function readFileNamedBy(variable: string): string | undefined {
-  const path = process.env[variable];
-  return path ? readFileSync(path, "utf8") : undefined;
 }
 
 /** Stop waiting for work that other callers share. */

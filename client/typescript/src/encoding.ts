@@ -1,7 +1,7 @@
-// The stored text of results, final errors and kept arguments.
+// The stored text of results and kept arguments.
 //
 // A value is plain JSON if that restores it, and otherwise in the tagged form `{"$holdfast":[type,content]}`. Stored text
-// only selects among the types below and the classes of `final`.
+// only selects among the types below.
 
 import { types } from "node:util";
 import {
@@ -16,14 +16,7 @@ import {
 } from "./values.js";
 import { TEXT_BYTES_MAX } from "./wire.js";
 
-export type ErrorClass = abstract new (...args: never[]) => Error;
-
-const TAG = "$holdfast";
-export const ERROR_PREFIX = `{"${TAG}":["$error",`;
-/** A character takes at most 6 bytes in JSON, so an error always fits in a result. */
-const ERROR_TEXT_LENGTH_MAX = 300;
-const CREDENTIAL =
-  /\b(?:[sr]k_(?:live|test)|whsec|\w{2,4}_\w{1,80}?_secret)_[\w*]+|(?<=\b(?:Bearer|Basic) )[\w.~+/=-]{12,}|(?<=:\/\/)[^\s/:@]*:[^\s/@]+(?=@)|(?<=(?:secret|password|api[_-]?key|token)(?:=|"\s?:\s?"))[^\s"'&,]+/gi;
+export const TAG = "$holdfast";
 
 /** Return the text of a result. `undefined` is stored as null. */
 export function encodeResult(value: unknown): string {
@@ -39,7 +32,7 @@ export function decodeResult(text: string): unknown {
     if (text.startsWith(`{"${TAG}":`)) throw error;
     return text;
   }
-  return text.startsWith(`{"${TAG}":`) ? decodeValue(data) : data;
+  return decodeValue(data);
 }
 
 export function encodeArguments(values: [string, unknown][]): string {
@@ -54,42 +47,15 @@ export function decodeArguments(text: string): Record<string, unknown> {
   return Object.fromEntries(Object.entries(data).map(([name, each]) => [name, decodeValue(each)]));
 }
 
-/** Return the text of a final error: the name of its listed class, its message without credentials, and its `code`. */
-export function encodeError(error: Error, kind: ErrorClass): string {
-  const { code } = error as { code?: unknown };
-  const attributes = typeof code === "string" ? { code: cleanText(code) } : undefined;
-  const content = { message: cleanText(String(error.message)), attributes };
-  return JSON.stringify({ [TAG]: ["$error", kind.name, content] });
-}
-
-/** Return a stored error as an instance of one of `classes`. Its constructor does not run. */
-export function decodeError(text: string, classes: readonly ErrorClass[]): Error {
-  const [, name, content] = JSON.parse(text)[TAG];
-  const names = [name, ...(content.classes ?? []).map((each: string) => each.split(/[:.]/).at(-1))];
-  const kind = names.map((each) => classes.find((listed) => listed.name === each)).find(Boolean);
-  if (!kind)
-    throw new TypeError(`the stored error is a ${name}; add a class of that name to final`);
-  const error = Reflect.construct(Error, [content.message ?? name], kind);
-  const attributes = Object.entries(content.attributes ?? {})
-    .filter(([key, each]) => !(key in error) && (!Array.isArray(each) || each[0] === "Decimal"))
-    .map(([key, each]) => [key, untag(each)]);
-  for (const [key, value] of [...attributes, ["name", name]]) {
-    Object.defineProperty(error, key, {
-      value,
-      writable: true,
-      configurable: true,
-      enumerable: key !== "name",
-    });
+/** Return the content of a text in the tagged form, however its JSON is spaced, or undefined for any other text. */
+export function readTagged(text: string): unknown {
+  try {
+    const data = JSON.parse(text);
+    return isPlainObject(data) && Object.keys(data).join() === TAG ? data[TAG] : undefined;
+  } catch {
+    // An operator may store any text. One that begins as an error or a note never counts as a success, even if it is cut off.
+    return /^\{"\$holdfast":\["(\$\w+)",/.exec(text)?.slice(1);
   }
-  return error;
-}
-
-function cleanText(text: string): string {
-  const start = text
-    .slice(0, TEXT_BYTES_MAX)
-    .replace(CREDENTIAL, "[redacted]")
-    .slice(0, ERROR_TEXT_LENGTH_MAX);
-  return start.replace(/\p{Surrogate}/gu, "\ufffd");
 }
 
 function checkSize(text: string): string {
@@ -117,7 +83,7 @@ function isPlainData(value: unknown): boolean {
 }
 
 /** `JSON.stringify` for plain data with integers of any size. */
-function writeJson(value: unknown): string {
+export function writeJson(value: unknown): string {
   if (typeof value === "bigint") return String(value);
   if (Array.isArray(value)) return `[${Array.from(value, writeJson).join(",")}]`;
   if (!isPlainObject(value)) return JSON.stringify(value ?? null);
@@ -127,7 +93,7 @@ function writeJson(value: unknown): string {
 }
 
 /** `JSON.parse` that returns an integer beyond 2**53 as a bigint, instead of rounding it. */
-function parseJson(text: string): unknown {
+export function parseJson(text: string): unknown {
   const data = JSON.parse(text);
   if (!/\d{16}/.test(text)) return data;
   const marker = `${"#".repeat(text.length)}:`; // longer than any string of the text
@@ -139,7 +105,7 @@ function parseJson(text: string): unknown {
   );
 }
 
-function tag(value: unknown): unknown {
+export function tag(value: unknown): unknown {
   if (typeof value === "string" && !isPlainData(value))
     throw new TypeError("a string has half of a surrogate pair");
   if (value instanceof Float || (typeof value === "number" && !Number.isSafeInteger(value))) {
@@ -172,7 +138,7 @@ function tag(value: unknown): unknown {
   throw new TypeError(`${describeType(value)} is not plain data`);
 }
 
-function untag(tagged: unknown): unknown {
+export function untag(tagged: unknown): unknown {
   if (!Array.isArray(tagged)) return tagged;
   const [name, content] = tagged;
   const untagEntries = (): [unknown, unknown][] =>

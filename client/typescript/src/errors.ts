@@ -1,7 +1,7 @@
 // The error classes. Each says what its caller should do.
 
 import { checkRange } from "./options.js";
-import { DAY_MS, type Problem } from "./wire.js";
+import { CHECK_AFTER_MS, CHECK_AFTER_MS_MAX, type Problem } from "./wire.js";
 
 /** The base class of all errors of this client, except `TypeError` and `RangeError` for invalid input. */
 export class HoldfastError extends Error {
@@ -55,7 +55,7 @@ export class LockLost extends HoldfastError {}
 /** The cluster has taken the place of another one and lacks its records. Nothing has run; leave the message for redelivery. */
 export class ClusterReplaced extends Refused {}
 
-/** The client was closed. Connect again. */
+/** The client was closed, so nothing has run. Stop a queue's worker before its client. */
 export class ClientClosed extends HoldfastError {}
 
 /** A node runs a version that lacks what the call needs. Upgrade all nodes. */
@@ -79,9 +79,33 @@ export class Pending extends HoldfastError {
     options: { checkAfterMs?: number; cause?: unknown } = {},
   ) {
     super(message, options);
-    const { checkAfterMs = 3_600_000 } = options;
-    this.checkAfterMs = checkRange("checkAfterMs", checkAfterMs, 0, 366 * DAY_MS);
+    const { checkAfterMs = CHECK_AFTER_MS } = options;
+    this.checkAfterMs = checkRange("checkAfterMs", checkAfterMs, 0, CHECK_AFTER_MS_MAX);
   }
+}
+
+// A minifier renames classes, but these names are logged, stored and compared.
+for (const [value, kind] of Object.entries({
+  AlreadyDone,
+  ClientClosed,
+  ClusterReplaced,
+  HoldfastError,
+  InDoubt,
+  LockLost,
+  NotAcquired,
+  PayloadMismatch,
+  Pending,
+  Refused,
+  ResultNotReadable,
+  ResultNotStorable,
+  UnknownOutcome,
+  Unreachable,
+  Unsuitable,
+}))
+  Object.defineProperty(kind, "name", { value });
+
+export function warn(message: string): void {
+  process.emitWarning(message, "HoldfastWarning");
 }
 
 const REFUSALS = new Map([

@@ -1,7 +1,15 @@
 // A held lock, as its work sees it.
 
-import type { LockLost } from "./errors.js";
-import type { Hold } from "./session.js";
+import { inspect } from "node:util";
+import type { Hold } from "./connection/session.js";
+import { LockLost } from "./errors.js";
+import { checkNames } from "./options.js";
+
+declare global {
+  interface SymbolConstructor {
+    readonly asyncDispose: unique symbol;
+  }
+}
 
 /** A held lock. Its members may be destructured. */
 export class Grant {
@@ -43,7 +51,55 @@ export class Grant {
   }
 }
 
-/** The grant of a `once` call. */
+/** A grant that its caller releases, with `release` or by `await using`. It is renewed until then. */
+export class Lock extends Grant {
+  readonly #hold: Hold;
+  readonly #onRelease: (releasing: Promise<unknown>) => void;
+  #isReleased = false;
+
+  /** @internal */
+  constructor(hold: Hold, onRelease: (releasing: Promise<unknown>) => void) {
+    super(hold);
+    this.#hold = hold;
+    this.#onRelease = onRelease;
+  }
+
+  /**
+   * Release this lock, and never a later holder's. `failed` tells the next holder that the work is unfinished.
+   *
+   * @returns False if the lock was lost or released before, or if the release is still being retried in the background.
+   */
+  readonly release = async (options: { failed?: boolean } = {}): Promise<boolean> => {
+    checkNames("release", options, "failed");
+    return (await this.#release(options.failed ? "failed" : undefined)) === true;
+  };
+
+  /** Release the lock, and throw `LockLost` if it may have been lost before. */
+  async [Symbol.asyncDispose](): Promise<void> {
+    if (this.#isReleased) return;
+    try {
+      this.throwIfLost();
+    } catch (error) {
+      await this.#release("failed");
+      throw error;
+    }
+    if ((await this.#release()) === false) {
+      throw new LockLost(
+        `the lock ${inspect(this.keys)} had ended before its work did; see \`holdfast history\``,
+      );
+    }
+  }
+
+  async #release(outcome?: "failed"): Promise<boolean | undefined> {
+    if (this.#isReleased) return undefined;
+    this.#isReleased = true;
+    const releasing = this.#hold.release(outcome);
+    this.#onRelease(releasing);
+    return releasing;
+  }
+}
+
+/** The grant of a `once` call or a payment. */
 export class Attempt extends Grant {
   /** Send this to the provider. Every attempt of the key has the same one, in every language. */
   readonly idempotencyKey: string;

@@ -19,9 +19,18 @@ export {
   Unreachable,
   Unsuitable,
 } from "./errors.js";
-export type { Attempt, Grant } from "./grant.js";
-export { NOT_DONE } from "./once.js";
-export type { CallOptions, OnceFunction, OnceOptions } from "./once.js";
-export type { KeyOutcome, ReconciledKey, ReconcileOptions } from "./reconcile.js";
-export type { TlsOptions } from "./transport.js";
+export type { TlsOptions } from "./connection/credentials.js";
+export type { Attempt, Grant, Lock } from "./grant.js";
+export { done, NOT_DONE } from "./once.js";
+export type { CallOptions, Done, OnceFunction, OnceOptions } from "./once.js";
+export type {
+  Decision,
+  Declined,
+  Outcome,
+  Paid,
+  Processing,
+  Reversed,
+} from "./payments/outcomes.js";
+export type { PaymentFunction, PaymentOptions } from "./payments/payment.js";
+export type { KeyOutcome, ReconciledKey, ReconcileOptions } from "./reconcile/pass.js";
 export { Decimal, Duration, Float, IsoTime } from "./values.js";

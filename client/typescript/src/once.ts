@@ -5,20 +5,18 @@
 // result or that there was no effect. So no failure here can cause a second run.
 
 import { inspect } from "node:util";
+import type { Hold } from "./connection/session.js";
+import type { Transport } from "./connection/transport.js";
 import { computeDigest } from "./digest.js";
 import {
   decodeArguments,
-  decodeError,
   decodeResult,
   encodeArguments,
-  encodeError,
   encodeResult,
-  ERROR_PREFIX,
-  type ErrorClass,
+  readTagged,
 } from "./encoding.js";
 import {
   AlreadyDone,
-  HoldfastError,
   InDoubt,
   PayloadMismatch,
   Pending,
@@ -28,42 +26,79 @@ import {
   UnknownOutcome,
   Unreachable,
   Unsuitable,
+  warn,
 } from "./errors.js";
+import { type ErrorClass, ListedErrors } from "./final.js";
 import { Attempt } from "./grant.js";
 import { checkNames, checkRange, toList } from "./options.js";
-import type { Hold } from "./session.js";
-import { readPath, Template } from "./template.js";
-import type { Transport } from "./transport.js";
-import { isUndecided, isUndecidedClass } from "./undecided.js";
-import { describeType, isPlainObject, listProperties } from "./values.js";
-import { type OnceAttempt, type ReleaseOutcome, RETAIN_MS_MAX } from "./wire.js";
+import { hasPath, type PathOf, readPath, Template, type TemplateOf } from "./template.js";
+import { describeType, isEmpty, isPlainObject, listProperties } from "./values.js";
+import { type OnceAttempt, type ReleaseOutcome, RETAIN_MS_MAX, TEXT_BYTES_MAX } from "./wire.js";
 
 /** Return this from `recover` if the earlier attempt had no effect, so that the body runs again. */
 export const NOT_DONE: unique symbol = Symbol.for("holdfast.NOT_DONE");
 
+/** What `done` returns. */
+export class Done<Result> {
+  /** @internal */
+  constructor(result: Result) {
+    this.#result = result;
+  }
+
+  readonly #result: Result;
+
+  get result(): Result {
+    return this.#result;
+  }
+}
+
+/** Return `done()` from `recover` if work without a result has happened, and `done(result)` for an empty result such as `[]`. */
+export function done(): Done<void>;
+export function done<Result>(result: Result): Done<Result>;
+export function done(result?: unknown): Done<unknown> {
+  return new Done(result);
+}
+
+/** @internal Follows the JSON text of kept arguments if they are all that the call had. Other readers ignore it. */
+export const KEPT_ALL = " ";
+
 export const PENDING_NOT_FOUND =
   "the work is pending, but recover returned NOT_DONE; if it has failed, let recover throw one of the final errors, or resolve the key";
 
-export interface OnceOptions<Args, Result> {
-  /** Looks up what an earlier attempt did, and returns its result or `NOT_DONE`. Without it, a key in doubt throws `InDoubt`. */
-  recover?: (
-    args: Args,
-    attempt: Attempt,
-  ) => NoInfer<Result> | typeof NOT_DONE | Promise<NoInfer<Result> | typeof NOT_DONE>;
+/** The options that `once` and `payment` share. */
+export interface KeyOptions<Args, Lock extends string, Path extends string> {
   /** The templates of further keys, which are only locked. */
-  lock?: string | readonly string[];
-  /** The errors that are the provider's answer. They are stored, and duplicates throw them too. */
-  final?: readonly ErrorClass[];
-  /** The errors that prove that the attempt had no effect, such as a rate limit. */
-  noEffect?: readonly ErrorClass[];
-  /** Stores all or some arguments with the attempt, for `reconcile`. */
-  keep?: boolean | readonly (keyof Args & string)[];
-  /** The arguments, or paths such as `order.id`, that identify the request. The default is all. */
-  payload?: readonly string[];
+  lock?: TemplateOf<Args, Lock> | readonly TemplateOf<Args, Lock>[];
+  /** The arguments, or paths such as `order.id`, that identify the request. The default is all. Each must be passed, or have a default. */
+  payload?: readonly PathOf<Args, Path>[];
   /** The values of absent arguments. As in Python, an argument that equals its default does not count in the digest. */
   defaults?: Partial<NoInfer<Args>>;
   /** Converts kept arguments to their types, such as a Python worker's "19.99" to a `Decimal`. */
   revive?: (kept: Record<string, unknown>) => NoInfer<Args>;
+}
+
+type Finding<Result> = Result | Done<Result> | typeof NOT_DONE;
+
+export interface OnceOptions<
+  Args,
+  Result,
+  Lock extends string = string,
+  Path extends string = string,
+> extends KeyOptions<Args, Lock, Path> {
+  /** Looks up what an earlier attempt did, and returns its result, `done()` or `NOT_DONE`. Without it, a key in doubt throws `InDoubt`. */
+  recover?: (
+    args: Args,
+    attempt: Attempt,
+  ) => Finding<NoInfer<Result>> | Promise<Finding<NoInfer<Result>>>;
+  /**
+   * The errors that are the provider's answer, under the names by which they are stored, as in `{ CardDeclined }`.
+   * Duplicates throw them too, with their plain fields. An array uses the names of the classes.
+   */
+  final?: Readonly<Record<string, ErrorClass>> | readonly ErrorClass[];
+  /** The errors that prove that the attempt had no effect, such as a rate limit. */
+  noEffect?: readonly ErrorClass[];
+  /** Stores all or some arguments with the attempt, for `reconcile`. */
+  keep?: boolean | readonly (keyof Args & string)[];
   /** Runs `recover` before a first attempt too: while the cluster may have lost records, or always. */
   verify?: boolean | "always";
   /** How long the result is stored. The default is the maximum of 30 days. */
@@ -98,6 +133,7 @@ export interface Core {
 export class Definition {
   readonly key: Template;
   readonly retainMs: number;
+  readonly errors: ListedErrors;
   readonly #locks: Template[];
   #warnedPeriod: number | undefined;
 
@@ -113,14 +149,7 @@ export class Definition {
       options,
       "recover, lock, final, noEffect, keep, payload, defaults, revive, verify, retainMs, waitMs",
     );
-    const {
-      recover,
-      final = [],
-      noEffect = [],
-      keep = false,
-      payload = [],
-      verify = false,
-    } = options;
+    const { recover, keep = false, payload = [], verify = false } = options;
     this.key = new Template(key);
     this.#locks = toList(options.lock ?? []).map((each) => new Template(each));
     this.retainMs = checkRange("retainMs", options.retainMs ?? RETAIN_MS_MAX, 1_000, RETAIN_MS_MAX);
@@ -132,32 +161,29 @@ export class Definition {
         `recover must be a function that looks the work up, not ${inspect(recover)}`,
       );
     }
-    if (![final, noEffect, payload, typeof keep === "boolean" ? [] : keep].every(Array.isArray)) {
-      throw new TypeError("final, noEffect, payload and keep take arrays; keep also takes true");
-    }
-    for (const each of [...final, ...noEffect]) {
-      // `fetch` reports a broken connection as a TypeError, and a timeout as a DOMException.
-      const isBroad =
-        typeof each !== "function" ||
-        [Error, TypeError, DOMException].some((it) => it.name === each.name);
-      if (
-        isBroad ||
-        (each as unknown) === HoldfastError ||
-        each.prototype instanceof HoldfastError
-      ) {
-        throw new TypeError(
-          `final and noEffect cannot list ${inspect(each)}; list classes that exclude unknown outcomes, such as the provider's refusals`,
-        );
-      }
-      if (final.includes(each) && noEffect.includes(each))
-        throw new TypeError(`${each.name} is in both final and noEffect; choose one`);
-      if (isUndecidedClass(each)) {
-        process.emitWarning(
-          `'${key}' lists ${each.name} in ${final.includes(each) ? "final" : "noEffect"}, but after a timeout, a connection error or a server fault the work may have happened; remove the class, so that recover decides`,
-          "HoldfastWarning",
-        );
-      }
-    }
+    const lists = [payload, typeof keep === "boolean" ? [] : keep];
+    if (!lists.every((each) => Array.isArray(each) && each.every((it) => typeof it === "string")))
+      throw new TypeError("payload and keep take arrays of names; keep also takes true");
+    this.errors = new ListedErrors(key, options.final, options.noEffect);
+  }
+
+  /** Whether `settle` and `reconcile` accept the function. */
+  get isRecoverable(): boolean {
+    return this.options.recover !== undefined;
+  }
+
+  createCall(core: Core, args: Arguments, request: OnceAttempt, options: CallOptions): OnceCall {
+    return new OnceCall(core, this, args, request, options);
+  }
+
+  /** Throw if a path of `payload` matches nothing, because it would then compare nothing. */
+  checkPayload(given: Arguments): void {
+    const { payload = [], defaults } = this.options;
+    const unknown = payload.find((path) => !hasPath({ ...defaults, ...given }, path));
+    if (unknown === undefined) return;
+    throw new TypeError(
+      `payload of '${this.key.text}' lists '${unknown}', which the arguments lack; correct the path, or if it is optional, pass undefined or give it a value in defaults`,
+    );
   }
 
   addDefaults(args: Arguments): Arguments {
@@ -194,7 +220,9 @@ export class Definition {
       ([name]) => keep === true || keep.includes(name) || inKeys.includes(name),
     );
     try {
-      const text = encodeArguments(kept);
+      let text = encodeArguments(kept);
+      const isAll = kept.length === listProperties(args).length;
+      if (isAll && Buffer.byteLength(text) < TEXT_BYTES_MAX) text += KEPT_ALL;
       if (
         this.digest({ ...args, ...Object.fromEntries(listProperties(this.restore(text))) }) ===
         this.digest(args)
@@ -203,7 +231,7 @@ export class Definition {
       throw new TypeError("they would come back with other types unless revive converts them");
     } catch (cause) {
       throw new TypeError(
-        `the arguments of '${this.key.text}' cannot be kept: ${(cause as Error).message}; list fewer in keep`,
+        `the arguments of '${this.key.text}' cannot be kept: ${(cause as Error).message}; pass less, or list fewer in the option keep of once`,
         { cause },
       );
     }
@@ -214,20 +242,11 @@ export class Definition {
     return this.options.revive?.(kept) ?? kept;
   }
 
-  /** Return the listed class that is nearest to an error's own, unless the error leaves the outcome unknown. */
-  findListedClass(error: unknown): ErrorClass | undefined {
-    const { final = [], noEffect = [] } = this.options;
-    const listed = [...final, ...noEffect].filter((each) => error instanceof each);
-    const nearest = listed.find((each) => !listed.some((other) => other.prototype instanceof each));
-    return nearest && !isUndecided(error, nearest) ? nearest : undefined;
-  }
-
-  warnOfUnverifiedAttempt(key: string, period: number): void {
+  warnOfUnverifiedAttempt(key: string, period: number, remedy: string): void {
     if (this.#warnedPeriod === period) return;
     this.#warnedPeriod = period;
-    process.emitWarning(
-      `'${key}' runs without a lookup, although the cluster may have lost records, so finished work may happen again; pass verify: true with a recover`,
-      "HoldfastWarning",
+    warn(
+      `'${key}' runs without a lookup, although the cluster may have lost records, so finished work may happen again; ${remedy}`,
     );
   }
 }
@@ -243,14 +262,14 @@ export class OnceCall {
   /** Whether a mismatch may mean that the key was started without a payload, as by `holdfast once`. */
   #mayTryEmptyDigest = false;
   hold!: Hold;
-  #attempt!: Attempt;
-  #errorName: string | undefined;
+  protected attempt!: Attempt;
+  protected errorName: string | undefined;
   readonly #keys: string[];
 
   constructor(
-    private readonly core: Core,
+    readonly core: Core,
     readonly definition: Definition,
-    private readonly args: Arguments,
+    protected readonly args: Arguments,
     readonly request: OnceAttempt,
     private readonly options: CallOptions,
   ) {
@@ -271,6 +290,7 @@ export class OnceCall {
         `'${definition.key.text}' takes a plain object of named arguments, not ${describeType(given)}`,
       );
     const { recover, verify, waitMs = 30_000 } = definition.options;
+    definition.checkPayload(given);
     const args = definition.addDefaults(given);
     const request = {
       digest: definition.digest(args),
@@ -279,7 +299,7 @@ export class OnceCall {
       lookup: verify === "always",
       verify: verify === true,
     };
-    const call = new OnceCall(core, definition, args, request, {
+    const call = definition.createCall(core, args, request, {
       ...options,
       waitMs: checkRange("waitMs", options.waitMs ?? waitMs, 0),
     });
@@ -289,7 +309,7 @@ export class OnceCall {
 
   /** Return the stored result, or get one from `recover` or the body and store it. */
   run(): Promise<unknown> {
-    return this.#readOrRun(async () => {
+    return this.readOrRun(async () => {
       const { response } = this.hold;
       const isVerifying = this.request.verify && response.verification !== undefined;
       let isLookup = this.request.lookup || isVerifying;
@@ -305,7 +325,11 @@ export class OnceCall {
         this.outcome = "unused";
         if (isLookup) await this.hold.mark("body");
       } else if (response.verification !== undefined) {
-        this.definition.warnOfUnverifiedAttempt(this.key, response.verification);
+        this.definition.warnOfUnverifiedAttempt(
+          this.key,
+          response.verification,
+          "pass verify: true with a recover",
+        );
       }
       return this.runBody();
     });
@@ -314,7 +338,7 @@ export class OnceCall {
   /** Return the stored result, or what `recover` finds. `NOT_DONE` changes nothing. */
   settle(): Promise<unknown> {
     this.request.lookup = true;
-    return this.#readOrRun(async () => {
+    return this.readOrRun(async () => {
       const found = await this.runRecover();
       if (found !== NOT_DONE) return this.storeResult(found);
       this.outcome = "unused";
@@ -348,11 +372,11 @@ export class OnceCall {
         `'${this.key}' was not run, because its grant has no idempotency_key; upgrade all nodes`,
       );
     }
-    this.#attempt = new Attempt(this.hold, idempotencyKey);
+    this.attempt = new Attempt(this.hold, idempotencyKey);
   }
 
   async release(): Promise<void> {
-    await this.hold.release(this.outcome, this.outcome === "unused" ? undefined : this.#errorName);
+    await this.hold.release(this.outcome, this.outcome === "unused" ? undefined : this.errorName);
   }
 
   async runRecover(): Promise<unknown> {
@@ -360,17 +384,21 @@ export class OnceCall {
     this.outcome = "failed";
     let found: unknown;
     try {
-      found = await this.definition.options.recover?.(this.args, this.#attempt);
+      found = await this.definition.options.recover?.(this.args, this.attempt);
     } catch (error) {
       throw await this.#recordError(error, false);
     }
     // A slow `recover` may have outlived the lease, and another worker may have run the body since.
     this.hold.throwIfLost();
-    if (found === undefined || found === null || found === false) {
+    if (found instanceof Done) return found.result;
+    const remedy =
+      "return NOT_DONE if the work did not happen, and otherwise its result, which done(result) marks as meant";
+    if (isEmpty(found))
       throw new TypeError(
-        `recover returned ${found}, so '${this.key}' is not settled; return NOT_DONE if the work did not happen, and otherwise its result`,
+        `recover returned ${inspect(found)}, so '${this.key}' is not settled; ${remedy}`,
       );
-    }
+    if (found === 0 || found === 0n)
+      warn(`recover returned 0, so '${this.key}' counts as done; ${remedy}`);
     return found;
   }
 
@@ -379,7 +407,7 @@ export class OnceCall {
     this.outcome = "failed";
     let result: unknown;
     try {
-      result = await this.definition.body(this.args, this.#attempt);
+      result = await this.definition.body(this.args, this.attempt);
     } catch (error) {
       throw await this.#recordError(error, true);
     }
@@ -391,23 +419,23 @@ export class OnceCall {
     try {
       text = encodeResult(result);
     } catch (cause) {
-      this.#errorName = ResultNotStorable.name;
+      this.errorName = ResultNotStorable.name;
       throw new ResultNotStorable(
         `the result of '${this.key}' cannot be stored, so the key is not settled: ${(cause as Error).message}; return a small value of plain data`,
         { cause },
       );
     }
-    await this.#report(this.hold.complete(text, this.definition.retainMs));
+    await this.report(this.hold.complete(text, this.definition.retainMs));
     return result;
   }
 
-  async #readOrRun(work: () => Promise<unknown>): Promise<unknown> {
+  protected async readOrRun(work: () => Promise<unknown>): Promise<unknown> {
     try {
       await this.takeKey();
     } catch (error) {
       const closed = error instanceof AlreadyDone ? error.problem.closed : undefined;
       if (closed?.key !== this.key) throw error;
-      return this.#readStoredResult(closed.result ?? "null");
+      return this.readStoredResult(closed.result ?? "null");
     }
     try {
       return await work();
@@ -416,11 +444,12 @@ export class OnceCall {
     }
   }
 
-  #readStoredResult(text: string): unknown {
+  protected readStoredResult(text: string): unknown {
     let stored: Error;
     try {
-      if (!text.startsWith(ERROR_PREFIX)) return decodeResult(text);
-      stored = decodeError(text, this.definition.options.final ?? []);
+      const tagged = readTagged(text);
+      if (!Array.isArray(tagged) || tagged[0] !== "$error") return decodeResult(text);
+      stored = this.definition.errors.decode(text);
     } catch (cause) {
       throw new ResultNotReadable(
         `'${this.key}' is done, but its result cannot be read: ${(cause as Error).message}`,
@@ -433,20 +462,24 @@ export class OnceCall {
   #throwIfPending(): void {
     const checkAfterMs = this.hold.response.doubt_check_after_ms;
     if (checkAfterMs === undefined) return;
-    [this.outcome, this.#errorName] = ["no_effect", "NotDone"];
+    [this.outcome, this.errorName] = ["no_effect", "NotDone"];
     throw Object.assign(new Pending(`'${this.key}': ${PENDING_NOT_FOUND}`, { checkAfterMs }), {
       key: this.key,
     });
   }
 
-  /** Store a final error, or mark the key as pending, and return the error for the caller. */
-  async #recordError(error: unknown, isFromBody: boolean): Promise<unknown> {
+  protected noteUserError(error: unknown): void {
     this.userError = error;
     const name = error instanceof DOMException ? error.name : describeType(error);
-    this.#errorName = name.replace(/[^\p{L}\d_$]/gu, "").slice(0, 50) || "Error";
+    this.errorName = name.replace(/[^\p{L}\d_$]/gu, "").slice(0, 50) || "Error";
+  }
+
+  /** Store a final error, or mark the key as pending, and return the error for the caller. */
+  async #recordError(error: unknown, isFromBody: boolean): Promise<unknown> {
+    this.noteUserError(error);
     if (error instanceof Pending) {
       if ((error.key ?? this.key) !== this.key) return error; // from a `once` function that this one has called
-      await this.#report(this.hold.mark("pending", error.checkAfterMs));
+      await this.report(this.hold.mark("pending", error.checkAfterMs));
       // The original may be thrown for other keys too.
       const marked = Object.create(
         Object.getPrototypeOf(error),
@@ -454,13 +487,11 @@ export class OnceCall {
       );
       return (this.userError = Object.assign(marked, { key: this.key, stack: error.stack }));
     }
-    const listed = this.definition.findListedClass(error);
-    if (listed && this.definition.options.final?.includes(listed)) {
-      await this.#report(
-        this.hold.complete(encodeError(error as Error, listed), this.definition.retainMs),
-      );
+    const { finalText, hadNoEffect } = this.definition.errors.classify(error);
+    if (finalText !== undefined) {
+      await this.report(this.hold.complete(finalText, this.definition.retainMs));
       this.isDeclined = true;
-    } else if (listed && isFromBody) {
+    } else if (hadNoEffect && isFromBody) {
       // Below format level 8, the cluster would delete the doubt of an earlier attempt too.
       const { recovering, doubt_age_ms } = this.hold.response;
       if (recovering === undefined || doubt_age_ms !== undefined) this.outcome = "no_effect";
@@ -469,7 +500,7 @@ export class OnceCall {
   }
 
   /** Await the report of work that has happened. `Unreachable` or `Refused` would tell the caller that nothing has. */
-  async #report(request: Promise<void>): Promise<void> {
+  protected async report(request: Promise<void>): Promise<void> {
     try {
       await request;
     } catch (cause) {

@@ -3,6 +3,52 @@
 import { inspect } from "node:util";
 import { Decimal, describeType, formatDecimal } from "./values.js";
 
+/** Whether `Value` has the property path `Path`. A type whose properties are unknown has every path. */
+type HasPath<Value, Path extends string> = unknown extends Value
+  ? true
+  : Value extends object
+    ? [keyof Value] extends [never]
+      ? true
+      : Path extends keyof Value | `${keyof Value & number}`
+        ? true
+        : Path extends `${infer Name}.${infer Rest}`
+          ? Name extends keyof Value
+            ? HasPath<Value[Name], Rest>
+            : Name extends `${keyof Value & number}`
+              ? HasPath<Value[keyof Value & number], Rest>
+              : false
+          : false
+    : false;
+
+type ListUnknownPaths<Args, Path extends string> = Path extends unknown
+  ? string extends Path
+    ? never
+    : true extends HasPath<Args, Path>
+      ? never
+      : Path
+  : never;
+
+type ListPlaceholders<Text> = Text extends `${string}{${infer Path}}${infer Rest}`
+  ? Path | ListPlaceholders<Rest>
+  : never;
+
+/** `Given` if `Args` has all of `Paths`, and otherwise a text that the compiler's error shows. */
+type RequirePaths<Args, Paths extends string, Given> = [ListUnknownPaths<Args, Paths>] extends [
+  never,
+]
+  ? Given
+  : `the arguments have no '${ListUnknownPaths<Args, Paths>}'`;
+
+/** A path such as `order.id`, which must exist in `Args` if it is a literal. */
+export type PathOf<Args, Path extends string> = RequirePaths<NoInfer<Args>, Path, Path>;
+
+/** A key template, whose placeholders must exist in `Args` if it is a literal. */
+export type TemplateOf<Args, Text extends string> = RequirePaths<
+  NoInfer<Args>,
+  ListPlaceholders<Text>,
+  Text
+>;
+
 export class Template {
   /** The texts before, between and after the placeholders. */
   readonly #literals: string[];
@@ -54,6 +100,17 @@ export class Template {
     }
     return start < inner.length ? [...values, inner.slice(start)] : undefined;
   }
+}
+
+/** Return whether a path leads to a property, even an undefined one, or ends early at one that is null or undefined. */
+export function hasPath(args: object, path: string): boolean {
+  let value: unknown = args;
+  for (const name of Object.hasOwn(args, path) ? [] : path.split(".")) {
+    if (value === null || value === undefined) break;
+    if (!(name in Object(value))) return false;
+    value = (value as Record<string, unknown>)[name];
+  }
+  return true;
 }
 
 /** Return the value at a path such as `order.id`. */

@@ -2,7 +2,7 @@
 //
 // A false alarm costs one call of `recover` and a miss costs money, so unclear cases count as undecided.
 
-import type { ErrorClass } from "./encoding.js";
+import type { ErrorClass } from "./final.js";
 import { HoldfastError, LockLost, UnknownOutcome, Unreachable } from "./errors.js";
 
 /** The causes and members of an error that are searched. An error with more counts as undecided. */

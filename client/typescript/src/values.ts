@@ -1,6 +1,6 @@
 // Stand-ins for the types of a Python worker that JavaScript lacks.
 
-import { inspect } from "node:util";
+import { inspect, types } from "node:util";
 
 const DECIMAL = /^([+-]?)(?=\.?\d)(\d*)(?:\.(\d*))?(?:e([+-]?\d{1,4}))?$/i;
 const ISO_DATE = /^\d{4}-\d\d-\d\d$/;
@@ -101,6 +101,15 @@ export function isPlainObject(value: unknown): value is Record<string, unknown> 
 /** Return the properties of an object. As in JSON, one that is undefined is absent. */
 export function listProperties(value: object): [string, unknown][] {
   return Object.entries(value).filter(([, each]) => each !== undefined);
+}
+
+/** Return whether a value is what a lookup gives when it finds nothing, such as null, `""` or `[]`. */
+export function isEmpty(value: unknown): boolean {
+  if (types.isMap(value) || types.isSet(value)) return value.size === 0;
+  if (Array.isArray(value)) return value.every((each) => each === undefined);
+  if (types.isUint8Array(value)) return value.length === 0;
+  if (isPlainObject(value)) return listProperties(value).length === 0;
+  return typeof value === "string" ? !value.trim() : !value && value !== 0 && value !== 0n;
 }
 
 export function describeType(value: unknown): string {

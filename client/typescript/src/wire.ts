@@ -28,6 +28,7 @@ export interface Doubt {
   later_wall_ms: number | null;
   later_error: string | null;
   recovering: boolean;
+  note?: string;
 }
 
 export interface OnceAttempt {
@@ -37,6 +38,8 @@ export interface OnceAttempt {
   lookup?: boolean | null;
   any_digest?: boolean | null;
   verify?: boolean | null;
+  payment?: boolean | null;
+  reopen?: boolean | null;
 }
 
 export interface Grant {
@@ -82,7 +85,11 @@ export type ReleaseOutcome = "failed" | "unclean" | "no_effect" | "unused";
 /** The lease in the response to opening or renewing a session. Only a renewal has `forced`. */
 export type Lease = Omit<Renewed, "forced"> & Partial<Renewed>;
 
-export const DAY_MS = 86_400_000;
+export const HOUR_MS = 3_600_000;
+export const DAY_MS = 24 * HOUR_MS;
+/** The default and the limit of the time until a pending key is looked up. */
+export const CHECK_AFTER_MS = HOUR_MS;
+export const CHECK_AFTER_MS_MAX = 366 * DAY_MS;
 export const WAIT_MS_MAX = 30_000;
 export const RETAIN_MS_MAX = 30 * DAY_MS;
 /** The limit of a result, and of the kept arguments. */

@@ -4,8 +4,9 @@ import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { after, test } from "node:test";
 import * as holdfast from "../dist/index.mjs";
+import { post, watchWarnings } from "./kit.mjs";
 
-const { connect, NOT_DONE, Pending } = holdfast;
+const { connect, done, NOT_DONE, Pending } = holdfast;
 const hf = connect();
 const other = connect();
 const NOW = { olderThanMs: 0, reopenAfterMs: 0 };
@@ -13,14 +14,6 @@ after(() => Promise.all([hf.close(), other.close()]));
 
 class Declined extends Error {}
 class Throttled extends Error {}
-
-async function post(path, body) {
-  const url = `${process.env.HOLDFAST_ENDPOINTS.split(",")[0]}/v1/${path}`;
-  const headers = { "content-type": "application/json" };
-  const response = await fetch(url, { method: "POST", headers, body: JSON.stringify(body) });
-  assert.equal(response.status, 200);
-  return response.json();
-}
 
 async function waitForQueue(key, length) {
   const limit = AbortSignal.timeout(60_000);
@@ -102,16 +95,17 @@ test("a decline stays final, and a rate limit has no effect, through a base clas
 });
 
 test("an undecided class that is listed itself warns, and applies", async (t) => {
-  const warn = t.mock.method(process, "emitWarning", () => {});
+  const warnings = watchWarnings(t);
   const { call, steps } = script([new SdkConnectionError(), "paid"], {
     noEffect: [SdkConnectionError],
   });
-  assert.match(warn.mock.calls[0].arguments[0], /lists SdkConnectionError in noEffect/);
+  assert.match(warnings(), /lists SdkConnectionError in noEffect/);
   await assert.rejects(call(ARGS), SdkConnectionError);
   assert.deepEqual([await call(ARGS), steps], ["paid", ["body", "body"]]);
 });
 
-test("acquireLock excludes others until releaseLock", async () => {
+test("acquireLock excludes others until releaseLock", async (t) => {
+  watchWarnings(t);
   const key = randomUUID();
   assert.equal(await hf.acquireLock(key), true);
   const grant = hf.grantOf(key);
@@ -250,6 +244,54 @@ test("an error without effect frees the key, and a final one is stored", async (
   assert.equal(steps.join(), "body,body");
 });
 
+test("an empty value of recover settles nothing, and done does", async () => {
+  const empty = [[], "", " ", {}, [undefined], new Map(), new Set(), NaN, null, false];
+  const { call, steps } = script([timeout(), ...empty, done()]);
+  await assert.rejects(call(ARGS), /timeout/);
+  for (const _ of empty) await assert.rejects(call(ARGS), /TypeError: recover returned/);
+  assert.deepEqual([await call(ARGS), await call(ARGS)], [undefined, null]);
+  assert.equal(steps.filter((each) => each === "body").length, 1);
+  const listing = script([done([])], { verify: "always" });
+  assert.deepEqual([await listing.call(ARGS), await listing.call(ARGS)], [[], []]);
+});
+
+test("a path of payload that matches nothing is refused before the body runs", async () => {
+  const args = { ...ARGS, order: { id: 1, coupon: null }, note: undefined };
+  for (const path of ["amuont", "order.di", "ordre.id", "amount.value"])
+    await assert.rejects(script([], { payload: ["id", path] }).call(args), /the arguments lack/);
+  const payload = ["order.id", "order.coupon.code", "note", "currency"];
+  assert.equal(await script([1], { payload, defaults: { currency: undefined } }).call(args), 1);
+});
+
+for (const [name, earlier, later] of [
+  ["keep grows", { keep: ["amount"], payload: ["amount"] }, { keep: true }],
+  [
+    "payload goes too",
+    { keep: ["amount"], payload: ["id", "amount"] },
+    { keep: true, payload: undefined },
+  ],
+  ["nothing was kept", { keep: false, payload: ["id"] }, { keep: true, payload: undefined }],
+  [
+    "a default stands in",
+    { keep: ["amount"], payload: ["amount"] },
+    { keep: true, defaults: { customer: "" } },
+  ],
+]) {
+  test(`reconcile does not reopen a key whose arguments were not kept, after ${name}`, async () => {
+    const swallow = (args) =>
+      Promise.resolve(args)
+        .then((it) => it.customer)
+        .catch(() => {});
+    for (const read of [(args) => args.customer, (args) => "customer" in args, swallow]) {
+      const { call, prefix } = script([timeout()], earlier);
+      await assert.rejects(call({ ...ARGS, customer: "c" }), /timeout/);
+      const recover = async (args) => ((await read(args)) ? "paid" : NOT_DONE);
+      const deployed = hf.once(`${prefix}/{id}`, assert.fail, { ...earlier, ...later, recover });
+      assert.equal((await hf.reconcile(deployed, NOW))[0].outcome, "no_arguments");
+    }
+  });
+}
+
 test("a result that is too large leaves the key to recover", async () => {
   const { call } = script(["x".repeat(5_000), "small"]);
   await assert.rejects(call(ARGS), holdfast.ResultNotStorable);
@@ -301,6 +343,7 @@ for (const [outcome, answers, settings, options, args = ARGS] of [
   ["settled", [({ id }) => id], NOW, { keep: ["id"] }],
   ["declined", [new Declined()]],
   ["reopened", [NOT_DONE]],
+  ["reopened", [({ optional }) => optional ?? NOT_DONE], NOW, { payload: ["id"] }],
   ["not_done", [NOT_DONE], { olderThanMs: 0 }],
   ["young", [], {}],
   ["pending", [new Pending()]],
@@ -328,7 +371,7 @@ test("reconcile never reopens an overdue pending key that recover does not find"
 });
 
 test("a concurrent pass settles more keys than one page lists", async () => {
-  const ids = Array.from({ length: 120 }, (_, id) => id);
+  const ids = Array.from({ length: 120 }, (_, index) => index + 1);
   const { call, reconcile } = script([...ids.map(timeout), ...ids]);
   await Promise.allSettled(ids.map((id) => call({ id })));
   assert.equal(await reconcile({ ...NOW, concurrency: 8 }), ids.map(() => "settled").join());

@@ -5,7 +5,9 @@ import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { computeDigest } from "../dist/digest.js";
 import * as encoding from "../dist/encoding.js";
+import { ListedErrors } from "../dist/final.js";
 import { Decimal, Duration, Float, IsoTime } from "../dist/index.mjs";
+import * as progress from "../dist/payments/progress.js";
 import { Template } from "../dist/template.js";
 
 const vectors = JSON.parse(
@@ -72,17 +74,17 @@ for (const each of vectors.kept_arguments) {
 
 class CardDeclined extends Error {}
 class DebitBounced extends Error {}
+const errors = new ListedErrors("k", [CardDeclined, DebitBounced]);
 
 for (const each of vectors.errors) {
   test(`error: ${each.name}`, () => {
-    const error = encoding.decodeError(each.text, [CardDeclined, DebitBounced]);
+    const error = errors.decode(each.text);
     assert.deepEqual(
       [error.constructor.name, error.message],
       [each.class, each.message ?? each.class],
     );
     assert.deepEqual({ ...error }, build(each.attributes ?? {}));
-    if (each.json_only && each.message)
-      assert.equal(encoding.encodeError(error, error.constructor), each.text);
+    if (each.json_only && each.message) assert.equal(errors.classify(error).finalText, each.text);
   });
 }
 
@@ -90,12 +92,67 @@ test("a stored error has no credential and fits in a result", () => {
   const error = new CardDeclined(
     `key sk_live_abc123 at https://u:hunter2@host ${"\0".repeat(9000)}`,
   );
-  const text = encoding.encodeError(
-    Object.assign(error, { code: "\0".repeat(9000) }),
-    CardDeclined,
-  );
-  assert.doesNotMatch(text, /abc123|hunter2/);
+  const long = Array.from({ length: 20 }, (_, index) => [`field${index}`, "\0".repeat(9000)]);
+  Object.assign(error, { apiKey: "hunter3", hint: "try hunter3" }, Object.fromEntries(long));
+  const text = errors.classify(error).finalText;
+  assert.doesNotMatch(text, /abc123|hunter/);
   assert.ok(Buffer.byteLength(text) <= 4096);
+});
+
+test("a final error keeps its plain fields, under its name and under that of its class", () => {
+  const fields = {
+    code: "51",
+    statusCode: 402,
+    rate: 0.5,
+    isSoft: true,
+    param: null,
+    id: 2n ** 70n,
+  };
+  const error = Object.assign(new CardDeclined("no"), fields, { raw: { a: 1 }, retry() {} });
+  const named = new ListedErrors("k", { Refusal: CardDeclined });
+  for (const { finalText } of [named.classify(error), errors.classify(error)]) {
+    assert.ok(named.decode(finalText) instanceof CardDeclined);
+    assert.deepEqual({ ...named.decode(finalText) }, fields);
+  }
+  const renamed = new ListedErrors("k", { Refusal: DebitBounced });
+  assert.ok(renamed.decode(named.classify(error).finalText) instanceof DebitBounced);
+  assert.throws(() => new ListedErrors("k", { "": CardDeclined }), /printable/);
+});
+
+test("an array of minified classes warns, and reads its errors after the names have changed places", (t) => {
+  const warn = t.mock.method(process, "emitWarning", () => {});
+  const define = (names) => names.map((name) => ({ [name]: class extends Error {} })[name]);
+  const [earlier, later] = [define(["a", "b"]), define(["b", "a"])];
+  const { finalText } = new ListedErrors("k", earlier).classify(new earlier[0]());
+  assert.ok(new ListedErrors("k", later).decode(finalText) instanceof later[0]);
+  assert.match(warn.mock.calls[0].arguments[0], /looks minified/);
+});
+
+const toOutcome = ([name, text]) => ({
+  status: name.toLowerCase(),
+  [name === "Paid" ? "reference" : "reason"]: text,
+});
+
+for (const each of vectors.payment_outcomes) {
+  test(`payment outcome: ${each.name}`, () => {
+    assert.deepEqual(progress.decodeResult(each.text), toOutcome(each.outcome));
+    assert.equal(progress.encodeResult(progress.decodeNote(each.text)), each.text);
+    assert.equal("foreignResult" in progress.decodeNote(each.text), each.foreign);
+  });
+}
+
+for (const each of vectors.payment_notes) {
+  test(`payment note: ${each.name}`, () => {
+    const before = progress.decodeNote(each.before);
+    const after = progress.advance(before, toOutcome(each.found), each.whole_history);
+    assert.equal(after === before ? null : progress.encodeNote(after), each.after);
+  });
+}
+
+test("an error that is spaced or cut off is never read as paid", () => {
+  for (const text of [' { "$holdfast": [ "$error", "X", {} ] }', '{"$holdfast":["$error","X'])
+    assert.equal(progress.decodeResult(text).status, "declined");
+  assert.throws(() => progress.decodeNote('{"$holdfast":["$payment",{"outcome":'));
 });
 
 test("an instant has one digest as a Date and in any zone", () => {

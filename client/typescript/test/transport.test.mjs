@@ -33,7 +33,9 @@ async function startNode(t, script = {}) {
     const [path, body] = [request.url.slice("/v1/".length), await json(request)];
     requests.push({ path, ...body });
     server.emit(path, body);
-    const answer = (await (script[path] ?? HEALTHY[path])?.(body)) ?? { remaining_ms: 10_000 };
+    const answer = (await (script[path] ?? HEALTHY[path])?.(body, request)) ?? {
+      remaining_ms: 10_000,
+    };
     response.writeHead(answer.status ?? 200).end(answer.page ?? JSON.stringify(answer));
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
@@ -95,6 +97,71 @@ describe("tests that mostly wait", { concurrency: true }, () => {
     const sessions = node.received("locks/acquire").map((each) => each.session);
     assert.notEqual(sessions[0], sessions.at(-1));
     assert.ok(node.received("sessions/close").every((each) => each.session !== sessions[0]));
+  });
+
+  test("a retry takes a new connection, because the idle ones may have fallen silent too", async (t) => {
+    const sockets = new Set();
+    const acquire = (body, { socket }) => {
+      if (body.keys[0] !== "k") sockets.add(socket);
+      else if (sockets.has(socket)) return SILENT();
+      return HEALTHY["locks/acquire"](body);
+    };
+    const node = await startNode(t, { "locks/acquire": acquire });
+    const hf = connect(node.url, { ttlMs: 60_000 });
+    await Promise.all(Array.from({ length: 8 }, (_, key) => hf.tryLock(String(key))));
+    assert.ok(sockets.size > 4);
+    assert.ok(await hf.tryLock("k"));
+  });
+
+  test("an idle session ends, with its connection, and one with a lock does not", async (t) => {
+    const node = await startNode(t);
+    const [idle, holding] = [0, 1].map(() => connect(node.url, { ttlMs: 3_000 }));
+    const lock = await holding.tryLock("held");
+    const connected = once(node.server, "connection");
+    node.server.keepAliveTimeout = 0;
+    await idle.withLock("k", () => {});
+    await once((await connected)[0], "close");
+    const sessions = node.received("locks/acquire").map((each) => each.session);
+    assert.deepEqual(
+      node.received("sessions/close").map((each) => each.session),
+      sessions.slice(1),
+    );
+    assert.equal(await lock.release(), true);
+    assert.equal(await idle.withLock("k", () => "again"), "again");
+  });
+
+  test("a token that cannot be read, or is empty, leaves the earlier one in use", async (t) => {
+    const tokens = [];
+    const note = (_, { headers }) => void tokens.push(headers.authorization);
+    const node = await startNode(t, { "sessions/renew": note });
+    let read = () => "first";
+    const hf = connect(node.url, { ttlMs: 3_000, token: () => read() });
+    await hf.withLock("k", async () => {
+      for (read of [assert.fail, () => "", () => "second"])
+        await once(node.server, "sessions/renew");
+    });
+    assert.deepEqual([...new Set(tokens)], ["Bearer first", "Bearer second"]);
+    await assert.rejects(connect(node.url, { token: assert.fail }).tryLock("k"));
+  });
+
+  function definePayment(node, booked) {
+    const options = { find: () => null, book: (_, it) => booked.push(it), resendForMs: 86_400_000 };
+    return connect(node.url).payment("k", () => ({ status: "paid", reference: "ch_1" }), options);
+  }
+
+  test("past resendForMs, a payment that is not found an hour after its last request is declined", async (t) => {
+    const ages = { recovering: 1, doubt_age_ms: 3_600_000, doubt_first_age_ms: 86_400_000 };
+    const acquire = (body) => ({ ...HEALTHY["locks/acquire"](body), ...ages });
+    const [node, booked] = [await startNode(t, { "locks/acquire": acquire }), []];
+    const declined = { status: "declined", reason: "not_found" };
+    assert.deepEqual([await definePayment(node, booked)({}), booked], [declined, [declined]]);
+  });
+
+  test("an outcome that cannot be recorded is not booked, and is no refusal", async (t) => {
+    const script = { "locks/mark": () => problem(429, "limit_reached") };
+    const [node, booked] = [await startNode(t, script), []];
+    await assert.rejects(definePayment(node, booked)({}), UnknownOutcome);
+    assert.deepEqual([booked, node.received("locks/release")[0].outcome], [[], "failed"]);
   });
 
   test("a refused release is repeated in the background", async (t) => {

@@ -1,6 +1,6 @@
 // Usage: node secured.mjs ENDPOINTS, in a folder with the credentials. Prints how an acquire ends with each.
 
-import { readFileSync } from "node:fs";
+import { copyFileSync, readFileSync } from "node:fs";
 import { connect } from "holdfast-locks";
 
 const [ca, cert, token] = ["ca.pem", "worker.pem", "token"].map((name) => readFileSync(name, "utf8"));
@@ -20,4 +20,11 @@ Object.assign(process.env, { HOLDFAST_CA_FILE: "ca.pem", HOLDFAST_BEARER_FILE: "
 await tryAcquire("token file", "token");
 Object.assign(process.env, { HOLDFAST_CERTIFICATE_FILE: "worker.pem", HOLDFAST_BEARER_FILE: "" });
 await tryAcquire("certificate file", "certificate");
+Object.assign(process.env, { HOLDFAST_CERTIFICATE_FILE: "earlier.pem" });
+const renewing = connect(process.argv[2]);
+const acquire = () => renewing.acquireLock("certificate/renewed").catch((error) => error.code ?? error.name);
+outcomes["earlier certificate"] = await acquire();
+copyFileSync("worker.pem", "earlier.pem");
+const limit = AbortSignal.timeout(20_000);
+while ((outcomes["renewed certificate"] = await acquire()) !== true && !limit.aborted);
 console.log(JSON.stringify(outcomes));

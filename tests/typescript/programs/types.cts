@@ -14,8 +14,42 @@ export async function checkTypes(hf: holdfast.Client): Promise<number> {
   hf.once("b", async () => 1, { recover: async () => undefined });
   // @ts-expect-error: there is no such option.
   await hf.acquireLock("c", { wait: 1 });
-  await hf.reconcile([double]);
+  hf.once("d/{id}", async (_: { id: string }) => {}, { recover: async () => holdfast.done() });
+  // @ts-expect-error: work with a result needs one.
+  hf.once("d", async () => 1, { recover: async () => holdfast.done() });
+  await hf.reconcile([double, checkPaths(hf)]);
   return settled + (await double({ id: 1 })) + (await hf.withLock("c", async ({ fence }) => fence));
+}
+
+type Order = { id: string; amount: number; customer?: { id: string; cards: { id: string }[] } };
+
+function checkPaths(hf: holdfast.Client) {
+  const body = async (order: Order, _: holdfast.Attempt) => order.amount;
+  hf.once("a/{id}/{customer.id}", body, { lock: ["b/{customer.cards.0.id}"], payload: ["amount", "customer.id"] });
+  hf.once("a/{id}", async ({ id }: Order, attempt) => id + attempt.fence, { lock: "b/{id}" });
+  hf.once("a/{anything}", async () => 1, { payload: ["anything"] });
+  const [template, names, options] = [String("a"), ["amount"], {} as holdfast.OnceOptions<Order, number>];
+  hf.once(template, body, { payload: names });
+  hf.once<Order, number>("a/{id}", body, options);
+  hf.once(`${template}/{id}`, body, options);
+  // @ts-expect-error: a misspelled placeholder.
+  hf.once("a/{id}/{customer.di}", body);
+  // @ts-expect-error: the same, with a body whose types are inferred.
+  hf.once("a/{di}", async ({ id }: Order, attempt) => id + attempt.fence);
+  // @ts-expect-error: a misspelled placeholder of a further key.
+  hf.once("a/{id}", body, { lock: ["b/{id}", "c/{di}"] });
+  // @ts-expect-error: a misspelled path.
+  hf.once("a/{id}", body, { payload: ["id", "amuont"] });
+
+  const rules = { find: async () => null, book: async () => {}, resendForMs: 0 };
+  // @ts-expect-error: a misspelled path of a payment.
+  hf.payment("a/{id}", async (_: Order) => ({ status: "processing" }), { ...rules, payload: ["amuont"] });
+  // @ts-expect-error: a paid outcome needs its reference.
+  hf.payment("a/{id}", async (_: Order) => ({ status: "paid" }), rules);
+  return hf.payment("a/{id}", async ({ id }: Order) => ({ status: "paid", reference: id }), {
+    ...rules,
+    book: (order, outcome) => (outcome.status === "paid" ? outcome.reference : outcome.reason) + order.id,
+  });
 }
 
 import("holdfast-locks").then((loaded) => console.log(loaded.LockLost === holdfast.LockLost));

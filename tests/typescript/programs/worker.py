@@ -1,60 +1,97 @@
 """The Python twin of `worker.mjs`."""
 
-import asyncio
+import dataclasses
 import json
 import os
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from pathlib import Path
 
-import aiohttp
+import stripe
 
 import holdfast
+from holdfast import Declined, Paid, Processing
 
-CHARGES = os.environ["PROVIDER_URL"] + "/charges"
-hf = holdfast.connect(ttl=4)
+hf = holdfast.connect_sync(ttl=4)
+stripe.enable_telemetry = False
+intents = stripe.StripeClient(
+    "sk_test_python",
+    base_addresses={"api": f"http://127.0.0.1:{os.environ['STRIPE_PORT']}"},
+    max_network_retries=0,
+).v1.payment_intents
+writing = threading.Lock()
 
 
-class CardDeclined(Exception):
-    pass
+def read_outcome(intent):
+    if intent.status == "succeeded":
+        return Paid(intent.id)
+    if intent.status == "requires_payment_method" and intent.last_payment_error:
+        return Declined(intent.last_payment_error.code)
+    return Processing()
 
 
-async def find_charge(payment: str, amount: int):
-    async with aiohttp.request("GET", CHARGES, params={"payment": payment}) as response:
-        response.raise_for_status()
-        return next(iter(await response.json()), holdfast.NOT_DONE)
+def create(payment, customer, method, amount, **params):
+    params |= {"amount": amount, "currency": "eur", "customer": customer}
+    params |= {"payment_method": method, "metadata": {"payment": payment}}
+    return intents.create(params, {"idempotency_key": holdfast.current_grant().idempotency_key})
+
+
+def find(payment, customer, method, amount):
+    return next(map(read_outcome, intents.list({"customer": customer})), None)
+
+
+def book(payment, customer, method, amount, outcome):
+    with Path(os.environ["BOOKS"]).open("a") as books:
+        books.write(json.dumps([payment, amount if isinstance(outcome, Paid) else 0]) + "\n")
+
+
+@hf.payment("payments/{payment}/collect", find=find, book=book, resend_for=timedelta(hours=23))
+def collect(payment: str, customer: str, method: str, amount: int) -> holdfast.Outcome:
+    try:
+        return read_outcome(
+            create(payment, customer, method, amount, confirm=True, off_session=True)
+        )
+    except stripe.CardError as error:
+        return Declined(error.code)
 
 
 @hf.once(
-    "payments/{payment}/collect", recover=find_charge, final=CardDeclined, keep=True, verify=True
+    "once/{payment}",
+    recover=lambda payment, customer, method, amount: (
+        intents.list({"customer": customer}).data[0].id
+    ),
+    final={"CardDeclined": stripe.CardError, "Refused": stripe.StripeError},
 )
-async def collect(payment: str, amount: int) -> dict:
-    headers = {"Idempotency-Key": holdfast.current_grant().idempotency_key}
-    order = {"payment": payment, "amount": amount}
-    async with aiohttp.request("POST", CHARGES, json=order, headers=headers) as response:
-        if response.status == 402:
-            raise CardDeclined(await response.text())
-        response.raise_for_status()
-        return await response.json()
+def collect_once(payment: str, customer: str, method: str, amount: int) -> str:
+    return create(payment, customer, method, amount).id
 
 
-async def handle(number, message):
+def run(action, order):
+    if action == "reconcile":
+        return {each.key: each.outcome for each in hf.reconcile(collect, older_than=0).keys}
+    if action == "once":
+        try:
+            return collect_once(**order)
+        except stripe.CardError as error:
+            return ["declined", error.code, str(error)]
+    outcome = collect(**order) if action == "collect" else hf.settle(collect, **order)
+    text = None if isinstance(outcome, Processing) else dataclasses.astuple(outcome)[0]
+    return [type(outcome).__name__.lower(), text]
+
+
+def handle(line):
+    number, action, order = json.loads(line)
     try:
-        if "reconcile" in message:
-            reports = await hf.reconcile(collect, older_than=0)
-            outcome = {"result": {each.key: each.outcome for each in reports.keys}}
-        else:
-            outcome = {"result": await collect(**message)}
-    except CardDeclined as error:
-        outcome = {"declined": str(error)}
-    except (holdfast.HoldfastError, aiohttp.ClientError) as error:
+        outcome = {"result": run(action, order)}
+    except Exception as error:  # noqa: BLE001 - the test shows it
         outcome = {"error": repr(error)}
-    sys.stdout.write(json.dumps([number, outcome]) + "\n")
-    sys.stdout.flush()
+    with writing:
+        sys.stdout.write(json.dumps([number, outcome]) + "\n")
+        sys.stdout.flush()
 
 
-async def main():
-    async with hf, asyncio.TaskGroup() as tasks:
-        while line := await asyncio.to_thread(sys.stdin.readline):
-            tasks.create_task(handle(*json.loads(line)))
-
-
-asyncio.run(main())
+with hf, ThreadPoolExecutor(64) as pool:
+    for message in sys.stdin:
+        pool.submit(handle, message)

@@ -6,15 +6,20 @@
 import { randomBytes } from "node:crypto";
 import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
+import { errorFromProblem, HoldfastError, LockLost, UnknownOutcome } from "../errors.js";
+import * as wire from "../wire.js";
 import { now } from "./clock.js";
-import { errorFromProblem, HoldfastError, LockLost, UnknownOutcome } from "./errors.js";
 import type { KnownCluster } from "./known.js";
+import { armStandby, collectStandbyRenewals, disarmStandby } from "./standby.js";
 import { type PostOptions, type Response, SILENCE_MS, type Transport } from "./transport.js";
-import * as wire from "./wire.js";
 
 /** The part of a lease that the client relies on. The rest covers clock drift, and lets aborted work stop. */
 const LEASE_FRACTION = 0.9;
 const RENEW_FRACTION = 1 / 3;
+/** The age of the lease at which the standby thread renews it. A block that begins just before a renewal then has a whole TTL. */
+const STANDBY_FRACTION = 0.45;
+/** A session without locks or requests is closed after this time, or after its TTL if that is shorter. */
+const IDLE_MS_MAX = 10_000;
 /** The cluster stores 10,000 outcomes of a session, and frees none that follow a waiting acquire. */
 const UNSETTLED_IDS_MAX = 1_000;
 const RETRY_PAUSE_MS = 200;
@@ -39,8 +44,10 @@ export class Session {
   /** The request ids that may still be sent or cancelled, in ascending order. */
   readonly #unsettled = new Set<number>();
   #lastRequestId = 0;
+  #renewedAt = -Infinity;
   #deadline = Infinity;
   #expiry: NodeJS.Timeout | undefined;
+  #idleTimer: NodeJS.Timeout | undefined;
   #isRetired = false;
   #namedCluster: string | undefined;
   /** Whether the session is at another cluster than the known one, which is too old to refuse attempts itself. */
@@ -74,6 +81,9 @@ export class Session {
     const { data, problem, sentAt, mayHaveActed } = response;
     if (problem) throw errorFromProblem(problem, "no session could be opened");
     this.#extendLease(sentAt, data);
+    this.#watchDeadline();
+    const retireIfIdle = () => void (this.#isIdle() && this.retire(true));
+    this.#idleTimer = setTimeout(retireIfIdle, Math.min(ttlMs, IDLE_MS_MAX)).unref();
     this.#keepRenewing(sentAt).catch((cause) => this.#end("the renewal failed", cause));
     if (!named && known.id && (mayHaveActed || data.cluster_id !== known.id)) {
       // The endpoints may lead to two clusters, and a hedge may have opened this session at both.
@@ -86,6 +96,7 @@ export class Session {
 
   /** Return the rest of the lease, and end the session if there is none. */
   remainingMs(): number {
+    if (now() > this.#renewedAt + this.ttlMs * STANDBY_FRACTION) collectStandbyRenewals();
     const remaining = this.#deadline - now();
     if (remaining <= 0)
       this.#end(
@@ -178,19 +189,25 @@ export class Session {
   }
 
   /** Accept no more acquires, and close the session as soon as it has no hold. */
-  async retire(): Promise<void> {
+  async retire(isBackground = false): Promise<void> {
     this.#isRetired = true;
-    await this.closeIfIdle();
+    await this.closeIfIdle(isBackground);
   }
 
+  /** Close a retired session that has no hold and no request. For any other idle session, start the time until it is retired. */
   async closeIfIdle(isBackground = false): Promise<void> {
-    if (!this.#isRetired || this.#holds.size || this.#unsettled.size || !this.remainingMs()) return;
+    if (!this.#isIdle() || !this.remainingMs()) return;
+    if (!this.#isRetired) return void this.#idleTimer?.refresh();
     this.#end("the session is closed");
     const options = { giveUpAt: now() + 2 * SILENCE_MS, isBackground };
     // If this fails, the empty session expires.
     await Promise.allSettled([
       this.transport.post("sessions/close", () => ({ session: this.id }), options),
     ]);
+  }
+
+  #isIdle(): boolean {
+    return this.#holds.size === 0 && this.#unsettled.size === 0;
   }
 
   #settled(): number {
@@ -213,27 +230,39 @@ export class Session {
         options,
       );
       if (wire.isSessionGone(problem)) this.#end("the cluster has ended the session");
-      if (data) this.#extendLease(sentAt, data);
+      if (data && this.remainingMs() > 0) this.#extendLease(sentAt, data);
       // Another refusal, as during the rotation of a token, may pass before the lease ends.
       renewAt = data ? sentAt + this.ttlMs * RENEW_FRACTION : now() + RETRY_PAUSE_MS;
     }
   }
 
   #extendLease(sentAt: number, renewed: wire.Lease): void {
-    if (this.remainingMs() === 0) return;
+    if (this.#ended.signal.aborted) return;
     if (!Number.isFinite(renewed.remaining_ms))
       throw new HoldfastError(
         "the response has no lease; check that the endpoints are Holdfast nodes",
       );
     this.known.learn(this.#namedCluster, renewed.cluster_id);
-    this.#deadline = sentAt + renewed.remaining_ms * LEASE_FRACTION;
-    this.#watchDeadline();
+    if (sentAt > this.#renewedAt) {
+      this.#renewedAt = sentAt;
+      this.#deadline = sentAt + renewed.remaining_ms * LEASE_FRACTION;
+      queueMicrotask(() => this.#armStandby());
+    }
     for (const token of renewed.forced ?? [])
       this.#holds.get(token)?.lose("an operator has ended the hold");
   }
 
+  #armStandby(): void {
+    if (this.#ended.signal.aborted) return;
+    armStandby(this.id, {
+      targets: this.transport.listTargets("sessions/renew"),
+      dueAt: this.#renewedAt + this.ttlMs * STANDBY_FRACTION,
+      timeoutMs: Math.min(this.ttlMs, this.transport.timeoutMs),
+      onRenewed: (sentAt, lease) => this.#extendLease(sentAt, lease),
+    });
+  }
+
   #watchDeadline(): void {
-    clearTimeout(this.#expiry);
     const remaining = this.remainingMs();
     if (remaining > 0) this.#expiry = setTimeout(() => this.#watchDeadline(), remaining).unref();
   }
@@ -241,6 +270,8 @@ export class Session {
   #end(reason: string, cause?: unknown): void {
     if (this.#ended.signal.aborted) return;
     clearTimeout(this.#expiry);
+    clearTimeout(this.#idleTimer);
+    disarmStandby(this.id);
     this.#ended.abort(new LockLost(reason, { cause }));
     for (const hold of this.#holds.values()) hold.lose(reason, cause);
   }
@@ -304,8 +335,9 @@ export class Hold {
   async mark(
     mark: "lookup" | "body" | "pending" | "not_done",
     checkAfterMs?: number,
+    note?: string,
   ): Promise<void> {
-    await this.#post("locks/mark", { mark, check_after_ms: checkAfterMs });
+    await this.#post("locks/mark", { mark, check_after_ms: checkAfterMs, note });
   }
 
   /** Store a result, which ends the hold. This is tried even after a loss, because the cluster may have kept the hold. */

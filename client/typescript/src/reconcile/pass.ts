@@ -1,11 +1,11 @@
-// One pass of `reconcile`: which keys it looks up, their rebuilt calls, and what it does with the answers.
+// One pass of `reconcile`: which keys it looks up, and what it does with the answers.
 //
-// Invariants: a list only nominates a key; whether it is reopened or run again is decided under its lock, from the age in
-// the grant. An argument is never guessed: it is kept, or confirmed by the digest, or else reading it throws.
+// Invariant: a list only nominates a key; whether it is reopened or run again is decided under its lock, from the age in
+// the grant.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { inspect } from "node:util";
-import { now } from "./clock.js";
+import { now } from "../connection/clock.js";
 import {
   AlreadyDone,
   ClientClosed,
@@ -18,17 +18,12 @@ import {
   UnknownOutcome,
   Unreachable,
   Unsuitable,
-} from "./errors.js";
-import {
-  type Arguments,
-  type Core,
-  type Definition,
-  NOT_DONE,
-  OnceCall,
-  PENDING_NOT_FOUND,
-} from "./once.js";
-import { checkNames, checkRange } from "./options.js";
-import type { ClosedKey, ClosedPage, Doubt } from "./wire.js";
+} from "../errors.js";
+import { type Core, type Definition, NOT_DONE, type OnceCall, PENDING_NOT_FOUND } from "../once.js";
+import { checkNames, checkRange } from "../options.js";
+import { PaymentCall } from "../payments/payment.js";
+import { type ClosedKey, type ClosedPage, type Doubt, HOUR_MS } from "../wire.js";
+import { ArgumentUnavailable, restoreCalls, type RestoredCall } from "./restoring.js";
 
 /** After a lookup without a result, a key rests for this fraction of its age, and at most five times `olderThanMs`. */
 const BACKOFF_FRACTION = 0.1;
@@ -37,12 +32,11 @@ const BACKOFF_FACTOR_MAX = 5;
 const FAILING_INTERVAL_MS = 50;
 /** Several workers of one pass may meet at a customer's key. */
 const CONCURRENT_WAIT_MS = 5_000;
-const HOUR_MS = 3_600_000;
 
 export interface ReconcileOptions {
   /** Skips younger doubts, whose requests may be in transit. The default is a minute. */
   olderThanMs?: number;
-  /** The age from which a key that `recover` does not find is reopened. The default is an hour. */
+  /** The age from which a key that `recover` does not find is reopened. The default is an hour. This and `rerun` do not apply to payments. */
   reopenAfterMs?: number;
   /** Runs the body instead of reopening the key. */
   rerun?: boolean;
@@ -78,16 +72,9 @@ export interface ReconciledKey {
   detail: string;
 }
 
-type Verdict = [outcome: KeyOutcome, detail?: string];
+/** @internal */
+export type Verdict = [outcome: KeyOutcome, detail?: string];
 type Settings = Required<Omit<ReconcileOptions, "onProgress" | "signal">>;
-
-/** The `NOT_DONE` of an incomplete call proves nothing. */
-interface RestoredCall {
-  call: OnceCall;
-  isComplete: boolean;
-}
-
-class ArgumentUnavailable extends Error {}
 
 /** @internal */
 export async function reconcile(
@@ -96,7 +83,8 @@ export async function reconcile(
   options: ReconcileOptions,
 ): Promise<ReconciledKey[]> {
   const settings = checkSettings(options);
-  if (definitions.length === 0) throw new TypeError("reconcile needs at least one once function");
+  if (definitions.length === 0)
+    throw new TypeError("reconcile needs at least one function of once or payment");
   const listed = await listOpenKeys(core, definitions, options.signal);
   const total = listed.length;
   const reports: ReconciledKey[] = [];
@@ -216,57 +204,6 @@ function findReasonToWait(doubt: Doubt, olderThanMs: number): Verdict | undefine
   return ["backoff", `it was looked up ${doubt.later_age_ms} ms ago`];
 }
 
-/** Return the calls to try for a key, each if the digest refuses the one before. */
-function restoreCalls(
-  core: Core,
-  definition: Definition,
-  closed: ClosedKey,
-  waitMs: number,
-): RestoredCall[] {
-  const { keep, payload, defaults } = definition.options;
-  const kept = closed.doubt?.arguments;
-  const build = (given: Arguments, isComplete: boolean, anyDigest = false): RestoredCall => {
-    const request = {
-      digest: definition.digest(given),
-      recover: true,
-      lookup: true,
-      any_digest: anyDigest,
-    };
-    const args = isComplete ? definition.addDefaults(given) : guardMissing(given);
-    const call = new OnceCall(core, definition, args, request, { waitMs });
-    if (call.key !== closed.key)
-      throw new ArgumentUnavailable("the kept arguments give another key");
-    return { call, isComplete };
-  };
-  if (typeof kept !== "string") {
-    if (payload)
-      throw new ArgumentUnavailable(
-        "the arguments were not kept; set keep: true for later attempts",
-      );
-    const texts = definition.key.split(closed.key) ?? [];
-    const numbers = texts.map((each) =>
-      String(Number(each)) === each && Number.isSafeInteger(Number(each)) ? Number(each) : each,
-    );
-    const toArguments = (values: unknown[]) =>
-      Object.fromEntries(definition.key.paths.map((path, index) => [path, values[index]]));
-    return [texts, numbers].map((values) => build({ ...defaults, ...toArguments(values) }, true));
-  }
-  const args = definition.restore(kept);
-  const exact = build(args, keep === true || !payload);
-  return Array.isArray(keep) ? [exact, build(args, false, true)] : [exact];
-}
-
-function guardMissing(kept: Arguments): Arguments {
-  return new Proxy(kept, {
-    get(target, name) {
-      if (typeof name === "symbol" || target[name] !== undefined) return Reflect.get(target, name);
-      throw new ArgumentUnavailable(
-        `the argument '${name}' is needed, but was not kept; add it to keep`,
-      );
-    },
-  });
-}
-
 async function lookUpKey(
   core: Core,
   definitions: Definition[],
@@ -319,6 +256,7 @@ async function settleOrReopen(
   ) {
     return ["busy", "another call has just tried it"];
   }
+  if (call instanceof PaymentCall) return call.reconcile(isComplete);
   const found = await call.runRecover();
   if (found !== NOT_DONE) {
     await call.storeResult(found);
@@ -329,7 +267,7 @@ async function settleOrReopen(
   const leftMs = settings.reopenAfterMs - (response.doubt_age_ms ?? 0);
   if (leftMs > 0)
     return ["not_done", `not found, but a late request may arrive for another ${leftMs} ms`];
-  if (!isComplete)
+  if (!isComplete())
     return [
       "no_arguments",
       "not found, but some arguments were not kept; deliver the message again, or resolve the key",

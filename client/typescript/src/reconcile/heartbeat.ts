@@ -4,11 +4,11 @@
 // cluster's clock. The date only names the session, so that all reconcilers of a template share one each day.
 
 import { createHash } from "node:crypto";
-import { now } from "./clock.js";
-import { errorFromProblem, HoldfastError } from "./errors.js";
-import type { Template } from "./template.js";
-import type { Transport } from "./transport.js";
-import { DAY_MS, isSessionGone, type Problem } from "./wire.js";
+import { now } from "../connection/clock.js";
+import { errorFromProblem, HoldfastError, warn } from "../errors.js";
+import type { Template } from "../template.js";
+import type { Transport } from "../connection/transport.js";
+import { DAY_MS, isSessionGone, type Problem } from "../wire.js";
 
 const OWNER_BYTES_MAX = 256;
 /** A restore may end a session early, and the id of an ended session is refused. */
@@ -32,9 +32,8 @@ export function createHeartbeatWriter(
     } catch (error) {
       if (!(error instanceof HoldfastError)) throw error;
       if (!failingTransports.has(transport))
-        process.emitWarning(
+        warn(
           `reconcile could not write its heartbeat, so holdfast doctor may report it as stopped: ${error.message}`,
-          "HoldfastWarning",
         );
       failingTransports.add(transport);
     }

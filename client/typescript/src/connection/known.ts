@@ -1,5 +1,7 @@
 // A client's memory of its cluster, which it names whenever it opens a session. Another cluster then refuses attempts.
 
+import { warn } from "../errors.js";
+
 const SHARED_MEMORIES_MAX = 256;
 const LOCAL_PLAINTEXT = /^http:\/\/(localhost|127[.\d]+|\[::1\])[:/]/;
 const shared = new Map<string, KnownCluster>();
@@ -13,18 +15,16 @@ export class KnownCluster {
     if (!told || told === named || named !== this.id) return;
     this.id = told;
     if (named)
-      process.emitWarning(
+      warn(
         "the cluster was restored or replaced, so records may be missing; see `holdfast verification`. Without a restore or an import, its fences began again",
-        "HoldfastWarning",
       );
   }
 
   reportReplacement(): void {
     if (this.#reportedId === this.id) return;
     this.#reportedId = this.id;
-    process.emitWarning(
+    warn(
       "this is not the cluster that this process has used before: its records are missing, and fences began again. Locks work, but once is refused. Check the endpoints, and run `holdfast doctor`",
-      "HoldfastWarning",
     );
   }
 }

@@ -5,32 +5,28 @@
 
 import * as http from "node:http";
 import * as https from "node:https";
+import { createSecureContext, type SecureContextOptions } from "node:tls";
+import { isDeepStrictEqual } from "node:util";
+import { UnknownOutcome, Unreachable } from "../errors.js";
+import type { Problem } from "../wire.js";
 import { now } from "./clock.js";
-import { UnknownOutcome, Unreachable } from "./errors.js";
-import type { Problem } from "./wire.js";
+import { keepLastValue, type TlsOptions } from "./credentials.js";
+import type { Target } from "./standby.js";
 
 /** The time after which a silent node's request also goes to the next node. It doubles each time. */
 export const SILENCE_MS = 1_000;
 /** Repeats a waiting acquire before its 30 s at the cluster are over, which keeps its place in the queue. */
 const SILENCE_MS_MAX = 10_000;
 const OPEN_TRIES_MAX = 8;
+/** The time after which an unused connection is closed. */
+const IDLE_SOCKET_MS = 5_000;
+const TLS_READ_INTERVAL_MS = 1_000;
 const BACKOFF_MS = 20;
 const BACKOFF_MS_MAX = 500;
 /** Above a page of closed keys with their kept arguments. */
 const RESPONSE_BYTES_MAX = 64 * 2 ** 20;
 /** One node may refuse a retry with these although another has accepted the request. */
 const NODE_LOCAL_CODES = new Set(["limit_reached", "unauthenticated", "forbidden"]);
-
-/** PEM text, as for `node:tls`. */
-export interface TlsOptions {
-  /** The authorities to trust, instead of Node's own. */
-  ca?: string | Uint8Array | (string | Uint8Array)[];
-  /** The client certificate. */
-  cert?: string | Uint8Array;
-  key?: string | Uint8Array;
-  passphrase?: string;
-  servername?: string;
-}
 
 export interface PostOptions {
   giveUpAt?: number;
@@ -58,8 +54,11 @@ type Ending = { data?: unknown; problem?: Problem; error?: Error };
 export class Transport {
   readonly #endpoints: URL[];
   readonly #token: () => string | undefined;
-  readonly #plainAgent = new http.Agent({ keepAlive: true });
-  readonly #tlsAgent: https.Agent;
+  readonly #readTls: () => TlsOptions;
+  /** The connections of each node. */
+  #agents: http.Agent[] = [];
+  #tls: TlsOptions | undefined;
+  #tlsReadAt = -Infinity;
   #preferred = 0;
   #hasResponded = false;
 
@@ -67,11 +66,18 @@ export class Transport {
     endpoints: URL[],
     readonly timeoutMs: number,
     token: () => string | undefined,
-    tls: TlsOptions = {},
+    tls: () => TlsOptions,
   ) {
     this.#endpoints = endpoints;
     this.#token = token;
-    this.#tlsAgent = new https.Agent({ ...(tls as https.AgentOptions), keepAlive: true });
+    this.#readTls = keepLastValue("the TLS configuration", () => {
+      const given = tls();
+      if (this.#tls && isDeepStrictEqual(given, this.#tls)) return this.#tls;
+      // This throws for a new certificate whose key has not been replaced yet.
+      if (endpoints.some(isTls)) createSecureContext(given as SecureContextOptions);
+      return { ...given };
+    });
+    this.#refreshAgents();
   }
 
   /** Send a request to one node after another until a response is definite. Silent tries stay open meanwhile. Without a body it is a GET. */
@@ -90,6 +96,7 @@ export class Transport {
     let failures = 0;
     let mayHaveActed = false;
     let cause: Error | undefined;
+    let needsNewConnection = false;
     let resume: (() => void) | undefined;
     const wake = () => resume?.();
     const isUncertain = () => mayHaveActed || [...open].some((each) => each.isSent);
@@ -108,6 +115,7 @@ export class Transport {
             ? problem.status >= 500 && problem.status !== 503
             : exchange.isSent;
           this.#hasResponded ||= problem !== undefined;
+          needsNewConnection ||= error !== undefined;
           if (exchange !== latest) continue;
           const reason = error?.message ?? problem?.detail;
           cause = new Error(`${this.#endpoints[exchange.node]?.origin}: ${reason}`, {
@@ -125,7 +133,10 @@ export class Transport {
           throw buildFailure(path, isUncertain(), cause);
         }
         if (now() >= nextTryAt) {
-          if (latest && open.has(latest)) silenceMs = Math.min(2 * silenceMs, SILENCE_MS_MAX);
+          if (latest && open.has(latest)) {
+            silenceMs = Math.min(2 * silenceMs, SILENCE_MS_MAX);
+            needsNewConnection = true;
+          }
           const [oldest] = open;
           if (oldest && open.size >= OPEN_TRIES_MAX) {
             mayHaveActed ||= oldest.isSent;
@@ -133,6 +144,8 @@ export class Transport {
             oldest.request.destroy();
           }
           const node = latest ? (latest.node + 1) % count : this.#preferred;
+          // Whatever has broken or silenced one connection, such as a balancer's failover, has hit the idle ones too.
+          if (needsNewConnection) closeIdleSockets(this.#agents[node]);
           const exchange = this.#send(node, path, body(), isBackground, (ending) => {
             ended.push([exchange, ending]);
             wake();
@@ -153,9 +166,38 @@ export class Transport {
 
   /** Close the idle connections. */
   disconnect(): void {
-    for (const agent of [this.#plainAgent, this.#tlsAgent]) {
-      for (const socket of Object.values(agent.freeSockets).flat()) socket?.destroy();
-    }
+    this.#agents.forEach(closeIdleSockets);
+  }
+
+  /** Return a POST of `path` for each node, as data that another thread can send. */
+  listTargets(path: string): Target[] {
+    return this.#endpoints.map((url) => ({
+      url: url.href,
+      options: { ...(this.#tls as https.RequestOptions), ...this.#buildOptions(url, path, "POST") },
+    }));
+  }
+
+  /** Read the TLS configuration if that is due, and leave the connections of an outdated one. */
+  #refreshAgents(): void {
+    if (now() < this.#tlsReadAt + TLS_READ_INTERVAL_MS) return;
+    this.#tlsReadAt = this.#endpoints.some(isTls) ? now() : Infinity;
+    const tls = this.#readTls();
+    if (tls === this.#tls) return;
+    this.disconnect();
+    const options = { keepAlive: true, timeout: IDLE_SOCKET_MS };
+    this.#tls = tls;
+    this.#agents = this.#endpoints.map((url) =>
+      isTls(url)
+        ? new https.Agent({ ...(tls as https.AgentOptions), ...options })
+        : new http.Agent(options),
+    );
+  }
+
+  #buildOptions(url: URL, path: string, method: string) {
+    const headers: http.OutgoingHttpHeaders = { "content-type": "application/json" };
+    const token = this.#token();
+    if (token !== undefined) headers.authorization = `Bearer ${token}`;
+    return { method, headers, path: `${url.pathname.replace(/\/$/, "")}/v1/${path}` };
   }
 
   #send(
@@ -166,22 +208,17 @@ export class Transport {
     end: (ending: Ending) => void,
   ): Exchange {
     const url = this.#endpoints[node] as URL;
-    const isTls = url.protocol === "https:";
-    const headers: http.OutgoingHttpHeaders = { "content-type": "application/json" };
-    const token = this.#token();
-    if (token !== undefined) headers.authorization = `Bearer ${token}`;
-    const request = (isTls ? https : http).request(url, {
-      method: body ? "POST" : "GET",
-      path: `${url.pathname.replace(/\/$/, "")}/v1/${path}`,
-      agent: isTls ? this.#tlsAgent : this.#plainAgent,
-      headers,
+    this.#refreshAgents();
+    const request = (isTls(url) ? https : http).request(url, {
+      ...this.#buildOptions(url, path, body ? "POST" : "GET"),
+      agent: this.#agents[node],
     });
     const exchange = { node, sentAt: now(), request, isSent: false };
     request.on("error", (error) => end({ error }));
     request.on("socket", (socket) => {
       if (isBackground) socket.unref();
       if (socket.connecting)
-        socket.once(isTls ? "secureConnect" : "connect", () => (exchange.isSent = true));
+        socket.once(isTls(url) ? "secureConnect" : "connect", () => (exchange.isSent = true));
       else exchange.isSent = true;
     });
     request.on("response", (response) => {
@@ -197,6 +234,14 @@ export class Transport {
     request.end(JSON.stringify(body));
     return exchange;
   }
+}
+
+function isTls(url: URL): boolean {
+  return url.protocol === "https:";
+}
+
+function closeIdleSockets(agent: http.Agent | undefined): void {
+  for (const socket of Object.values(agent?.freeSockets ?? {}).flat()) socket?.destroy();
 }
 
 function isDefinite(problem: Problem, mayHaveActed: boolean): boolean {

@@ -1,0 +1,122 @@
+// The locks of `acquireLock`, and which caller may release one by its key.
+//
+// JavaScript has no identity for a task. A caller is therefore the code that continues from the promise of its
+// `acquireLock`, through any later `await` or `then`. `AsyncLocalStorage` cannot express that: a value that the acquire
+// enters also reaches the code that has started the caller, and from there the next request.
+//
+// Invariant: a caller that is known to be refused, or to have released, gets nobody else's lock. An unknown caller, as
+// behind a wrapper or in a timer, gets the key's lock, with a warning if this client's callers have ever competed.
+
+import { promiseHooks } from "node:v8";
+import { warn } from "./errors.js";
+import type { Lock } from "./grant.js";
+
+/** The calls that one caller remembers. */
+const CALLS_MAX = 64;
+const NO_CALLS: readonly Call[] = [];
+const REMEDY = "use tryLock or withLock, which tie a lock to its caller";
+
+/** One call of `acquireLock`. */
+interface Call {
+  owner: KeyedLocks;
+  key: string;
+  lock?: Lock;
+  /** Whether its caller has asked for the key again, perhaps in a helper whose result cannot be followed. */
+  isRepeated: boolean;
+}
+
+const callOfPromise = new WeakMap<Promise<unknown>, Call>();
+const callsOfContinuation = new WeakMap<Promise<unknown>, readonly Call[]>();
+/** The calls from which the running code continues, oldest first. */
+let currentCalls = NO_CALLS;
+let isFollowing = false;
+
+/** Begin to follow promises. That slows each promise of the process a little, so it waits for the first `acquireLock`. */
+function followPromises(): void {
+  isFollowing = true;
+  try {
+    promiseHooks.createHook({
+      init(promise, parent) {
+        const call = parent && callOfPromise.get(parent);
+        if (call) callOfPromise.set(promise, call);
+        const calls = call ? [...currentCalls.slice(1 - CALLS_MAX), call] : currentCalls;
+        if (calls !== NO_CALLS) callsOfContinuation.set(promise, calls);
+      },
+      before: (promise) => void (currentCalls = callsOfContinuation.get(promise) ?? NO_CALLS),
+      after: () => void (currentCalls = NO_CALLS),
+    });
+  } catch (error) {
+    warn(`releaseLock cannot tell callers apart in this runtime (${error}); ${REMEDY}`);
+  }
+}
+
+/** The locks of one client's `acquireLock`. */
+export class KeyedLocks {
+  /** The locks by key, oldest first. A lost one stays until its caller releases it. */
+  readonly #locks = new Map<string, Lock[]>();
+  #haveCallersCompeted = false;
+  #hasWarned = false;
+
+  /** Run `take`, and return whether it has got a lock. `take` must call `onRelease` when that lock is released. */
+  acquire(key: string, take: (onRelease: () => void) => Promise<Lock | null>): Promise<boolean> {
+    if (!isFollowing) followPromises();
+    for (const each of this.#listOwnCalls(key)) each.isRepeated = true;
+    const call: Call = { owner: this, key, isRepeated: false };
+    const acquired = this.#take(call, take);
+    callOfPromise.set(acquired, call);
+    return acquired;
+  }
+
+  /** Return the caller's lock of `key`. If one was lost and another granted, an unknown caller gets neither. */
+  findGrant(key: string): Lock | undefined {
+    const candidates = this.#listCandidates("grantOf", key);
+    return candidates.length === 1 ? candidates[0] : undefined;
+  }
+
+  /** Return the lock that the caller releases by `key`, or warn that there is none. */
+  findToRelease(key: string): Lock | undefined {
+    const [oldest] = this.#listCandidates("releaseLock", key);
+    if (!oldest) {
+      warn(
+        `releaseLock('${key}') has released nothing, because its caller does not hold that lock; await acquireLock, and release once if it returns true, or ${REMEDY}`,
+      );
+    }
+    return oldest;
+  }
+
+  async #take(call: Call, take: (onRelease: () => void) => Promise<Lock | null>): Promise<boolean> {
+    const { key } = call;
+    const forget = () => {
+      const others = this.#locks.get(key)?.filter((each) => each !== call.lock) ?? [];
+      if (others.length > 0) this.#locks.set(key, others);
+      else this.#locks.delete(key);
+    };
+    try {
+      call.lock = (await take(forget)) ?? undefined;
+    } finally {
+      this.#haveCallersCompeted ||= !call.lock || this.#locks.has(key);
+    }
+    if (call.lock) this.#locks.set(key, [...(this.#locks.get(key) ?? []), call.lock]);
+    return call.lock !== undefined;
+  }
+
+  #listOwnCalls(key: string): Call[] {
+    return currentCalls.filter((each) => each.owner === this && each.key === key);
+  }
+
+  /** Return the locks of `key` that may be the caller's. */
+  #listCandidates(action: string, key: string): Lock[] {
+    const locks = this.#locks.get(key) ?? [];
+    const calls = this.#listOwnCalls(key);
+    const latest = calls.at(-1);
+    const own = calls.findLast((each) => each.lock && locks.includes(each.lock));
+    if (latest && (own ? own === latest : !latest.isRepeated)) return own?.lock ? [own.lock] : [];
+    if (locks.length > 0 && this.#haveCallersCompeted && !this.#hasWarned) {
+      this.#hasWarned = true;
+      warn(
+        `${action}('${key}') cannot tell whether its caller holds the lock or was refused, so it may act on another caller's lock; ${REMEDY}`,
+      );
+    }
+    return own?.lock ? [own.lock] : locks;
+  }
+}

@@ -1,0 +1,58 @@
+// The bearer token and the TLS material of a client, which may be renewed while it runs.
+//
+// Invariant: once a credential has been read, a failed or empty reading keeps it, because a file that is being replaced
+// must not end the locks. The cluster decides when the earlier credential stops working.
+
+import { readFileSync } from "node:fs";
+import { warn } from "../errors.js";
+
+/** PEM text, as for `node:tls`. */
+export interface TlsOptions {
+  /** The authorities to trust, instead of Node's own. */
+  ca?: string | Uint8Array | (string | Uint8Array)[];
+  /** The client certificate. */
+  cert?: string | Uint8Array;
+  key?: string | Uint8Array;
+  passphrase?: string;
+  servername?: string;
+}
+
+/** Return a function that calls `read`, and falls back on its last value. Only a failure of the first reading is thrown. */
+export function keepLastValue<T>(subject: string, read: () => T): () => T {
+  let last: { value: T } | undefined;
+  let isFailing = false;
+  return () => {
+    try {
+      const value = read();
+      if (value === undefined && last?.value !== undefined) throw new Error("it is empty");
+      [last, isFailing] = [{ value }, false];
+    } catch (error) {
+      if (!last) throw error;
+      if (!isFailing) warn(`${subject} cannot be read, so the earlier one stays in use: ${error}`);
+      isFailing = true;
+    }
+    return last.value;
+  };
+}
+
+export function readEnvironmentToken(): string | undefined {
+  return process.env.HOLDFAST_BEARER || readFileNamedBy("HOLDFAST_BEARER_FILE");
+}
+
+export function readEnvironmentTls(): TlsOptions {
+  const cert = readFileNamedBy("HOLDFAST_CERTIFICATE_FILE");
+  const files = {
+    ca: readFileNamedBy("HOLDFAST_CA_FILE"),
+    cert,
+    key: readFileNamedBy("HOLDFAST_KEY_FILE") ?? cert,
+  };
+  // Node.js would take an empty text for no option, and trust its own authorities.
+  for (const [name, text] of Object.entries(files))
+    if (text === "") throw new Error(`the TLS file for '${name}' is empty; write its PEM text`);
+  return files;
+}
+
+function readFileNamedBy(variable: string): string | undefined {
+  const path = process.env[variable];
+  return path ? readFileSync(path, "utf8") : undefined;
+}

@@ -1,0 +1,355 @@
+// A payment handler, and the steps of a call, of `settle` and of `reconcile`. They differ in whether they may send the payment.
+//
+//   acquire -> find -> send -> mark pending, with the outcome as the note -> book -> complete
+//
+// Invariants: a payment is sent only under a durable attempt, after `find` has found nothing, and never for a pending key.
+// Recording any outcome makes the key pending. An outcome is recorded before `book` gets it, and the key is done only after
+// `book` has returned.
+
+import { inspect } from "node:util";
+import { now } from "../connection/clock.js";
+import { InDoubt, Pending, Refused, Unsuitable, warn } from "../errors.js";
+import type { Attempt } from "../grant.js";
+import {
+  type Arguments,
+  type CallOptions,
+  Definition,
+  type KeyOptions,
+  NOT_DONE,
+  OnceCall,
+  type OnceFunction,
+} from "../once.js";
+import { checkNames, checkRange } from "../options.js";
+import type { Verdict } from "../reconcile/pass.js";
+import { DAY_MS, HOUR_MS, type OnceAttempt } from "../wire.js";
+import { checkOutcome, type Decision, type Outcome, type Processing } from "./outcomes.js";
+import * as record from "./progress.js";
+
+/** The time after which a request that has not reached the provider is assumed never to arrive. */
+const LATE_REQUEST_MS = HOUR_MS;
+/** A SEPA debit, the slowest usual method, is decided within 14 business days. */
+const PROCESSING_MAX_MS = 21 * DAY_MS;
+const RESEND_FOR_MS_PLAUSIBLE_MAX = 7 * DAY_MS;
+const RESOLVE = "check it at the provider, and decide with `holdfast resolve`";
+
+export interface PaymentOptions<
+  Args,
+  Lock extends string = string,
+  Path extends string = string,
+> extends KeyOptions<Args, Lock, Path> {
+  /** Looks the payment up before every request. Returns null only if the provider has no trace of it. Pass null if there is no lookup. */
+  find: ((args: Args, attempt: Attempt) => Outcome | null | Promise<Outcome | null>) | null;
+  /** Commits an outcome to your books. It can get the same outcome again, so it must be idempotent. */
+  book: (args: Args, outcome: Decision, attempt: Attempt) => unknown;
+  /** How long after the first request a lost one is sent again. It must be shorter than the provider keeps idempotency keys; 0 if it has none. */
+  resendForMs: number;
+  /** The time after the first request from which a processing payment needs a person. The default is 21 days. */
+  processingMaxMs?: number;
+}
+
+export type PaymentFunction<Args> = OnceFunction<Args, Outcome>;
+
+/** @internal A payment handler with its checked options. */
+export class PaymentDefinition extends Definition {
+  readonly payment: PaymentOptions<Arguments> & { processingMaxMs: number };
+
+  constructor(key: string, send: Definition["body"], options: PaymentOptions<Arguments>) {
+    if (typeof send !== "function")
+      throw new TypeError("payment takes a key template, a function and then options");
+    checkNames(
+      "payment",
+      options,
+      "find, book, resendForMs, processingMaxMs, lock, payload, defaults, revive",
+    );
+    const { find, book, resendForMs, processingMaxMs = PROCESSING_MAX_MS, ...shared } = options;
+    if (typeof find !== "function" && find !== null)
+      throw new TypeError(
+        `find must be a function that looks the payment up, or null if the provider has no lookup, not ${inspect(find)}`,
+      );
+    if (typeof book !== "function")
+      throw new TypeError(`book must be a function that commits an outcome, not ${inspect(book)}`);
+    checkRange("resendForMs", resendForMs, 0, Number.MAX_SAFE_INTEGER);
+    checkRange("processingMaxMs", processingMaxMs, 0, Number.MAX_SAFE_INTEGER);
+    super(key, send, { ...shared, keep: true });
+    this.payment = { ...options, processingMaxMs };
+    if (!find && resendForMs)
+      warn(
+        `'${key}' has find: null, so it never sends again, and a person settles each doubt; write resendForMs: 0`,
+      );
+    if (resendForMs > RESEND_FOR_MS_PLAUSIBLE_MAX)
+      warn(
+        `'${key}' sends again for ${Math.round(resendForMs / DAY_MS)} days, which charges twice unless the provider keeps idempotency keys for that long; most keep them for a day`,
+      );
+  }
+
+  /** Even without `find`, `reconcile` books recorded outcomes and reports the other keys. */
+  override get isRecoverable(): boolean {
+    return true;
+  }
+
+  override createCall(...[core, args, request, options]: Parameters<Definition["createCall"]>) {
+    return new PaymentCall(core, this, args, request, options);
+  }
+}
+
+/** @internal One call of a payment handler. */
+export class PaymentCall extends OnceCall {
+  declare readonly definition: PaymentDefinition;
+  /** Why the key stays open, if the steps end without an error and without finishing it. */
+  #openReport: Verdict | undefined;
+  #hasSent = false;
+  #requestedAt = 0;
+
+  constructor(
+    core: OnceCall["core"],
+    definition: PaymentDefinition,
+    args: Arguments,
+    request: OnceAttempt,
+    options: CallOptions,
+  ) {
+    super(core, definition, args, { ...request, verify: true, payment: true }, options);
+  }
+
+  /** Return the stored outcome, or else get one from `find` or by sending the payment. */
+  override run(): Promise<unknown> {
+    // A crash in `find` leaves a doubt unless the attempt is a lookup. That saves a commit, and a resend heals it.
+    this.request.lookup = this.definition.payment.resendForMs === 0;
+    return this.readOrRun(async () => {
+      const outcome = await this.#advance(true);
+      if (outcome) return outcome;
+      throw this.#buildDoubt(this.#openReport?.[1] ?? "");
+    });
+  }
+
+  /** Ask the provider, even if an outcome is stored, and return the outcome or `NOT_DONE`. */
+  override settle(): Promise<unknown> {
+    if (!this.definition.payment.find) {
+      throw new TypeError(
+        `'${this.definition.key.text}' has find: null, so settle cannot ask the provider; write a find, which may read the provider's events from your database`,
+      );
+    }
+    Object.assign(this.request, { lookup: true, reopen: true });
+    return this.readOrRun(async () => (await this.#advance(false)) ?? NOT_DONE);
+  }
+
+  /** Try to finish a payment whose key is locked. `isComplete` tells, after the lookup, whether it had all arguments. */
+  async reconcile(isComplete: () => boolean): Promise<Verdict> {
+    const outcome = await this.#advance(true, isComplete);
+    return (
+      this.#openReport ?? [outcome?.status === "paid" ? "settled" : "declined", inspect(outcome)]
+    );
+  }
+
+  override async takeKey(): Promise<void> {
+    this.#requestedAt = now();
+    try {
+      await super.takeKey();
+    } catch (cause) {
+      const field = cause instanceof Refused && cause.code === "bad_request" && cause.problem.field;
+      if (!(cause instanceof Unsuitable || /^(attempt|body)\b/.test(field || ""))) throw cause;
+      throw new Unsuitable(
+        "payment needs format level 9, and a node runs an older version; upgrade all nodes",
+        { cause },
+      );
+    }
+  }
+
+  protected override readStoredResult(text: string): Decision {
+    return record.decodeResult(text);
+  }
+
+  /** Process the payment under its lock, and return its outcome, or undefined if that is still unknown. */
+  async #advance(maySend: boolean, isComplete = () => true): Promise<Outcome | undefined> {
+    this.outcome = "no_effect"; // however the hold ends before a request or an outcome
+    let progress = this.#readProgress();
+    let found: Outcome | undefined;
+    try {
+      found = await this.#find();
+    } catch (error) {
+      if (!progress.outcome || this.hold.remainingMs() === 0) throw error;
+      const outcome = await this.#finish(progress);
+      if (!maySend) throw error; // the provider must repeat its event
+      warn(`'${this.key}' is ${outcome.status}, but its lookup has failed: ${error}`);
+      return outcome;
+    }
+    if (!found && this.hold.response.doubt_check_after_ms === undefined) {
+      found = await this.#handleUnfound(maySend, isComplete());
+      if (!found) return undefined;
+    }
+    if (found && found.status !== "processing") progress = await this.#record(progress, found);
+    if (progress.outcome) return this.#finish(progress);
+    return this.#keepProcessing(found as Processing | undefined);
+  }
+
+  async #find(): Promise<Outcome | undefined> {
+    const { find } = this.definition.payment;
+    const { verification } = this.hold.response;
+    if (!find) {
+      if (verification !== undefined)
+        this.definition.warnOfUnverifiedAttempt(this.key, verification, "write a find");
+      return undefined;
+    }
+    this.hold.throwIfLost();
+    const found = await this.#callUser(async () => {
+      const given = await find(this.args, this.attempt);
+      const otherwise = "or null if the provider has no trace of the payment";
+      return given === null ? undefined : this.#check(given, "find", otherwise);
+    });
+    // A slow lookup may have outlived the lease, and another worker may have sent the payment since.
+    this.hold.throwIfLost();
+    return found;
+  }
+
+  /** Send a payment that `find` did not find, or decline it as `not_found`. Return undefined if neither is safe. */
+  async #handleUnfound(maySend: boolean, isComplete: boolean): Promise<Outcome | undefined> {
+    const { find, resendForMs } = this.definition.payment;
+    const { recovering, doubt_age_ms: lastAgeMs = 0 } = this.hold.response;
+    if (recovering !== undefined) {
+      if (!find) return this.#leaveOpen("review", `its handler has find: null; ${RESOLVE}`);
+      if (!isComplete)
+        return this.#leaveOpen(
+          "no_arguments",
+          "not found, but an argument was not kept; deliver the message again",
+        );
+      if ((this.#measureFirstAge() ?? Infinity) >= resendForMs) {
+        // This age is from the grant, so it precedes the lookup.
+        if (lastAgeMs >= LATE_REQUEST_MS) return { status: "declined", reason: "not_found" };
+        return this.#leaveOpen(
+          "not_done",
+          `the provider does not know the payment, and resendForMs forbids another request; if none arrives in the next ${Math.ceil((LATE_REQUEST_MS - lastAgeMs) / 1000)} s, a later call or reconcile declines it`,
+        );
+      }
+    }
+    if (maySend) return this.#send();
+    this.outcome = "unused";
+    return undefined;
+  }
+
+  async #send(): Promise<Outcome> {
+    const { recovering, verification } = this.hold.response;
+    if (this.request.lookup || recovering !== undefined || verification !== undefined)
+      await this.hold.mark("body");
+    this.hold.throwIfLost();
+    [this.outcome, this.#hasSent] = ["failed", true];
+    const sent = await this.#callUser(async () => {
+      const given = await this.definition.body(this.args, this.attempt);
+      return this.#check(given, "the handler", "and throw if the outcome is unknown");
+    });
+    if (sent.status !== "declined") return sent;
+    // A `catch` that is too broad turns a lost response into a decline. JavaScript does not show which error was caught, so
+    // the provider must confirm the decline.
+    const found = await this.#find();
+    return found && found.status !== "declined" ? found : sent;
+  }
+
+  async #callUser<T>(call: () => T): Promise<Awaited<T>> {
+    try {
+      return await call();
+    } catch (error) {
+      this.noteUserError(error);
+      throw error;
+    }
+  }
+
+  #check(given: unknown, source: string, otherwise: string): Outcome {
+    try {
+      return checkOutcome(given);
+    } catch (cause) {
+      throw new TypeError(
+        `${source} has given '${this.key}' no outcome: ${(cause as Error).message}, ${otherwise}`,
+        { cause },
+      );
+    }
+  }
+
+  /** Return the time since the first attempt began, or undefined if the cluster has not recorded it. */
+  #measureFirstAge(): number | undefined {
+    const { recovering, doubt_first_age_ms } = this.hold.response;
+    const ageMs = recovering === undefined ? 0 : doubt_first_age_ms;
+    return ageMs === undefined ? undefined : ageMs + now() - this.#requestedAt;
+  }
+
+  #readProgress(): record.Progress {
+    try {
+      return record.decodeNote(this.hold.response.doubt_note);
+    } catch (error) {
+      throw this.#buildDoubt(
+        `its recorded outcome cannot be read (${error}); upgrade this client, or ${RESOLVE}`,
+      );
+    }
+  }
+
+  /** Apply the provider's outcome to `progress`, store the new state if it differs, and return it. */
+  async #record(progress: record.Progress, found: Decision): Promise<record.Progress> {
+    const { recovering, doubt_note, verification } = this.hold.response;
+    const isFirstSend = this.#hasSent && recovering === undefined;
+    const isTracked = doubt_note !== undefined && verification === undefined;
+    const advanced = record.advance(progress, found, isFirstSend || isTracked);
+    if (advanced !== progress) {
+      await this.report(this.hold.mark("pending", 0, record.encodeNote(advanced)));
+    } else if (progress.outcome?.status === "paid" && found.status === "declined") {
+      warn(
+        `'${this.key}' stays paid, although find reports a decline; if the money has come back, let find return the status "reversed"`,
+      );
+    }
+    return advanced;
+  }
+
+  /** Call `book` for each unbooked outcome, store the key's result, and return the payment's outcome. */
+  async #finish(progress: record.Progress): Promise<Decision> {
+    const { unbooked, secondReference } = progress;
+    const { book } = this.definition.payment;
+    const outcome = progress.outcome as Decision;
+    if (unbooked.length > 0) this.outcome = "failed";
+    for (const each of unbooked) {
+      this.hold.throwIfLost();
+      await this.#callUser(() => book(this.args, { ...each }, this.attempt));
+    }
+    this.hold.throwIfLost();
+    if (secondReference === undefined) {
+      await this.report(
+        this.hold.complete(record.encodeResult(progress), this.definition.retainMs),
+      );
+      return outcome;
+    }
+    const detail = `it is ${inspect(outcome)}, but the provider also reports '${secondReference}' as paid; refund one or correct your books, and close the key with \`holdfast resolve\``;
+    warn(`'${this.key}' may have been paid twice: ${detail}`);
+    this.#leaveOpen("review", detail, "SecondPayment");
+    return outcome;
+  }
+
+  /** Schedule the next lookup of a processing payment, unless it was not found or `processingMaxMs` has passed. */
+  async #keepProcessing(found: Processing | undefined): Promise<Processing> {
+    const { find, processingMaxMs } = this.definition.payment;
+    const { doubt_check_after_ms: dueMs, doubt_age_ms = 0 } = this.hold.response;
+    const ageMs = this.#measureFirstAge() ?? doubt_age_ms;
+    if (!found) {
+      const detail = `it was processing, but find no longer finds it; ${RESOLVE}`;
+      if (find) this.#leaveOpen("missing", detail, "NotFound");
+      else this.#leaveOpen("review", `its handler has find: null; ${RESOLVE}`);
+      return { status: "processing", checkAfterMs: dueMs ?? 0 };
+    }
+    if (ageMs < processingMaxMs) {
+      const checkAfterMs = Math.round(Math.min(found.checkAfterMs ?? 0, processingMaxMs - ageMs));
+      await this.report(this.hold.mark("pending", checkAfterMs));
+      this.#leaveOpen("pending", `due in ${checkAfterMs} ms`, Pending.name);
+      return found;
+    }
+    // A further mark would restart the time for which the key is overdue.
+    if (dueMs !== 0) await this.report(this.hold.mark("pending", 0));
+    const detail = `it has been processing for ${(ageMs / DAY_MS).toFixed(1)} days, which exceeds processingMaxMs; ${RESOLVE}`;
+    warn(`'${this.key}' needs a person: ${detail}`);
+    this.#leaveOpen("review", detail, "ProcessingTooLong");
+    return found;
+  }
+
+  #leaveOpen(outcome: Verdict[0], detail: string, errorName?: string): undefined {
+    this.#openReport = [outcome, detail];
+    [this.outcome, this.errorName] = [this.#hasSent ? "failed" : "no_effect", errorName];
+  }
+
+  #buildDoubt(detail: string): InDoubt {
+    const error = new InDoubt({ status: 409, code: "in_doubt", detail }, `'${this.key}'`);
+    return Object.assign(error, { message: `'${this.key}' is in doubt: ${detail}` });
+  }
+}

@@ -1,0 +1,133 @@
+// Who may release a lock, when the requests of one process compete for it.
+
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { after, test } from "node:test";
+import { connect, LockLost } from "../dist/index.mjs";
+import { post, watchWarnings } from "./kit.mjs";
+
+const other = connect();
+after(() => other.close());
+
+function start(t) {
+  const [hf, key] = [connect(), randomUUID()];
+  t.after(() => hf.close());
+  const isHeld = async () => (await post("locks/read", { key })).holders.length > 0;
+  const force = () => post("locks/force-release", { key, reason: "test", operator: "test" });
+  return { hf, key, isHeld, force, warnings: watchWarnings(t) };
+}
+
+/** Return a promise with the method `open`, which resolves it. */
+function createGate() {
+  let open;
+  return Object.assign(new Promise((resolve) => (open = resolve)), { open });
+}
+
+test("tryLock returns a lock or null, and a lock releases only itself", async (t) => {
+  const { hf, key, isHeld, force } = start(t);
+  const { release, fence } = await hf.tryLock(key);
+  assert.deepEqual([await hf.tryLock(key), await other.tryLock([key])], [null, null]);
+  await force();
+  const successor = await hf.tryLock(key);
+  assert.ok(successor.fence > fence);
+  assert.deepEqual([await release(), await release(), await isHeld()], [false, false, true]);
+  assert.equal(await hf.close(), false);
+  assert.deepEqual([await successor.release(), await isHeld()], [true, false]);
+  await successor[Symbol.asyncDispose]();
+});
+
+test("the disposal of a lost lock throws", async (t) => {
+  const { hf, key, force } = start(t);
+  const lock = await hf.tryLock(key);
+  await force();
+  await assert.rejects(lock[Symbol.asyncDispose](), LockLost);
+});
+
+for (const [name, handle] of Object.entries({
+  "await and finally": async (hf, key, work) => {
+    try {
+      if (await hf.acquireLock(key)) await work();
+    } finally {
+      await hf.releaseLock(key);
+    }
+  },
+  "a chain of promises": (hf, key, work) =>
+    hf
+      .acquireLock(key)
+      .then((isHeld) => isHeld && work())
+      .finally(() => hf.releaseLock(key)),
+})) {
+  test(`a refused request with ${name} frees nothing`, async (t) => {
+    const { hf, key, isHeld, warnings } = start(t);
+    const [entered, finished] = [createGate(), createGate()];
+    const first = handle(hf, key, () => (entered.open(), finished));
+    await entered;
+    await handle(hf, key, assert.fail);
+    assert.equal(await isHeld(), true);
+    assert.match(warnings(), /has released nothing/);
+    finished.open();
+    await first;
+    assert.equal(await isHeld(), false);
+  });
+}
+
+for (const [name, prepare] of Object.entries({
+  "was refused": async (key) => {
+    const lock = await other.tryLock(key);
+    return { afterwards: () => lock.release() };
+  },
+  "has failed to acquire": () => ({ options: { signal: AbortSignal.abort() } }),
+  "has released": () => ({ releases: true }),
+})) {
+  test(`a caller that ${name} gets nothing of a later holder`, async (t) => {
+    const { hf, key, isHeld } = start(t);
+    const { options, releases, afterwards } = await prepare(key);
+    const [ready, succeeded] = [createGate(), createGate()];
+    const late = (async () => {
+      await hf.acquireLock(key, options).catch(() => {});
+      if (releases) await hf.releaseLock(key);
+      await afterwards?.();
+      ready.open();
+      await succeeded;
+      return [hf.grantOf(key), await hf.releaseLock(key)];
+    })();
+    await ready;
+    assert.equal(await hf.acquireLock(key), true);
+    succeeded.open();
+    assert.deepEqual([await late, await isHeld()], [[undefined, false], true]);
+    assert.equal(await hf.releaseLock(key), true);
+  });
+}
+
+test("a stale holder keeps its own fence, and an unknown caller gets neither", async (t) => {
+  const { hf, key, isHeld, force } = start(t);
+  const asked = createGate();
+  const unknown = asked.then(() => hf.grantOf(key));
+  await hf.acquireLock(key);
+  const { fence } = hf.grantOf(key);
+  await force();
+  const successor = await (async () => (await hf.acquireLock(key)) && hf.grantOf(key))();
+  asked.open();
+  assert.deepEqual([hf.grantOf(key).fence, await unknown], [fence, undefined]);
+  assert.deepEqual([await hf.releaseLock(key), await isHeld()], [false, true]);
+  assert.equal(await hf.releaseLock(successor), true);
+});
+
+test("a lock from a helper is released, with a warning only after callers have competed", async (t) => {
+  const { hf, key, warnings } = start(t);
+  const acquire = async () => hf.acquireLock(key, { waitMs: 60_000 });
+  assert.deepEqual([await acquire(), await hf.releaseLock(key), warnings()], [true, true, ""]);
+  const rival = await other.tryLock(key);
+  assert.equal(await hf.acquireLock(key), false);
+  await rival.release();
+  assert.deepEqual([await acquire(), await hf.releaseLock(key)], [true, true]);
+  assert.match(warnings(), /cannot tell whether its caller holds the lock/);
+});
+
+test("a release after a forgotten await warns", async (t) => {
+  const { hf, key, warnings } = start(t);
+  const acquired = hf.acquireLock(key);
+  assert.equal(await hf.releaseLock(key), false);
+  assert.match(warnings(), /has released nothing.*await acquireLock/);
+  assert.deepEqual([await acquired, await hf.releaseLock(key)], [true, true]);
+});

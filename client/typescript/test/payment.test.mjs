@@ -1,0 +1,186 @@
+// `payment` on the cluster at HOLDFAST_ENDPOINTS.
+
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { after, test } from "node:test";
+import { connect, InDoubt, LockLost, NOT_DONE, PayloadMismatch } from "../dist/index.mjs";
+import { post, watchWarnings } from "./kit.mjs";
+
+const hf = connect();
+after(() => hf.close());
+
+const ARGS = { id: "1", amount: 500 };
+const PAID = { status: "paid", reference: "ch_1" };
+const DECLINED = { status: "declined", reason: "no_funds" };
+const REVERSED = { status: "reversed", reason: "bounced" };
+const PROCESSING = { status: "processing", checkAfterMs: 0 };
+const LOST = new Error("timeout");
+
+/** Define a handler whose request and `find` return or throw the given answers in turn. `book` throws what `bookFaults` has. */
+function script(answers, options = {}) {
+  const prefix = randomUUID();
+  const [steps, bookFaults] = [[], []];
+  const step = (name) => async (args) => {
+    steps.push(name);
+    const answer = answers.shift();
+    if (answer instanceof Error) throw answer;
+    return typeof answer === "function" ? answer(args) : answer;
+  };
+  const book = async (_, { status }) => {
+    steps.push(`book ${status}`);
+    if (bookFaults.length > 0) throw bookFaults.shift();
+  };
+  const defaults = { find: step("find"), book, resendForMs: 3_600_000 };
+  const handler = hf.payment(`${prefix}/{id}`, step("send"), { ...defaults, ...options });
+  const key = `${prefix}/1`;
+  return {
+    key,
+    prefix,
+    bookFaults,
+    call: (args = ARGS) => handler(args),
+    settle: () => hf.settle(handler, ARGS),
+    reconcile: async () => (await hf.reconcile(handler, { olderThanMs: 0 }))[0]?.outcome,
+    state: async () => (await post("locks/read", { key })).closed?.by ?? "free",
+    takeSteps: () => steps.splice(0).join(),
+  };
+}
+
+test("concurrent duplicates get the outcome of one request, and other arguments are refused", async () => {
+  const { call, takeSteps, state } = script([null, PAID]);
+  assert.deepEqual(await Promise.all([call(), call(), call()]), [PAID, PAID, PAID]);
+  await assert.rejects(call({ ...ARGS, amount: 1 }), PayloadMismatch);
+  assert.deepEqual([takeSteps(), await state()], ["find,send,book paid", "done"]);
+});
+
+test("after a lost response the payment is found, or sent again if the provider has no trace", async () => {
+  const { call, takeSteps } = script([null, LOST, null, LOST, LOST, PAID]);
+  for (let count = 0; count < 3; count++) await assert.rejects(call(), /timeout/);
+  assert.deepEqual(await call(), PAID);
+  assert.equal(takeSteps(), "find,send,find,send,find,find,book paid");
+});
+
+test("past resendForMs nothing is sent, and a failed first lookup leaves no doubt", async () => {
+  const answers = [LOST, null, LOST, null, null, null];
+  const { call, settle, reconcile, state, takeSteps } = script(answers, { resendForMs: 0 });
+  await assert.rejects(call(), /timeout/);
+  assert.equal(await state(), "free");
+  await assert.rejects(call(), /timeout/);
+  await assert.rejects(call(), (error) => error instanceof InDoubt && /forbids/.test(error));
+  assert.deepEqual([await settle(), await reconcile()], [NOT_DONE, "not_done"]);
+  assert.equal(takeSteps(), "find,find,send,find,find,find");
+});
+
+test("reconcile sends a lost request again, with optional arguments absent", async () => {
+  const paid = ({ amount, coupon }) => (amount === 500 && !coupon ? PAID : null);
+  const { call, reconcile, takeSteps } = script([null, LOST, null, paid]);
+  await assert.rejects(call(), /timeout/);
+  assert.equal(await reconcile(), "settled");
+  assert.equal(takeSteps(), "find,send,find,send,book paid");
+});
+
+test("settle never sends, and books each later outcome once", async (t) => {
+  const warnings = watchWarnings(t);
+  const answers = [null, null, DECLINED, null, PAID, PROCESSING, DECLINED, REVERSED];
+  const { call, settle, state, takeSteps } = script(answers);
+  assert.deepEqual([await settle(), await state()], [NOT_DONE, "free"]);
+  assert.deepEqual([await call(), await call(), await state()], [DECLINED, DECLINED, "declined"]);
+  assert.equal(takeSteps(), "find,find,send,find,book declined");
+  assert.deepEqual([await settle(), await settle(), await settle()], [PAID, PAID, PAID]);
+  assert.match(warnings(), /stays paid/);
+  assert.deepEqual([await settle(), await call()], [REVERSED, REVERSED]);
+  assert.equal(takeSteps(), "find,book paid,find,find,find,book reversed");
+});
+
+test("a lost response that the handler takes for a decline is not booked as one", async () => {
+  const charged = script([null, DECLINED, PAID]);
+  assert.deepEqual(await charged.call(), PAID);
+  const { call, state, takeSteps } = script([null, DECLINED, LOST]);
+  await assert.rejects(call(), /timeout/);
+  assert.deepEqual([await state(), takeSteps()], ["in_doubt", "find,send,find"]);
+});
+
+test("an outcome whose booking has failed is booked again, in order, even if find fails", async (t) => {
+  watchWarnings(t);
+  const { call, settle, bookFaults, takeSteps } = script([null, PAID, REVERSED, LOST]);
+  bookFaults.push(new Error("database"), new Error("database"));
+  await assert.rejects(call(), /database/);
+  await assert.rejects(settle(), /database/);
+  takeSteps();
+  assert.deepEqual([await call(), takeSteps()], [REVERSED, "find,book paid,book reversed"]);
+});
+
+test("a reversal of a payment that was never booked reaches book as a decline", async () => {
+  const { call, takeSteps } = script([null, LOST, REVERSED]);
+  await assert.rejects(call(), /timeout/);
+  assert.deepEqual([await call(), takeSteps()], [REVERSED, "find,send,find,book declined"]);
+});
+
+test("a processing payment is never sent again, and needs a person if it is missing or too old", async (t) => {
+  watchWarnings(t);
+  const { call, reconcile, takeSteps } = script([null, PROCESSING, null, null, PAID]);
+  assert.deepEqual([await call(), await call()], [PROCESSING, PROCESSING]);
+  assert.deepEqual([await reconcile(), await reconcile()], ["missing", "settled"]);
+  assert.equal(takeSteps(), "find,send,find,find,find,book paid");
+  const later = { status: "processing" };
+  const [young, old] = [
+    script([null, later]),
+    script([null, later, later], { processingMaxMs: 0 }),
+  ];
+  await Promise.all([young.call(), old.call()]);
+  assert.deepEqual([await young.reconcile(), await old.reconcile()], ["pending", "review"]);
+});
+
+test("a second charge keeps the key open for a person", async (t) => {
+  const warnings = watchWarnings(t);
+  const { call, settle, reconcile } = script([null, PAID, { ...PAID, reference: "ch_2" }, PAID]);
+  assert.deepEqual([await call(), await settle(), await reconcile()], [PAID, PAID, "review"]);
+  assert.match(warnings(), /may have been paid twice/);
+});
+
+test("without find a doubt is never sent again, and settle is refused", async () => {
+  const { call, settle, reconcile, takeSteps } = script([LOST], { find: null, resendForMs: 0 });
+  await assert.rejects(call(), /timeout/);
+  await assert.rejects(call(), InDoubt);
+  await assert.rejects(settle(), /find: null/);
+  assert.deepEqual([await reconcile(), takeSteps()], ["review", "send"]);
+});
+
+test("a worker that has lost its lock during find does not send", async () => {
+  const force = () => post("locks/force-release", { key, reason: "test", operator: "test" });
+  const { call, key, takeSteps } = script([() => force().then(() => null)], { resendForMs: 0 });
+  await assert.rejects(call(), LockLost);
+  assert.equal(takeSteps(), "find");
+});
+
+test("a payment is not sent again with arguments that once did not keep", async () => {
+  const options = { payload: ["amount"] };
+  const find = ({ customer }) => (customer ? PAID : null);
+  const { prefix, reconcile, takeSteps } = script([find], options);
+  const earlier = hf.once(`${prefix}/{id}`, () => Promise.reject(LOST), {
+    ...options,
+    keep: ["amount"],
+  });
+  await assert.rejects(earlier({ ...ARGS, customer: "c" }), /timeout/);
+  assert.deepEqual([await reconcile(), takeSteps()], ["no_arguments", "find"]);
+});
+
+test("anything but an outcome is refused, and nothing is booked", async () => {
+  const intent = { id: "pi_1", status: "processing" };
+  const invalid = [undefined, true, [], "ch_1", NOT_DONE, intent, { status: "succeeded" }];
+  invalid.push({ status: "paid" }, { status: "paid", reference: " " }, { status: "declined" });
+  for (const value of invalid) {
+    const { call, takeSteps } = script([value, null, value]);
+    await assert.rejects(call(), /TypeError: find has given .* no outcome/);
+    await assert.rejects(call(), /TypeError: the handler has given .* no outcome/);
+    assert.equal(takeSteps(), "find,find,send");
+  }
+});
+
+test("missing and misspelled options are refused", (t) => {
+  for (const name of ["find", "book", "resendForMs"])
+    assert.throws(() => script([], { [name]: undefined }), new RegExp(`${name} must be`));
+  assert.throws(() => script([], { recover: () => {} }), /no option 'recover'/);
+  const warnings = watchWarnings(t);
+  script([], { resendForMs: 23 * 86_400_000 });
+  assert.match(warnings(), /sends again for 23 days/);
+});
