@@ -130,7 +130,8 @@ def normalize_prefix(text: str) -> str:
 
     The lock table compares these prefixes exactly, so a request is normalized before it enters the log. Other text is unchanged.
     """
-    if (found := _match_tagged_prefix(text)) is None:
+    may_be_tagged = "$" in text or "\\" in text  # far cheaper than the pattern
+    if not may_be_tagged or (found := _match_tagged_prefix(text)) is None:
         return text
     tag = "" if found[1] is None else f'["{json.loads(found[1])}",'
     return f'{{"$holdfast":{tag}{text[found.end() :]}'

@@ -228,7 +228,8 @@ def awaits_booking(closed: holdfast.Closure | None, result: str | None) -> bool:
     if doubt is None or result is None:
         return False
     # An older node stores the result as it was sent.
-    return doubt.note in map(wire.build_resolved_note, (result, wire.normalize_prefix(result)))
+    spellings = (result, wire.normalize_prefix(result))
+    return any(doubt.note == wire.build_resolved_note(each) for each in spellings)
 
 
 def _records_decision(event: holdfast.Record, decision: Decision) -> bool:
