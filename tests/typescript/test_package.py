@@ -73,12 +73,25 @@ def test_once_example_runs(project, run_program, endpoint):
 def test_testing_page_runs_under_vitest_without_a_cluster(project, run_program):
     path = os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"]))
     output = run_program(project, "node_modules/.bin/vitest", "run", PATH=path, NO_COLOR="1")
-    assert "3 passed (3)" in output
+    assert "4 passed (4)" in output
 
 
 def test_held_lock_does_not_keep_a_finished_process_alive(project, run_program, endpoint):
     program = "require('holdfast-locks').connect().acquireLock('left').then(console.log)"
     assert run_program(project, "node", "-e", program, HOLDFAST_ENDPOINTS=endpoint) == "true\n"
+
+
+def test_dropped_lock_stays_held_and_warns(project, run_program, endpoint):
+    program = """
+        const hf = require("holdfast-locks").connect();
+        process.on("warning", async ({ message }) => {
+          console.log(message, await hf.tryLock("dropped"));
+          process.exit();
+        });
+        hf.tryLock("dropped").then(() => setInterval(gc, 20));
+    """
+    output = run_program(project, "node", "--expose-gc", "-e", program, HOLDFAST_ENDPOINTS=endpoint)
+    assert re.fullmatch(r"the lock .* was dropped without a release.* null\n", output)
 
 
 async def test_secured_cluster_accepts_token_and_certificate_only(

@@ -73,6 +73,11 @@ class PaymentFunction(OnceFunction):
         self.processing_max: float = _parse_duration("processing_max", limit)
         self.resend_for: float = _parse_duration("resend_for", resend_for)
         super().__init__(function, key, wrap_callback, keep=True, **options)
+        if self.templates.prefix == key and keywords.get("payload") is not None:
+            raise ValueError(
+                f"the key {key!r} of {self.name} has no placeholder, so different payments would get one outcome; "
+                'write it like "payments/{payment}/collect"'
+            )
         self.keeper.alternative = "look it up inside the handler"
         self.keeper.infers_classes = True
         self._options_for = functools.partial(self._build_options, self._options_for)

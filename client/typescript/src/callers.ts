@@ -78,7 +78,7 @@ export class KeyedLocks {
     const [oldest] = this.#listCandidates("releaseLock", key);
     if (!oldest) {
       warn(
-        `releaseLock('${key}') has released nothing, because its caller does not hold that lock; await acquireLock, and release once if it returns true, or ${REMEDY}`,
+        `releaseLock('${key}') has released nothing, because its caller does not hold that lock; await acquireLock, and release once, on the same client, if it returns true. Release a lock of tryLock with lock.release()`,
       );
     }
     return oldest;

@@ -83,9 +83,9 @@ export class Client {
   readonly #recallCluster: () => KnownCluster;
   readonly #closed = new AbortController();
   readonly #running = new Set<Promise<unknown>>();
-  readonly #unreleased = new Set<Lock>();
   readonly #keyed = new KeyedLocks();
   readonly #definitions = new WeakMap<object, Definition>();
+  #unreleasedCount = 0;
   #session: Session | undefined;
   #opening: Promise<Session> | undefined;
 
@@ -278,7 +278,7 @@ export class Client {
     clearTimeout(timer);
     await this.#session?.retire();
     this.#transport.disconnect();
-    return this.#running.size === 0 && this.#unreleased.size === 0;
+    return this.#running.size === 0 && this.#unreleasedCount === 0;
   }
 
   async #track<T>(call: () => Promise<T>): Promise<T> {
@@ -340,13 +340,12 @@ export class Client {
     }
     const waitMs = checkRange("waitMs", options.waitMs ?? 0, 0);
     const hold = await this.#acquire([...new Set(keys)], waitMs, options.signal);
-    const lock = new Lock(hold, (releasing) => {
-      this.#unreleased.delete(lock);
+    this.#unreleasedCount++;
+    return new Lock(hold, (releasing) => {
+      this.#unreleasedCount--;
       onRelease?.();
       void this.#track(() => Promise.allSettled([releasing]));
     });
-    this.#unreleased.add(lock);
-    return lock;
   }
 
   async #acquire(

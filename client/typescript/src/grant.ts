@@ -2,7 +2,7 @@
 
 import { inspect } from "node:util";
 import type { Hold } from "./connection/session.js";
-import { LockLost } from "./errors.js";
+import { LockLost, warn } from "./errors.js";
 import { checkNames } from "./options.js";
 
 declare global {
@@ -51,6 +51,14 @@ export class Grant {
   }
 }
 
+/** Reports a lock that nothing can release any more. It stays held, because its work may still run. */
+const droppedLocks = new FinalizationRegistry((hold: Hold) => {
+  if (hold.remainingMs() === 0) return;
+  warn(
+    `the lock ${inspect(hold.response.keys)} was dropped without a release, and stays held until this process exits; write \`await using lock = await hf.tryLock(key)\``,
+  );
+});
+
 /** A grant that its caller releases, with `release` or by `await using`. It is renewed until then. */
 export class Lock extends Grant {
   readonly #hold: Hold;
@@ -62,6 +70,7 @@ export class Lock extends Grant {
     super(hold);
     this.#hold = hold;
     this.#onRelease = onRelease;
+    droppedLocks.register(this, hold, this);
   }
 
   /**
@@ -93,6 +102,7 @@ export class Lock extends Grant {
   async #release(outcome?: "failed"): Promise<boolean | undefined> {
     if (this.#isReleased) return undefined;
     this.#isReleased = true;
+    droppedLocks.unregister(this);
     const releasing = this.#hold.release(outcome);
     this.#onRelease(releasing);
     return releasing;

@@ -393,7 +393,7 @@ export class OnceCall {
     if (found instanceof Done) return found.result;
     const remedy =
       "return NOT_DONE if the work did not happen, and otherwise its result, which done(result) marks as meant";
-    if (isEmpty(found))
+    if (isEmpty(found) || found === "NOT_DONE")
       throw new TypeError(
         `recover returned ${inspect(found)}, so '${this.key}' is not settled; ${remedy}`,
       );

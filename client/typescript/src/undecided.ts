@@ -16,6 +16,9 @@ const CODE =
 const FETCH_FAILURE = /^(fetch failed|terminated|Failed to fetch)$/;
 /** CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE and DATA_LOSS of gRPC. */
 const RPC_CODES: unknown[] = [1, 2, 4, 13, 14, 15];
+/** The messages, codes and names that Node.js and common SDKs give to a lost response. No provider declines with them. */
+const LOST_RESPONSE =
+  /\bE(CONN[A-Z]+|TIMEDOUT|PIPE)\b|UND_ERR_|fetch failed|socket hang up|(Abort|Connection|StripeAPI|Timeout)Error|connection to Stripe|aborted due to timeout|timeout of \d+ms|status code 5\d\d/;
 const STATUSES = ["statusCode", "status", "httpStatus", "httpStatusCode"];
 const LINKS = ["cause", "errors", "error", "suppressed", "originalError", "detail"];
 
@@ -37,6 +40,11 @@ export function isUndecided(error: unknown, listed: ErrorClass): boolean {
       if (typeof link === "object" && link !== null) found.add(link);
   }
   return false;
+}
+
+/** Return whether a text comes from an undecided error, as the reason of a decline does if a `catch` was too broad. */
+export function describesLostResponse(text: string): boolean {
+  return LOST_RESPONSE.test(text);
 }
 
 function isUndecidedItself(error: unknown): boolean {

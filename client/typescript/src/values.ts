@@ -103,12 +103,15 @@ export function listProperties(value: object): [string, unknown][] {
   return Object.entries(value).filter(([, each]) => each !== undefined);
 }
 
-/** Return whether a value is what a lookup gives when it finds nothing, such as null, `""` or `[]`. */
+/** Return whether a value is what a lookup gives when it finds nothing, such as null, `""`, `[]` or `{ data: [] }`. */
 export function isEmpty(value: unknown): boolean {
   if (types.isMap(value) || types.isSet(value)) return value.size === 0;
   if (Array.isArray(value)) return value.every((each) => each === undefined);
   if (types.isUint8Array(value)) return value.length === 0;
-  if (isPlainObject(value)) return listProperties(value).length === 0;
+  if (isPlainObject(value)) {
+    const page = value.id === undefined && [value.data, value.rows].find(Array.isArray);
+    return (page || listProperties(value)).length === 0;
+  }
   return typeof value === "string" ? !value.trim() : !value && value !== 0 && value !== 0n;
 }
 

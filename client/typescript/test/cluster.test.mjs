@@ -246,6 +246,7 @@ test("an error without effect frees the key, and a final one is stored", async (
 
 test("an empty value of recover settles nothing, and done does", async () => {
   const empty = [[], "", " ", {}, [undefined], new Map(), new Set(), NaN, null, false];
+  empty.push({ object: "list", data: [] }, { rows: [], rowCount: 0 }, "NOT_DONE");
   const { call, steps } = script([timeout(), ...empty, done()]);
   await assert.rejects(call(ARGS), /timeout/);
   for (const _ of empty) await assert.rejects(call(ARGS), /TypeError: recover returned/);

@@ -21,10 +21,10 @@ test("synchronous steps of almost half the TTL keep the lock", async () => {
   assert.equal(await hf.withLock(randomUUID(), work), "held");
 });
 
-test("a process that hangs loses its lock, although it reads the signal", async () => {
+test("an event loop that is blocked beyond the TTL loses its lock, although it reads the signal", async () => {
   const hf = connect(undefined, { ttlMs: 2_000 });
   const work = ({ signal }) => {
-    for (let waitedMs = 0; waitedMs < 4_000 && !signal.aborted; waitedMs += 50) block(50);
+    for (let waitedMs = 0; waitedMs < 2_300 && !signal.aborted; waitedMs += 50) block(50);
   };
   await assert.rejects(hf.withLock(randomUUID(), work), LockLost);
 });

@@ -20,12 +20,15 @@ const LOST = new Error("timeout");
 function script(answers, options = {}) {
   const prefix = randomUUID();
   const [steps, bookFaults] = [[], []];
-  const step = (name) => async (args) => {
-    steps.push(name);
-    const answer = answers.shift();
-    if (answer instanceof Error) throw answer;
-    return typeof answer === "function" ? answer(args) : answer;
-  };
+  const step =
+    (name) =>
+    async (args, { idempotencyKey }) => {
+      assert.ok(idempotencyKey);
+      steps.push(name);
+      const answer = answers.shift();
+      if (answer instanceof Error) throw answer;
+      return typeof answer === "function" ? answer(args) : answer;
+    };
   const book = async (_, { status }) => {
     steps.push(`book ${status}`);
     if (bookFaults.length > 0) throw bookFaults.shift();
@@ -97,6 +100,35 @@ test("a lost response that the handler takes for a decline is not booked as one"
   const { call, state, takeSteps } = script([null, DECLINED, LOST]);
   await assert.rejects(call(), /timeout/);
   assert.deepEqual([await state(), takeSteps()], ["in_doubt", "find,send,find"]);
+});
+
+test("a decline whose reason is a lost response is unknown, even without find", async () => {
+  for (const reason of ["fetch failed", "Error: read ECONNRESET", "StripeConnectionError"]) {
+    const { call, state } = script([{ status: "declined", reason }], {
+      find: null,
+      resendForMs: 0,
+    });
+    await assert.rejects(call(), { name: "UnknownOutcome" });
+    assert.equal(await state(), "in_doubt");
+  }
+  const refusal = { status: "declined", reason: "issuer_timeout" };
+  assert.deepEqual(await script([null, refusal, null]).call(), refusal);
+});
+
+test("a handler that ignores its idempotency key, and a find that misses a charge, warn", async (t) => {
+  const warnings = watchWarnings(t);
+  const options = { find: () => null, book: () => {}, resendForMs: 3_600_000 };
+  await script([null, PAID]).call();
+  assert.equal(warnings(), "");
+  const careless = hf.payment(`${randomUUID()}/{id}`, () => PAID, options);
+  await careless(ARGS);
+  assert.match(warnings(), /has not read its attempt's idempotencyKey/);
+  assert.deepEqual(await hf.settle(careless, ARGS), PAID);
+  assert.match(warnings(), /find has no trace of .*, which is paid/);
+  assert.throws(
+    () => hf.payment("a/:id", () => PAID, { ...options, payload: ["amount"] }),
+    /no placeholder/,
+  );
 });
 
 test("an outcome whose booking has failed is booked again, in order, even if find fails", async (t) => {
@@ -182,5 +214,6 @@ test("missing and misspelled options are refused", (t) => {
   assert.throws(() => script([], { recover: () => {} }), /no option 'recover'/);
   const warnings = watchWarnings(t);
   script([], { resendForMs: 23 * 86_400_000 });
-  assert.match(warnings(), /sends again for 23 days/);
+  script([], { resendForMs: 23 * 3600 });
+  assert.match(warnings(), /for 23 days.*\n.*for only 82800 ms/);
 });

@@ -396,6 +396,11 @@ def test_unusable_option_is_refused_at_decoration(hf, options, error, message):
         hf.payment("{payment}", **Shop().options | options)(send)
 
 
+def test_key_without_a_placeholder_is_refused_if_payload_hides_the_mismatch(hf):
+    with pytest.raises(ValueError, match="has no placeholder"):
+        hf.payment("payments/:payment", **Shop().options, payload="amount")(send)
+
+
 def test_book_may_name_its_variadic_parameter_like_one_of_the_handler(site):
     site.options = {"book": lambda *amount: site.shop.book(*amount)}  # noqa: PLW0108 - the name is the point
     assert [site.call()] == site.shop.booked == [PAID]

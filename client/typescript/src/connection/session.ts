@@ -18,6 +18,8 @@ const LEASE_FRACTION = 0.9;
 const RENEW_FRACTION = 1 / 3;
 /** The age of the lease at which the standby thread renews it. A block that begins just before a renewal then has a whole TTL. */
 const STANDBY_FRACTION = 0.45;
+/** An event loop that stays blocked for a TTL loses the session, whatever the standby has renewed. It is checked this often. */
+const WATCH_FRACTION = 0.1;
 /** A session without locks or requests is closed after this time, or after its TTL if that is shorter. */
 const IDLE_MS_MAX = 10_000;
 /** The cluster stores 10,000 outcomes of a session, and frees none that follow a waiting acquire. */
@@ -46,6 +48,7 @@ export class Session {
   #lastRequestId = 0;
   #renewedAt = -Infinity;
   #deadline = Infinity;
+  #watchedAt = Infinity;
   #expiry: NodeJS.Timeout | undefined;
   #idleTimer: NodeJS.Timeout | undefined;
   #isRetired = false;
@@ -97,7 +100,8 @@ export class Session {
   /** Return the rest of the lease, and end the session if there is none. */
   remainingMs(): number {
     if (now() > this.#renewedAt + this.ttlMs * STANDBY_FRACTION) collectStandbyRenewals();
-    const remaining = this.#deadline - now();
+    const hangsAt = this.#watchedAt + this.ttlMs * (1 + WATCH_FRACTION);
+    const remaining = Math.min(this.#deadline, hangsAt) - now();
     if (remaining <= 0)
       this.#end(
         "the lease was not renewed in time, because no node responded or the event loop was blocked",
@@ -264,7 +268,10 @@ export class Session {
 
   #watchDeadline(): void {
     const remaining = this.remainingMs();
-    if (remaining > 0) this.#expiry = setTimeout(() => this.#watchDeadline(), remaining).unref();
+    if (remaining === 0) return;
+    this.#watchedAt = now();
+    const afterMs = Math.min(remaining, this.ttlMs * WATCH_FRACTION);
+    this.#expiry = setTimeout(() => this.#watchDeadline(), afterMs).unref();
   }
 
   #end(reason: string, cause?: unknown): void {

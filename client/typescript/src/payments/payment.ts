@@ -6,9 +6,9 @@
 // Recording any outcome makes the key pending. An outcome is recorded before `book` gets it, and the key is done only after
 // `book` has returned.
 
-import { inspect } from "node:util";
+import { inspect, isDeepStrictEqual } from "node:util";
 import { now } from "../connection/clock.js";
-import { InDoubt, Pending, Refused, Unsuitable, warn } from "../errors.js";
+import { InDoubt, Pending, Refused, UnknownOutcome, Unsuitable, warn } from "../errors.js";
 import type { Attempt } from "../grant.js";
 import {
   type Arguments,
@@ -21,6 +21,7 @@ import {
 } from "../once.js";
 import { checkNames, checkRange } from "../options.js";
 import type { Verdict } from "../reconcile/pass.js";
+import { describesLostResponse } from "../undecided.js";
 import { DAY_MS, HOUR_MS, type OnceAttempt } from "../wire.js";
 import { checkOutcome, type Decision, type Outcome, type Processing } from "./outcomes.js";
 import * as record from "./progress.js";
@@ -29,7 +30,10 @@ import * as record from "./progress.js";
 const LATE_REQUEST_MS = HOUR_MS;
 /** A SEPA debit, the slowest usual method, is decided within 14 business days. */
 const PROCESSING_MAX_MS = 21 * DAY_MS;
+/** A time outside these is probably in another unit. */
+const RESEND_FOR_MS_PLAUSIBLE_MIN = 600_000;
 const RESEND_FOR_MS_PLAUSIBLE_MAX = 7 * DAY_MS;
+const NOT_FOUND: Decision = { status: "declined", reason: "not_found" };
 const RESOLVE = "check it at the provider, and decide with `holdfast resolve`";
 
 export interface PaymentOptions<
@@ -52,6 +56,7 @@ export type PaymentFunction<Args> = OnceFunction<Args, Outcome>;
 /** @internal A payment handler with its checked options. */
 export class PaymentDefinition extends Definition {
   readonly payment: PaymentOptions<Arguments> & { processingMaxMs: number };
+  #hasWarnedOfUnreadKey = false;
 
   constructor(key: string, send: Definition["body"], options: PaymentOptions<Arguments>) {
     if (typeof send !== "function")
@@ -76,6 +81,14 @@ export class PaymentDefinition extends Definition {
       warn(
         `'${key}' has find: null, so it never sends again, and a person settles each doubt; write resendForMs: 0`,
       );
+    if (this.key.paths.length === 0 && shared.payload)
+      throw new TypeError(
+        `'${key}' has no placeholder, so different payments would get one outcome; write it like 'payments/{payment}/collect'`,
+      );
+    if (resendForMs > 0 && resendForMs < RESEND_FOR_MS_PLAUSIBLE_MIN)
+      warn(
+        `'${key}' sends again for only ${resendForMs} ms; for 23 hours, write resendForMs: 23 * 3_600_000`,
+      );
     if (resendForMs > RESEND_FOR_MS_PLAUSIBLE_MAX)
       warn(
         `'${key}' sends again for ${Math.round(resendForMs / DAY_MS)} days, which charges twice unless the provider keeps idempotency keys for that long; most keep them for a day`,
@@ -85,6 +98,14 @@ export class PaymentDefinition extends Definition {
   /** Even without `find`, `reconcile` books recorded outcomes and reports the other keys. */
   override get isRecoverable(): boolean {
     return true;
+  }
+
+  warnOfUnreadIdempotencyKey(): void {
+    if (this.#hasWarnedOfUnreadKey || this.payment.resendForMs === 0) return;
+    this.#hasWarnedOfUnreadKey = true;
+    warn(
+      `the handler of '${this.key.text}' has not read its attempt's idempotencyKey, so a resend may charge twice; send that key to the provider, or write resendForMs: 0`,
+    );
   }
 
   override createCall(...[core, args, request, options]: Parameters<Definition["createCall"]>) {
@@ -172,6 +193,11 @@ export class PaymentCall extends OnceCall {
       warn(`'${this.key}' is ${outcome.status}, but its lookup has failed: ${error}`);
       return outcome;
     }
+    const known = progress.outcome;
+    if (!found && known && this.definition.payment.find && !isDeepStrictEqual(known, NOT_FOUND))
+      warn(
+        `find has no trace of '${this.key}', which is ${known.status}; unless the provider forgets such payments, find misses charges`,
+      );
     if (!found && this.hold.response.doubt_check_after_ms === undefined) {
       found = await this.#handleUnfound(maySend, isComplete());
       if (!found) return undefined;
@@ -213,7 +239,7 @@ export class PaymentCall extends OnceCall {
         );
       if ((this.#measureFirstAge() ?? Infinity) >= resendForMs) {
         // This age is from the grant, so it precedes the lookup.
-        if (lastAgeMs >= LATE_REQUEST_MS) return { status: "declined", reason: "not_found" };
+        if (lastAgeMs >= LATE_REQUEST_MS) return { ...NOT_FOUND };
         return this.#leaveOpen(
           "not_done",
           `the provider does not know the payment, and resendForMs forbids another request; if none arrives in the next ${Math.ceil((LATE_REQUEST_MS - lastAgeMs) / 1000)} s, a later call or reconcile declines it`,
@@ -231,15 +257,27 @@ export class PaymentCall extends OnceCall {
       await this.hold.mark("body");
     this.hold.throwIfLost();
     [this.outcome, this.#hasSent] = ["failed", true];
+    const { idempotencyKey } = this.attempt;
+    let wasKeyRead = false;
+    const get = () => ((wasKeyRead = true), idempotencyKey);
+    Object.defineProperty(this.attempt, "idempotencyKey", { get, enumerable: true });
     const sent = await this.#callUser(async () => {
       const given = await this.definition.body(this.args, this.attempt);
       return this.#check(given, "the handler", "and throw if the outcome is unknown");
     });
-    if (sent.status !== "declined") return sent;
+    if (sent.status !== "declined") {
+      if (!wasKeyRead) this.definition.warnOfUnreadIdempotencyKey();
+      return sent;
+    }
     // A `catch` that is too broad turns a lost response into a decline. JavaScript does not show which error was caught, so
     // the provider must confirm the decline.
     const found = await this.#find();
-    return found && found.status !== "declined" ? found : sent;
+    if (found && found.status !== "declined") return found;
+    if (!describesLostResponse(sent.reason)) return sent;
+    if (found) return found;
+    throw new UnknownOutcome(
+      `the handler has declined '${this.key}' for ${inspect(sent.reason)}, after which money may have moved; catch only the provider's definite refusal, and let other errors pass`,
+    );
   }
 
   async #callUser<T>(call: () => T): Promise<Awaited<T>> {
