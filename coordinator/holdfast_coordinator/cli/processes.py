@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast_coordinator.cli.local_nodes import LocalNode
 from holdfast_coordinator.cli.node_logs import NodeLogs
+from holdfast_coordinator.process.parents import request_signal_on_parent_death
 
 if TYPE_CHECKING:
     import ssl
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
 
 READINESS_TIMEOUT_SECONDS: Final = 2.0
 """Timeout of a readiness probe, after which the node counts as not ready."""
-_PR_SET_PDEATHSIG: Final = 1
 
 
 class NodeProcess:
@@ -168,10 +168,5 @@ def exit_with_parent(parent: int) -> None:
     This keeps the nodes of a killed supervisor from holding their ports. If the parent's process ID is no longer
     `parent`, it has already died.
     """
-    if not sys.platform.startswith("linux"):
-        return
-    import ctypes
-
-    ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
-    if os.getppid() != parent:
+    if request_signal_on_parent_death(signal.SIGTERM) and os.getppid() != parent:
         os.kill(os.getpid(), signal.SIGTERM)

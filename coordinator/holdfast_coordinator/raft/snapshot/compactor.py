@@ -2,7 +2,8 @@
 
 * It reads only committed entries and writes one temporary file, and a temporary directory for attachments. It changes no
   other file and holds no lock or socket, so its failure cannot damage the node's files (D1 and D23 in docs/internals/engine.md).
-* It exits when its standard input closes, and therefore with its parent.
+* It exits when its standard input closes, and therefore with its parent. On Linux the kernel ends it at once: at its low
+  priority it might notice only after it has written into a data directory that was emptied meanwhile.
 * It replays a bounded amount of log, at the job's CPU priority (steps.py), so its snapshot may end before the job's last entry.
 * It is the OOM killer's first choice. The node keeps it within the memory limit of their
   container (memory_limits.py); without such a limit, it bounds its own address space.
@@ -24,12 +25,15 @@ import json
 import math
 import os
 import re
+import select
+import signal
 import sys
 import threading
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, cast, runtime_checkable
 
+from holdfast_coordinator.process.parents import request_signal_on_parent_death
 from holdfast_coordinator.raft.core.messages import (
     ENTRY_ADMIT,
     ENTRY_APPLICATION,
@@ -236,7 +240,11 @@ def _load_base(
 def main(new_replayer: Callable[[dict[str, Any], bytes | None], Replayer]) -> int:
     """Run the snapshot job given on standard input. On success, exit the process directly; on failure, return the exit code."""
     _limit_own_resources()
+    request_signal_on_parent_death(signal.SIGKILL)
     job = SnapshotJob.from_json(_read_job_line())
+    # Nothing follows the job, so a readable pipe has been closed.
+    if select.select([0], [], [], 0)[0]:
+        return EXIT_PARENT_GONE
     os.nice(job.parameters.get(STEP_PARAMETER, {}).get("niceness", IDLE_NICENESS))
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     states: list[Replayer] = []

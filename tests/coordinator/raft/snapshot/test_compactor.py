@@ -483,6 +483,24 @@ def test_d23_compactor_exits_when_parent_dies(real: Any, list_process: tuple[str
     assert life.names == []
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux signals the death of a parent")
+def test_compactor_dies_with_its_parent_without_having_to_notice(real, list_process):
+    """The pipe stays open here, as it appears to a subprocess whose watching thread gets no CPU time."""
+    life = real()
+    life.propose(*words(10))
+    script = Path(list_process[1])
+    replay = "lambda *_: [print('replaying', flush=True), __import__('time').sleep(30), print('survived', flush=True)])"
+    script.write_text(script.read_text().replace("replayer)", replay))
+    job = SnapshotJob(**{**asdict(life.job()), "data_dir": str(life.directory.path)})
+    command = ["/bin/sh", "-c", '"$@"; exit', "sh", *list_process]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:  # noqa: S603 - our own interpreter
+        parent.stdin.write(job.to_json().encode() + b"\n")
+        parent.stdin.flush()
+        assert parent.stdout.readline() == b"replaying\n"
+        parent.kill()
+        assert parent.stdout.read() == b""
+
+
 def test_compactor_skips_internal_entries_and_rejects_unknown_types() -> None:
     """A new leader's NO_OP and an admission change nothing in the host's state."""
     life = Life(MemoryDisk())

@@ -1,0 +1,21 @@
+"""Ties the life of a process to that of its parent."""
+
+from __future__ import annotations
+
+import importlib.util
+import sys
+from typing import Final
+
+_PR_SET_PDEATHSIG: Final = 1
+
+
+def request_signal_on_parent_death(number: int) -> bool:
+    """Ask the kernel to send this process the signal `number` when the thread that started it ends.
+
+    Return False if that is not possible: outside Linux, or on a Python built without `ctypes`.
+    """
+    if not sys.platform.startswith("linux") or importlib.util.find_spec("_ctypes") is None:
+        return False
+    import ctypes
+
+    return bool(ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0) == 0)
