@@ -122,4 +122,5 @@ async def test_secured_cluster_accepts_token_and_certificate_only(
         "certificate file": True,
         "earlier certificate": "unauthenticated",
         "renewed certificate": True,
+        "blocked event loop": True,
     }

@@ -139,7 +139,7 @@ export class Client {
         await lock.release({ failed: true });
         throw error;
       }
-      await lock[Symbol.asyncDispose]();
+      await lock.releaseOrThrow();
       return result;
     });
   }

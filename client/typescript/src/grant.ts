@@ -84,7 +84,12 @@ export class Lock extends Grant {
   };
 
   /** Release the lock, and throw `LockLost` if it may have been lost before. */
-  async [Symbol.asyncDispose](): Promise<void> {
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.releaseOrThrow();
+  }
+
+  /** @internal `withLock` calls this by name, because a test runner's sandbox may lack the symbol, or define it later. */
+  async releaseOrThrow(): Promise<void> {
     if (this.#isReleased) return;
     try {
       this.throwIfLost();

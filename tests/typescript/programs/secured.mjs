@@ -27,4 +27,14 @@ outcomes["earlier certificate"] = await acquire();
 copyFileSync("worker.pem", "earlier.pem");
 const limit = AbortSignal.timeout(20_000);
 while ((outcomes["renewed certificate"] = await acquire()) !== true && !limit.aborted);
+
+// Only the standby thread can renew during these steps, so it needs the credentials too.
+const blocked = connect(process.argv[2], { ttlMs: 3_000, token, tls: { ca: Buffer.from(ca) } });
+outcomes["blocked event loop"] = await blocked.withLock("token/blocked", async () => {
+  for (let step = 0; step < 3; step++) {
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1_300);
+    await new Promise(setImmediate);
+  }
+  return true;
+});
 console.log(JSON.stringify(outcomes));

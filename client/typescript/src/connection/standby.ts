@@ -57,6 +57,7 @@ export interface StandbyRenewal {
 
 const listeners = new Map<string, StandbyRenewal["onRenewed"]>();
 let thread: MessagePort | undefined;
+let hasFailed = false;
 
 /** Renew `session` once at `dueAt`, unless it is armed again or disarmed before. */
 export function armStandby(session: string, renewal: StandbyRenewal): void {
@@ -83,23 +84,26 @@ export function collectStandbyRenewals(): void {
 }
 
 function send(order: object): void {
-  (thread ??= startThread()).postMessage(order, []);
+  if (hasFailed) return;
+  try {
+    (thread ??= startThread()).postMessage(order, []);
+  } catch (error) {
+    giveUp(error);
+  }
 }
 
-/** Start the one thread of this process. Without it, the event loop still renews. */
+/** Start the one thread of this process. */
 function startThread(): MessagePort {
   const { port1, port2 } = new MessageChannel();
-  const fail = (error: unknown) => {
-    port1.close();
-    warn(`no thread renews leases, so synchronous work can lose a lock sooner: ${error}`);
-  };
-  try {
-    // The application's loaders and preloaded modules have no business there.
-    const env = { ...process.env, NODE_OPTIONS: "" };
-    const options = { eval: true, execArgv: [], env, workerData: port2, transferList: [port2] };
-    new Worker(PROGRAM, options).on("error", fail).unref();
-  } catch (error) {
-    fail(error);
-  }
+  // The application's loaders and preloaded modules must not run there.
+  const env = { ...process.env, NODE_OPTIONS: "" };
+  const options = { eval: true, execArgv: [], env, workerData: port2, transferList: [port2] };
+  new Worker(PROGRAM, options).on("error", giveUp).unref();
   return port1;
+}
+
+/** Go on without the thread. The event loop still renews. */
+function giveUp(error: unknown): void {
+  hasFailed = true;
+  warn(`no thread renews leases, so synchronous work can lose a lock sooner: ${error}`);
 }
