@@ -88,8 +88,8 @@ class Workload:
 
     async def start(self, payment, language, action="collect"):
         """Deliver a payment to one language until its request has reached the provider."""
-        has_arrived = lambda _: self.provider.senders[payment]  # noqa: E731 - a predicate for one call
-        await deliver_until(self.workers[language], action, payment, has_arrived)
+        senders = self.provider.senders[payment]
+        await deliver_until(self.workers[language], action, payment, lambda _: senders)
 
     async def deliver_to_both(self, payment, action="collect"):
         """Return the outcome on which both languages agree."""

@@ -64,7 +64,7 @@ def test_guide_and_readme_lock_examples_run_and_exit(project, run_program, endpo
     assert output.startswith("I hold the lock, with fence ")
 
 
-def test_once_example_runs(project, run_program, endpoint):
+def test_once_example_of_the_reference_marks_its_key_as_done(project, run_program, endpoint):
     run_program(project, "node", "once.js", HOLDFAST_ENDPOINTS=endpoint)
     with holdfast.connect_sync(endpoint) as hf:
         assert hf.read_lock("mails/1234/receipt").closed.by == "done"

@@ -43,7 +43,9 @@ class RestoredCall(NamedTuple):
 
     @property
     def is_complete(self) -> bool:
-        """Whether the call has the attempt's arguments, so that "not found" can be trusted. The call must hold its key.
+        """Whether the rebuilt call has all arguments of the original call, so that a lookup's "not found" can be trusted.
+
+        Read this only after the call has locked its key, because it depends on the grant.
 
         A placeholder is no protection: `recover` may have tested it with `is None`, which cannot raise.
         """
@@ -166,7 +168,7 @@ def _build_calls(
 def _list_unknown(
     parameters: Mapping[str, inspect.Parameter], known: Mapping[str, Any]
 ) -> list[inspect.Parameter]:
-    """Return the parameters that have no value in `known`, not even in its `**kwargs`."""
+    """Return the parameters for which the restored arguments `known` have no value, either by name or inside `**kwargs`."""
     names = set(known)
     for each in parameters.values():
         if each.kind is each.VAR_KEYWORD:

@@ -109,14 +109,16 @@ export class KeyedLocks {
     const locks = this.#locks.get(key) ?? [];
     const calls = this.#listOwnCalls(key);
     const latest = calls.at(-1);
-    const own = calls.findLast((each) => each.lock && locks.includes(each.lock));
-    if (latest && (own ? own === latest : !latest.isRepeated)) return own?.lock ? [own.lock] : [];
+    const own = calls.findLast((each) => each.lock && locks.includes(each.lock))?.lock;
+    if (own && own === latest?.lock) return [own];
+    // The caller was refused or has released, and no helper has asked again for it.
+    if (!own && latest && !latest.isRepeated) return [];
     if (locks.length > 0 && this.#haveCallersCompeted && !this.#hasWarned) {
       this.#hasWarned = true;
       warn(
         `${action}('${key}') cannot tell whether its caller holds the lock or was refused, so it may act on another caller's lock; ${REMEDY}`,
       );
     }
-    return own?.lock ? [own.lock] : locks;
+    return own ? [own] : locks;
   }
 }

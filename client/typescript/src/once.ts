@@ -179,7 +179,8 @@ export class Definition {
   /** Throw if a path of `payload` matches nothing, because it would then compare nothing. */
   checkPayload(given: Arguments): void {
     const { payload = [], defaults } = this.options;
-    const unknown = payload.find((path) => !hasPath({ ...defaults, ...given }, path));
+    const args = { ...defaults, ...given };
+    const unknown = payload.find((path) => !hasPath(args, path));
     if (unknown === undefined) return;
     throw new TypeError(
       `payload of '${this.key.text}' lists '${unknown}', which the arguments lack; correct the path, or if it is optional, pass undefined or give it a value in defaults`,
@@ -267,7 +268,7 @@ export class OnceCall {
   readonly #keys: string[];
 
   constructor(
-    readonly core: Core,
+    private readonly core: Core,
     readonly definition: Definition,
     protected readonly args: Arguments,
     readonly request: OnceAttempt,

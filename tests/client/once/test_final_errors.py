@@ -352,7 +352,7 @@ def test_error_stored_under_its_class_name_is_read_after_a_change_to_a_mapping()
         assert type(codec.decode(text)) is Declined
 
 
-def test_unknown_name_suggests_a_mapping():
+def test_stored_error_with_an_unknown_name_raises_and_suggests_a_final_mapping():
     with pytest.raises(ValueError, match=r"final=\{'Card': YourError\}"):
         named_codec(Other=Declined).decode(build_error_result("Card"))
 

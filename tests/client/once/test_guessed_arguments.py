@@ -4,7 +4,6 @@ import pytest
 
 import holdfast
 from holdfast.once.serialization.arguments import ArgumentKeeper
-from holdfast.testing import Cluster
 
 KEY = "p/{payment}"
 NOW = {"older_than": 0, "reopen_after": 0}
@@ -13,14 +12,8 @@ CONNECTION = object()
 
 
 @pytest.fixture
-def cluster():
-    with Cluster() as made:
-        yield made
-
-
-@pytest.fixture
-def hf(cluster):
-    return cluster.connect_sync()
+def hf(holdfast_cluster):
+    return holdfast_cluster.connect_sync()
 
 
 def before(payment: str, amount: int = 5):
@@ -85,19 +78,19 @@ def test_key_is_neither_reopened_nor_rerun_after_keep_grows(hf, function, old, p
 
 @each_deploy
 def test_payment_neither_resends_nor_declines_a_key_of_once_with_fewer_arguments(
-    cluster, function, old, payload
+    holdfast_cluster, function, old, payload
 ):
-    with cluster.connect_sync() as hf:
+    with holdfast_cluster.connect_sync() as hf:
         leave_in_doubt(hf.once(KEY, **old)(function), account="a")
-    cluster.advance_sync(3700)
-    hf = cluster.connect_sync()
+    holdfast_cluster.advance_sync(3700)
+    hf = holdfast_cluster.connect_sync()
     for resend_for in (86_400, 0):
         deployed = declare_payment(hf, function, resend_for, payload=payload)
         assert reconcile(hf, deployed) == "no_arguments"
 
 
 @pytest.mark.parametrize("function", [optional, variadic])
-def test_argument_that_is_neither_kept_nor_compared_is_a_guess_without_a_deploy(hf, function):
+def test_reconcile_does_not_reopen_a_key_if_an_argument_was_neither_kept_nor_compared(hf, function):
     collect = hf.once(KEY, recover=find_nothing, **ONLY_AMOUNT)(function)
     leave_in_doubt(collect, account="a")
     assert reconcile(hf, collect) == "no_arguments"

@@ -49,7 +49,10 @@ class FinalErrorCodec:
         classes: tuple[type[Exception], ...],
         names: Mapping[str, type[Exception]] | None = None,
     ) -> None:
-        """Create a codec for `classes` and their subclasses. `names` maps stored names to them; a class's first name is written."""
+        """Create a codec for the exception `classes` and their subclasses.
+
+        `names` maps the names under which errors are stored to their classes. A class with several names is stored under the first.
+        """
         self._classes = classes
         self._classes_by_name = dict(names or {})
 

@@ -13,6 +13,7 @@ import type { Attempt } from "../grant.js";
 import {
   type Arguments,
   type CallOptions,
+  type Core,
   Definition,
   type KeyOptions,
   NOT_DONE,
@@ -108,7 +109,12 @@ export class PaymentDefinition extends Definition {
     );
   }
 
-  override createCall(...[core, args, request, options]: Parameters<Definition["createCall"]>) {
+  override createCall(
+    core: Core,
+    args: Arguments,
+    request: OnceAttempt,
+    options: CallOptions,
+  ): PaymentCall {
     return new PaymentCall(core, this, args, request, options);
   }
 }
@@ -122,7 +128,7 @@ export class PaymentCall extends OnceCall {
   #requestedAt = 0;
 
   constructor(
-    core: OnceCall["core"],
+    core: Core,
     definition: PaymentDefinition,
     args: Arguments,
     request: OnceAttempt,
@@ -272,9 +278,9 @@ export class PaymentCall extends OnceCall {
     // A `catch` that is too broad turns a lost response into a decline. JavaScript does not show which error was caught, so
     // the provider must confirm the decline.
     const found = await this.#find();
-    if (found && found.status !== "declined") return found;
-    if (!describesLostResponse(sent.reason)) return sent;
-    if (found) return found;
+    const isSuspect = describesLostResponse(sent.reason);
+    if (found && (found.status !== "declined" || isSuspect)) return found;
+    if (!isSuspect) return sent;
     throw new UnknownOutcome(
       `the handler has declined '${this.key}' for ${inspect(sent.reason)}, after which money may have moved; catch only the provider's definite refusal, and let other errors pass`,
     );

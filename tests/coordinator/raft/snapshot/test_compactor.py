@@ -6,6 +6,7 @@ import asyncio
 import json
 import random
 import re
+import select
 import subprocess
 import sys
 from dataclasses import asdict, replace
@@ -489,7 +490,7 @@ def test_compactor_dies_with_its_parent_without_having_to_notice(real, list_proc
     life = real()
     life.propose(*words(10))
     script = Path(list_process[1])
-    replay = "lambda *_: [print('replaying', flush=True), __import__('time').sleep(30), print('survived', flush=True)])"
+    replay = "lambda *_: [print('replaying', flush=True), __import__('signal').pause()])"
     script.write_text(script.read_text().replace("replayer)", replay))
     job = SnapshotJob(**{**asdict(life.job()), "data_dir": str(life.directory.path)})
     command = ["/bin/sh", "-c", '"$@"; exit', "sh", *list_process]
@@ -498,6 +499,7 @@ def test_compactor_dies_with_its_parent_without_having_to_notice(real, list_proc
         parent.stdin.flush()
         assert parent.stdout.readline() == b"replaying\n"
         parent.kill()
+        assert select.select([parent.stdout], [], [], 30)[0], "the subprocess is still running"
         assert parent.stdout.read() == b""
 
 
