@@ -267,6 +267,44 @@ async def test_any_digest_takes_over_a_doubt_and_leaves_its_digest(raw: Raw, key
     assert (await refusal_of(raw, key, other))["code"] == "payload_mismatch"
 
 
+async def leave_pending(raw: Raw, key: str, check_after_ms: int, **note: str) -> None:
+    hold, _ = await begin(raw, key, {**RECOVER, "payment": True})
+    await send(raw, "mark", hold, mark="pending", check_after_ms=check_after_ms, **note)
+    await send(raw, "release", hold)
+
+
+async def list_due(raw: Raw, prefix: str, due: str) -> list[str]:
+    """Follow the cursor through pages of one key, and return the sorted keys without `prefix`."""
+    found, after = [], None
+    for _ in range(20):
+        answer = await raw.call("/closed/read", prefix=prefix, due=due, limit=1, after=after)
+        assert answer.status == 200, answer.body
+        found += [each["key"].removeprefix(prefix) for each in answer.body["closed"]]
+        if (after := answer.body["next"]) is None:
+            return sorted(found)
+    raise AssertionError(f"the listing does not end: {found}")
+
+
+async def test_due_listings_separate_doubts_from_checks_and_omit_keys_that_can_wait(
+    raw: Raw, key: str
+) -> None:
+    longest = "l" * (wire.KEY_BYTES_MAX - len(f"{key}/"))
+    await fail(raw, f"{key}/unknown")
+    await fail(raw, f"{key}0/outside")
+    await leave_pending(raw, f"{key}/unbooked", 0, note="paid")
+    await leave_pending(raw, f"{key}/unbooked-later", HOUR_MS, note="paid")
+    await leave_pending(raw, f"{key}/later", HOUR_MS)
+    for name in (longest, "overdue", "in-lookup"):
+        await leave_pending(raw, f"{key}/{name}", 0)
+    await begin(raw, f"{key}/in-lookup", {**LOOKUP, "payment": True})
+    await begin(raw, f"{key}/running", FIRST)
+    hold, _ = await begin(raw, f"{key}/done", FIRST)
+    await send(raw, "complete", hold, result="r", retain_ms=HOUR_MS)
+    assert await list_due(raw, f"{key}/", "doubts") == ["unbooked", "unknown"]
+    assert await list_due(raw, f"{key}/", "checks") == ["in-lookup", longest, "overdue"]
+    assert (await raw.call("/closed/read", due="checks", by="pending")).body["field"] == "due"
+
+
 @pytest.mark.parametrize(("check_after_ms", "listed"), [(HOUR_MS, "pending"), (0, "in_doubt")])
 async def test_pending_key_admits_only_a_lookup_and_is_listed_in_doubt_when_overdue(
     raw: Raw, key: str, check_after_ms: int, listed: str

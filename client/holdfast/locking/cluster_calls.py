@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
 
 import msgspec
 
@@ -26,6 +26,7 @@ from holdfast.errors import (
     Refused,
     UnknownOutcome,
     Unreachable,
+    Unsuitable,
 )
 from holdfast.keys.key_validation import check_key
 from holdfast.portable import ImportOutcome
@@ -74,6 +75,13 @@ T = TypeVar("T")
 
 HISTORY_PAGE_SIZE: Final = 500
 """The number of history records fetched in one request; well below a megabyte."""
+
+UPGRADE_MESSAGE: Final = (
+    "reconcile needs format level 8, and a node runs an older version; upgrade all nodes"
+)
+
+_KEY_CURSOR_PREFIX: Final = "\0"
+"""Marks a cursor of due keys that continues the listing of an older node. No cursor of a store has a control character."""
 
 
 @guard_unawaited_calls
@@ -273,18 +281,56 @@ class ClusterCalls:
         check_key(prefix)
         request = bodies.ListClosedKeysBody(prefix, by, wire.LIST_LIMIT_MAX)
         while True:
-            try:
-                page = parse_closed_page(await self._send_read_request(request))
-            except BadRequest as refusal:
-                if refusal.field != "limit" or request.limit is None:
-                    raise
-                request = msgspec.structs.replace(request, limit=None)  # the node allows fewer
-                continue
+            page = await self._read_closed_page(request)
             for closed in page.closed:
                 yield closed
             if page.next is None:
                 return
             request = msgspec.structs.replace(request, after=page.next)
+
+    async def _read_due_keys(
+        self, prefix: str, due: Literal["doubts", "checks"], after: str | None, limit: int
+    ) -> tuple[list[Closure], str | None]:
+        """Read one page of the keys that need a lookup now, and the opaque cursor of the next page. Only None ends the listing.
+
+        `doubts` have an unknown outcome or an unbooked one, and `checks` are the other overdue pending keys. A node of release
+        0.3.0 or older lists both as in doubt, so its pages are filtered here.
+
+        Raises:
+            Refused: The request is invalid or not allowed.
+            Unreachable: No node responded in time.
+            Unsuitable: The store is Redis, or a cluster below format level 8.
+        """
+        check_key(prefix)
+        if after is None or not after.startswith(_KEY_CURSOR_PREFIX):
+            request = bodies.ListClosedKeysBody(prefix, None, limit, after, due)
+            try:
+                page = await self._read_closed_page(request)
+                return _select_due_keys(page, due), page.next
+            except BadRequest as refusal:
+                if refusal.field != "due":
+                    raise
+            after = _KEY_CURSOR_PREFIX  # an older node cannot continue at a newer node's cursor
+        after = after.removeprefix(_KEY_CURSOR_PREFIX) or None
+        page = await self._read_closed_page(
+            bodies.ListClosedKeysBody(prefix, "in_doubt", limit, after)
+        )
+        if not page.closed:  # no entry shows the format level, so ask for a state of level 8
+            try:
+                await self.closures(prefix, by="pending", limit=1)
+            except BadRequest as refusal:
+                raise Unsuitable(UPGRADE_MESSAGE) from refusal
+        return _select_due_keys(page, due), page.next and _KEY_CURSOR_PREFIX + page.next
+
+    async def _read_closed_page(self, request: bodies.ListClosedKeysBody) -> ClosedPage:
+        """Read one page of closed keys, with the node's default size if it refuses the size in `request`."""
+        try:
+            return parse_closed_page(await self._send_read_request(request))
+        except BadRequest as refusal:
+            if refusal.field != "limit":
+                raise
+        request = msgspec.structs.replace(request, limit=None)
+        return parse_closed_page(await self._send_read_request(request))
 
     # -- history and events
 
@@ -659,6 +705,17 @@ class ClusterCalls:
         if self._is_closed:
             raise ClientClosed("the client was closed")
         self._requester.bind_loop()
+
+
+def _select_due_keys(page: ClosedPage, due: wire.Due) -> list[Closure]:
+    """Return the keys of the kind `due` from a page of keys in doubt."""
+    selected = []
+    for closed in page.closed:
+        if (doubt := closed.doubt) is None:
+            raise Unsuitable(UPGRADE_MESSAGE)
+        if (doubt.check_after is not None and not doubt.note) == (due == "checks"):
+            selected.append(closed)
+    return selected
 
 
 def _duration_to_ms(name: str, duration: Duration) -> int:

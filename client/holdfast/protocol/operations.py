@@ -45,7 +45,7 @@ class ClosedKeysQuery:
     """A validated request for a page of delayed, in-doubt or done keys."""
 
     prefix: str
-    by: ClosedBy | None
+    by: ClosedBy | wire.Due | None
     after: str | None
     limit: int
 
@@ -343,7 +343,9 @@ def parse_closed_keys_request(body: bodies.ListClosedKeysBody, limit_max: int) -
     """Validate a request for a page of closed keys."""
     after = None if body.after is None else fields.validate_key("after", body.after)
     limit = fields.validate_page_size(body.limit, limit_max)
-    return ClosedKeysQuery(fields.validate_prefix(body.prefix), body.by, after, limit)
+    if body.by is not None and body.due is not None:
+        raise bad_request("due", "cannot be combined with by")
+    return ClosedKeysQuery(fields.validate_prefix(body.prefix), body.by or body.due, after, limit)
 
 
 def parse_top_locks_request(body: bodies.TopLocksBody, limit_max: int) -> TopLocksQuery:

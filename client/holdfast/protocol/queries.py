@@ -21,7 +21,7 @@ LOCKS_PARAMETERS: Final = frozenset({"key", "prefix", "limit", "after", "consist
 CHECK_PARAMETERS: Final = frozenset({"key", "token", "consistency"})
 CLUSTER_PARAMETERS: Final = frozenset({"state_hash"})
 EXPLAIN_PARAMETERS: Final = frozenset({"key", "consistency"})
-CLOSED_PARAMETERS: Final = frozenset({"prefix", "by", "limit", "after", "consistency"})
+CLOSED_PARAMETERS: Final = frozenset({"prefix", "by", "due", "limit", "after", "consistency"})
 HISTORY_PARAMETERS: Final = frozenset(
     {"key", "from_ms", "to_ms", "limit", "after", "before", "consistency"}
 )
@@ -114,11 +114,15 @@ def parse_closed_keys_query(values: dict[str, str]) -> bodies.ListClosedKeysBody
     by = values.get("by")
     if by not in (None, "delay", "in_doubt", "pending", "done"):
         raise bad_request("by", "must be delay, in_doubt, pending or done")
+    due = values.get("due")
+    if due not in (None, "doubts", "checks"):
+        raise bad_request("due", "must be doubts or checks")
     return bodies.ListClosedKeysBody(
         values.get("prefix"),
         cast('Literal["delay", "in_doubt", "pending", "done"] | None', by),
         parse_optional_integer(values, "limit"),
         values.get("after"),
+        cast("wire.Due | None", due),
     )
 
 

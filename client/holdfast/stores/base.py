@@ -19,7 +19,7 @@ from msgspec import UNSET
 from holdfast.protocol.views import HolderView, QueuedView, build_closed_key_view
 from holdfast.table.outcomes import Granted
 from holdfast.table.rules import refusals
-from holdfast.wire import Code
+from holdfast.wire import Code, Due
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -281,7 +281,7 @@ class OnceResultStore(Protocol):
         ...
 
     async def list_closed_keys(
-        self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
+        self, prefix: str, by: ClosedBy | Due | None, after: str | None, limit: int
     ) -> list[ClosedView]:
         """Return up to `limit` closed keys, sorted by key."""
         ...

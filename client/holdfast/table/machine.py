@@ -50,6 +50,7 @@ from holdfast.table.redis import lease_rules, redis_migration, redis_rules
 from holdfast.table.rules import holder_rules, lock_rules, operator_rules
 from holdfast.table.state import OutcomeList, State
 from holdfast.table.table import migrate_to_stored_records, visible_holds_on
+from holdfast.wire import Due
 
 HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | None]]] = {
     operations.OpenSession: lock_rules.open_session,
@@ -290,7 +291,7 @@ class Machine:
         return [self.lock(key) for key in keys], following
 
     def closures(
-        self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
+        self, prefix: str, by: ClosedBy | Due | None, after: str | None, limit: int
     ) -> tuple[list[ClosedView], str | None]:
         """Return a page of closed keys, optionally only those closed `by` one cause, and the next cursor or None."""
         keys, following = self.list_keys(closed_key_filter(by), prefix, after, limit)

@@ -28,7 +28,7 @@ from holdfast.stores.sql.connections.direct_calls import DirectCalls
 from holdfast.stores.sql.rows import once_rows, periods
 from holdfast.stores.threads import StoreThreadPool
 from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
-from holdfast.wire import Code
+from holdfast.wire import Code, Due
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -188,7 +188,7 @@ class SqlStore:
         )
 
     async def list_closed_keys(
-        self, prefix: str, by: ClosedBy | None, after: str | None, limit: int
+        self, prefix: str, by: ClosedBy | Due | None, after: str | None, limit: int
     ) -> list[ClosedView]:
         """List up to `limit` done, in-doubt or pending keys in order. Also timestamp any listed in-doubt key that lacks a time."""
         page = await self._read_txn(once_rows.list_closed_keys, prefix, by, after, limit)

@@ -15,9 +15,10 @@ from typing import Final, NamedTuple
 from holdfast.table.entities import Closure
 from holdfast.table.event_log import NoLongerKept
 from holdfast.table.formats.record_store import DONE, read_record_kind
-from holdfast.table.once.closed_views import classify_closed_key
+from holdfast.table.once.closed_views import classify_closed_key, classify_due_key
 from holdfast.table.outcomes import ClosedBy
 from holdfast.table.state import State
+from holdfast.wire import Due
 
 KEYS_PER_STEP: Final = 8_000
 """Keys examined per scan step, which takes two to three milliseconds."""
@@ -50,13 +51,15 @@ IN_USE: Final = KeyFilter(lambda state: state.occupants, is_key_held_or_awaited)
 """The listing filter for keys that are held or waited for."""
 
 
-def closed_key_filter(by: ClosedBy | None) -> KeyFilter:
+def closed_key_filter(by: ClosedBy | Due | None) -> KeyFilter:
     """Return a filter for the keys in the state `by`; "done" includes declined keys. None matches every `ClosedBy` state."""
 
     def has(state: State, key: str) -> bool:
         closure = state.find_listed_closure(key)
         if closure is None:
             return False
+        if by in ("doubts", "checks"):
+            return by == classify_due_key(state, closure)
         return by in (None, classify_closed_key(state, closure)) or by == closure.by == "done"
 
     def list_unsettled(state: State) -> list[str]:

@@ -26,7 +26,7 @@ from holdfast.stores.sql.rows.once_codec import KeyRecord, decode_record
 from holdfast.stores.sql.rows.statements import select_unsettled, session_is_alive
 from holdfast.stores.sql.schema.tables import locks, now_ms, records, sessions
 from holdfast.table.once.attempts import check_closed_key_refusal
-from holdfast.table.once.closed_views import build_closed_key_view
+from holdfast.table.once.closed_views import build_closed_key_view, classify_due_key
 from holdfast.table.once.doubts import claims_digest, read_attempt_digest
 from holdfast.table.operations import Terms
 from holdfast.table.rules.refusals import payload_mismatch
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
     from holdfast.stores.base import Refusal, StoreAcquireRequest
     from holdfast.table.outcomes import ClosedBy, ClosedView
+    from holdfast.wire import Due
 
 SCANNED_ROWS_MIN: Final = 100
 """The fewest rows that one statement of a listing reads, since its filter may drop some."""
@@ -111,7 +112,7 @@ def read_done_record_of_hold(connection: Connection, session: str, token: int) -
 
 
 def list_closed_keys(
-    connection: Connection, prefix: str, by: ClosedBy | None, after: str | None, limit: int
+    connection: Connection, prefix: str, by: ClosedBy | Due | None, after: str | None, limit: int
 ) -> list[ClosedView]:
     """Return up to `limit` done, in-doubt or pending keys, in key order. `by` selects one state; `done` includes declined keys."""
     require_records_table(connection)
@@ -128,7 +129,7 @@ def list_closed_keys(
         record = decode_record(row, is_held=row.is_held)
         if (closure := record.listed_closure) is not None:
             view = build_closed_key_view(record.moment, closure)
-            if by in (None, "done", view.by):
+            if by in (None, "done", view.by, classify_due_key(record.moment, closure)):
                 page.append(view)
         if len(page) == limit:
             break
