@@ -105,7 +105,7 @@ messages:
       NodeReport: NodeReportView
 
 # The types of fields that are also published with null allowed, as `OptionalKey` is.
-optional: [Key, Cursor, Prefix, SessionId, Permits, Delay, Token, Count, Ttl, Owner, Reason, Operator, Context, RequestId]
+optional: [Key, Prefix, SessionId, Permits, Delay, Token, Count, Ttl, Owner, Reason, Operator, Context, RequestId]
 
 # The combinations of fields that a request may have, which a msgspec type cannot express.
 rules:

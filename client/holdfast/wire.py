@@ -25,7 +25,6 @@ MEDIA_PROBLEM: Final = "application/problem+json"
 
 MS_PER_SECOND: Final = 1000.0
 KEY_BYTES_MAX: Final = 512
-CURSOR_BYTES_MAX: Final = KEY_BYTES_MAX + 32  # a key, and a time before it
 KEYS_PER_ACQUIRE_MAX: Final = 64
 SESSION_ID_CHARS_MIN: Final = 16
 SESSION_ID_CHARS_MAX: Final = 64
@@ -284,8 +283,6 @@ HistoryGaps = Annotated[_T, document("HistoryGaps")]
 Prefix = Annotated[Label, document("Prefix", maxLength=KEY_BYTES_MAX)]
 Key = Annotated[Printable, document("Key", maxLength=KEY_BYTES_MAX)]
 """The name of a lock: at most 512 bytes of UTF-8, compared as bytes, without control characters. `/` separates its levels."""
-Cursor = Annotated[Printable, document("Cursor", maxLength=CURSOR_BYTES_MAX)]
-"""A position in a listing of closed keys: a key, or opaque text in a listing with `due`."""
 Due = Literal["doubts", "checks"]
 SessionId = Annotated[str, _SESSION_ID_LENGTH, document("SessionId", pattern="^[A-Za-z0-9._~-]+$")]
 """A secret that identifies a session. Generate it from 128 random bits."""

@@ -80,9 +80,6 @@ UPGRADE_MESSAGE: Final = (
     "reconcile needs format level 8, and a node runs an older version; upgrade all nodes"
 )
 
-_KEY_CURSOR_PREFIX: Final = "\0"
-"""Marks a cursor of due keys that continues the listing of an older node. No cursor of a store has a control character."""
-
 
 @guard_unawaited_calls
 class ClusterCalls:
@@ -302,25 +299,27 @@ class ClusterCalls:
             Unsuitable: The store is Redis, or a cluster below format level 8.
         """
         check_key(prefix)
-        if after is None or not after.startswith(_KEY_CURSOR_PREFIX):
+        try:
             request = bodies.ListClosedKeysBody(prefix, None, limit, after, due)
-            try:
-                page = await self._read_closed_page(request)
-                return _select_due_keys(page, due), page.next
-            except BadRequest as refusal:
-                if refusal.field != "due":
-                    raise
-            after = _KEY_CURSOR_PREFIX  # an older node cannot continue at a newer node's cursor
-        after = after.removeprefix(_KEY_CURSOR_PREFIX) or None
-        page = await self._read_closed_page(
-            bodies.ListClosedKeysBody(prefix, "in_doubt", limit, after)
-        )
+            page = await self._read_closed_page(request)
+        except BadRequest as refusal:
+            if refusal.field != "due":
+                raise
+            page = await self._read_keys_in_doubt_of_older_node(prefix, after, limit)
+        return _select_due_keys(page, due), page.next
+
+    async def _read_keys_in_doubt_of_older_node(
+        self, prefix: str, after: str | None, limit: int
+    ) -> ClosedPage:
+        """Read one page of keys in doubt. Every node's cursor is a key, so `after` may come from a newer node."""
+        request = bodies.ListClosedKeysBody(prefix, "in_doubt", limit, after)
+        page = await self._read_closed_page(request)
         if not page.closed:  # no entry shows the format level, so ask for a state of level 8
             try:
                 await self.closures(prefix, by="pending", limit=1)
             except BadRequest as refusal:
                 raise Unsuitable(UPGRADE_MESSAGE) from refusal
-        return _select_due_keys(page, due), page.next and _KEY_CURSOR_PREFIX + page.next
+        return page
 
     async def _read_closed_page(self, request: bodies.ListClosedKeysBody) -> ClosedPage:
         """Read one page of closed keys, with the node's default size if it refuses the size in `request`."""

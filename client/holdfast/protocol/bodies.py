@@ -334,9 +334,9 @@ class ListClosedKeysBody(msgspec.Struct, forbid_unknown_fields=True, frozen=True
     by: Literal["delay", "in_doubt", "pending", "done"] | None = None
     limit: _PageSize | None = None
     """The page size; 100 if absent."""
-    after: wire.Cursor | None = None
+    after: wire.Key | None = None
     due: wire.Due | None = None
-    """Only the keys that need a lookup now, in an order that the store chooses. Not with `by`.
+    """Only the keys that need a lookup now. Not with `by`. The order may change between releases.
     `doubts` have an unknown outcome, or a note and a check time that has come. `checks` are the other overdue pending keys."""
 
 

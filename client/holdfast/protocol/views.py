@@ -143,7 +143,7 @@ class ClosedPage(msgspec.Struct, frozen=True):
     """One page of a closed-key listing, with the cursor for the next page."""
 
     closed: list[ClosedKeyView] = []
-    next: wire.Cursor | None = None
+    next: wire.Key | None = None
     """The cursor to pass as `after` for the next page. Null on the last page."""
     consistency: wire.Local = msgspec.UNSET
     age_ms: wire.Age = msgspec.UNSET

@@ -27,6 +27,7 @@ from holdfast.table.formats.record_store import DONE
 from holdfast.table.formats.stored_records import StoredRecords
 from holdfast.table.history import HoldAndSessionEndHistory
 from holdfast.table.limits.definitions import NODE_CHARS_MAX, ORIGINS_MAX, Limits
+from holdfast.table.once.open_keys import OpenKeyIndex
 from holdfast.table.operations import Origin
 from holdfast.table.outcomes import Outcome, StoredCheckpoint, StoredClosedBy
 from holdfast.table.redis.redis_keys import RedisKeyspace
@@ -125,6 +126,7 @@ class State:
         "limits_revision",
         "next_waiter",
         "occupants",
+        "open_keys",
         "origins",
         "periods",
         "predecessors",
@@ -155,6 +157,7 @@ class State:
         self.redis = RedisKeyspace()
         self.closures: dict[str, Closure] = {}
         self.recoveries: dict[str, Closure] = {}  # the doubts that running attempts have inherited
+        self.open_keys: OpenKeyIndex | None = None  # derived; see `open_keys.py`
         self.generations: OrderedDict[str, tuple[int, int]] = OrderedDict()  # with their deadlines
         self.periods: Mapping[str, VerificationPeriod] = {}  # see `verification.py`
         self.cluster_id: str | None = None  # see `succession.py`
@@ -212,6 +215,11 @@ class State:
         """The usage of `done_bytes_max`: stored results, and the room reserved for held attempts."""
         reserved = self.tally.attempts_held * wire.RESULT_BYTES_MAX
         return self.tally.done_bytes + self.records.result_bytes + reserved
+
+    def note_changed_closure(self, key: str) -> None:
+        """Tell the index of open keys, if there is one, that `key` has entered or left `closures` or `recoveries`."""
+        if self.open_keys is not None:
+            self.open_keys.note_change(self, key)
 
     def find_closure(self, key: str) -> Closure | None:
         """Return the record of a key that is delayed, in doubt or done, or None."""

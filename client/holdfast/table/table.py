@@ -246,6 +246,7 @@ def index_hold(state: State, session: Session, hold: Hold) -> None:
         state.tally.attempts_held += 1
         if hold.doubt is not None:
             state.recoveries[hold.doubt.key] = hold.doubt
+            state.note_changed_closure(hold.doubt.key)
     if state.limits.quotas:
         quotas.adjust_hold_usage(state, hold, 1)
 
@@ -288,7 +289,8 @@ def end_hold(
         quotas.adjust_hold_usage(state, hold, -1)
     if terms.attempt is not None:
         state.tally.attempts_held -= 1
-        state.recoveries.pop(keys[0], None)
+        if state.recoveries.pop(keys[0], None) is not None:
+            state.note_changed_closure(keys[0])
     hold.ended = ended
     count_hold_end(state, ended)
     failed = has_holder_abandoned_work(hold, ended, outcome)
@@ -545,6 +547,7 @@ def register_closed_key(state: State, closure: Closure) -> None:
         return
     state.occupants[closure.key] = closure
     state.closures[closure.key] = closure
+    state.note_changed_closure(closure.key)
     state.deadlines.schedule_key_reopening(closure)
     state.tally.closed[closure.by] += 1
     if closure.result is not None:
@@ -562,6 +565,7 @@ def reopen_key(state: State, closure: Closure) -> None:
         return
     del state.occupants[closure.key]
     del state.closures[closure.key]
+    state.note_changed_closure(closure.key)
     state.tally.closed[closure.by] -= 1
     if closure.result is not None:
         state.tally.done_bytes -= len(closure.result.encode())

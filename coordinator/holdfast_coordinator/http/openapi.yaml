@@ -581,9 +581,9 @@ paths:
       parameters:
         - {name: prefix, in: query, required: false, description: Only keys with this prefix., schema: {$ref: "#/components/schemas/Prefix"}}
         - {name: by, in: query, required: false, description: "`done` includes `declined`.", schema: {type: string, enum: [delay, in_doubt, pending, done]}}
-        - {name: due, in: query, required: false, description: "Only the keys that need a lookup now, in an order that the node chooses. Not with `by`.", schema: {type: string, enum: [doubts, checks]}}
+        - {name: due, in: query, required: false, description: "Only the keys that need a lookup now. Not with `by`. The order may change between releases.", schema: {type: string, enum: [doubts, checks]}}
         - {name: limit, in: query, required: false, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
-        - {name: after, in: query, required: false, schema: {$ref: "#/components/schemas/Cursor"}}
+        - {name: after, in: query, required: false, schema: {$ref: "#/components/schemas/Key"}}
         - {$ref: "#/components/parameters/consistency"}
       responses:
         "200":
@@ -1506,7 +1506,6 @@ components:
         An acquire that would complete a cycle of waiting tasks is refused with `deadlock`. Requests without a context are not checked.
         At most 128 bytes, without control characters.
     Count: {type: integer, minimum: 0, maximum: 9007199254740991}
-    Cursor: {type: string, minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]+$', maxLength: 544, description: 'A position in a listing of closed keys: a key, or opaque text in a listing with `due`.'}
     Delay: {type: integer, minimum: 1, maximum: 3600000, description: 'How long a key stays closed, in milliseconds.'}
     Ended: {type: string, enum: [released, completed, expired, forced], description: How a hold ended. A failed hold is `released`.}
     ErrorClass: {type: [string, 'null'], maxLength: 200, description: The name of an error's class.}
@@ -1582,7 +1581,6 @@ components:
     Operator: {type: string, minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f][^\u0000-\u001f\u007f-\u009f]*$', maxLength: 256, description: 'The operator''s name, recorded in the history. Not blank.'}
     OptionalContext: {type: [string, 'null'], pattern: '^[^\u0000-\u001f\u007f-\u009f]*$', maxLength: 128}
     OptionalCount: {type: [integer, 'null'], minimum: 0, maximum: 9007199254740991}
-    OptionalCursor: {type: [string, 'null'], minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]+$', maxLength: 544}
     OptionalDelay: {type: [integer, 'null'], minimum: 1, maximum: 3600000}
     OptionalKey: {type: [string, 'null'], minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]+$', maxLength: 512}
     OptionalOperator: {type: [string, 'null'], minLength: 1, pattern: '^[^\u0000-\u001f\u007f-\u009f]*[^\s\u0000-\u001f\u007f-\u009f][^\u0000-\u001f\u007f-\u009f]*$', maxLength: 256}
@@ -1836,12 +1834,12 @@ components:
         prefix: {$ref: '#/components/schemas/OptionalPrefix'}
         by: {type: [string, 'null'], enum: [delay, done, in_doubt, pending, null]}
         limit: {type: [integer, 'null'], minimum: 1, maximum: 1000, description: The page size; 100 if absent.}
-        after: {$ref: '#/components/schemas/OptionalCursor'}
+        after: {$ref: '#/components/schemas/OptionalKey'}
         due:
           type: [string, 'null']
           enum: [checks, doubts, null]
           description: |-
-            Only the keys that need a lookup now, in an order that the store chooses. Not with `by`.
+            Only the keys that need a lookup now. Not with `by`. The order may change between releases.
             `doubts` have an unknown outcome, or a note and a check time that has come. `checks` are the other overdue pending keys.
     ReadHistoryRequest:
       description: The request body for reading a key's events, with the parameters of GET /v1/history. `to_ms` is not before `from_ms`.
@@ -2073,7 +2071,7 @@ components:
       required: [closed, next]
       properties:
         closed: {type: array, items: {$ref: '#/components/schemas/Closure'}}
-        next: {oneOf: [{$ref: '#/components/schemas/Cursor'}, {type: 'null'}], description: The cursor to pass as `after` for the next page. Null on the last page.}
+        next: {oneOf: [{$ref: '#/components/schemas/Key'}, {type: 'null'}], description: The cursor to pass as `after` for the next page. Null on the last page.}
         consistency: {$ref: '#/components/schemas/Local'}
         age_ms: {$ref: '#/components/schemas/Age'}
     Blocked:

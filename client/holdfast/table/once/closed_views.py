@@ -22,13 +22,6 @@ def classify_closed_key(state: Moment, closure: Closure) -> ClosedBy:
     return "pending" if (check_at_ms or 0) > state.cluster_time_ms else closure.by
 
 
-def classify_due_key(state: Moment, closure: Closure) -> wire.Due | None:
-    """Return the kind of lookup that the key of `closure` needs now, or None if it needs none."""
-    if classify_closed_key(state, closure) != "in_doubt":
-        return None
-    return "checks" if closure.is_pending and not closure.note else "doubts"
-
-
 def build_refusal_view(state: Moment, closure: Closure) -> ClosedView:
     """Summarize a done, in-doubt or delayed key for a refused acquire. A pending key shows as pending even when overdue."""
     by = "pending" if closure.is_pending else classify_closed_key(state, closure)

@@ -1,7 +1,8 @@
 """Incremental, paginated listing of the keys in the lock table.
 
 A page is consistent as of the last step. The scan copies the keys at the start, filters a few thousand per step, and reads
-intervening changes from the event log. It restarts if a snapshot replaces the state.
+intervening changes from the event log. It restarts if a snapshot replaces the state. A listing of open keys reads
+their index instead (`open_keys.py`).
 """
 
 from __future__ import annotations
@@ -9,13 +10,14 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from holdfast.table.entities import Closure
 from holdfast.table.event_log import NoLongerKept
 from holdfast.table.formats.record_store import DONE, read_record_kind
-from holdfast.table.once.closed_views import classify_closed_key, classify_due_key
+from holdfast.table.once.closed_views import classify_closed_key
+from holdfast.table.once.open_keys import GROUPS_BY_FILTER, Group, OpenKeyIndex, classify_open_key
 from holdfast.table.outcomes import ClosedBy
 from holdfast.table.state import State
 from holdfast.wire import Due
@@ -33,12 +35,13 @@ STORED_KEYS_PER_STEP: Final = 256
 class KeyFilter(NamedTuple):
     """The selection of keys for a listing: `keys` returns the candidates, and `has` tests whether one currently matches.
 
-    With `reads_store`, the keys of the record store are candidates too.
+    With `reads_store`, the keys of the record store are candidates too. With `groups`, the index of open keys has the candidates.
     """
 
     keys: Callable[[State], Collection[str]]
     has: Callable[[State, str], bool]
     reads_store: bool = False
+    groups: tuple[Group, ...] = ()
 
 
 def is_key_held_or_awaited(state: State, key: str) -> bool:
@@ -53,20 +56,21 @@ IN_USE: Final = KeyFilter(lambda state: state.occupants, is_key_held_or_awaited)
 
 def closed_key_filter(by: ClosedBy | Due | None) -> KeyFilter:
     """Return a filter for the keys in the state `by`; "done" includes declined keys. None matches every `ClosedBy` state."""
+    groups = GROUPS_BY_FILTER.get(by, ())
 
     def has(state: State, key: str) -> bool:
         closure = state.find_listed_closure(key)
         if closure is None:
             return False
-        if by in ("doubts", "checks"):
-            return by == classify_due_key(state, closure)
+        if groups:
+            return classify_open_key(closure, state.cluster_time_ms) in groups
         return by in (None, classify_closed_key(state, closure)) or by == closure.by == "done"
 
     def list_unsettled(state: State) -> list[str]:
         return [*state.closures, *state.recoveries]
 
     if by not in (None, "done", "declined"):
-        return KeyFilter(list_unsettled, has)
+        return KeyFilter(list_unsettled, has, groups=groups)
     return KeyFilter(lambda state: list_unsettled(state) + state.records.changed_keys(), has, True)
 
 
@@ -90,6 +94,8 @@ class KeyPageScan:
 
     def step(self, state: State) -> bool:
         """Advance the scan and return whether the page is complete."""
+        if self._kind.groups:
+            return self._read_index(state)
         if state is not self._state:
             self._begin(state)
         try:
@@ -107,6 +113,21 @@ class KeyPageScan:
         if not is_up_to_date:
             return False
         self._finalize_page(state)
+        return True
+
+    def _read_index(self, state: State) -> bool:
+        """Advance the index of open keys, and take the page from it once it is current."""
+        index = state.open_keys = state.open_keys or OpenKeyIndex(state)
+        if not index.update(state):
+            return False
+        ranges = (index.iterate(self._kind.groups, each, self._after) for each in self._prefixes)
+        candidates = list(islice(chain.from_iterable(ranges), self._limit + 1))
+        self.keys = [key for key in candidates[: self._limit] if self._kind.has(state, key)]
+        if len(candidates) > self._limit:
+            if not self.keys:  # the caller may read none of them, so none can be its cursor
+                self._after = candidates[-2]
+                return False
+            self.following = self.keys[-1]
         return True
 
     def _begin(self, state: State) -> None:

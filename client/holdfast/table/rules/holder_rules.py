@@ -98,6 +98,7 @@ def mark_attempt(state: State, origin: Origin, operation: MarkAttempt, out: Outc
         return
     if (doubt := doubts.apply_mark(state, hold, operation)) is not None:
         del state.recoveries[doubt.key]
+        state.note_changed_closure(doubt.key)
         record_reopening(state, doubt, hold.owner)
 
 

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from holdfast import wire
 from holdfast.table.operations import Origin
 from holdfast.table.outcomes import (
     Blocker,
@@ -121,6 +122,16 @@ def closed_keys(model: ReferenceModel, by: str | None = None) -> list[ClosedView
     wanted = ("done", "declined") if by == "done" else (by,)
     listed = map(model.build_closed_key_view, closures)
     return [each for each in listed if by is None or each.by in wanted]
+
+
+def due_keys(model: ReferenceModel, due: str) -> list[ClosedView]:
+    """Return the listing of the keys that are due. `checks` were pending and have no outcome; all others in doubt are `doubts`."""
+
+    def is_check(doubt: wire.DoubtView | None) -> bool:
+        return doubt is not None and doubt.check_after_ms is not None and not doubt.note
+
+    in_doubt = closed_keys(model, "in_doubt")
+    return [each for each in in_doubt if is_check(each.doubt) == (due == "checks")]
 
 
 def keeps_arguments(model: ReferenceModel) -> bool:

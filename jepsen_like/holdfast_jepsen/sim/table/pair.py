@@ -8,6 +8,7 @@ from typing import get_args
 
 import msgspec
 
+from holdfast import wire
 from holdfast.portable import PortableRecord
 from holdfast.table.entities import VerificationPeriod
 from holdfast.table.formats.codec import decode_entry, encode_entry
@@ -26,6 +27,7 @@ from holdfast_jepsen.model.reference.machine import ReferenceModel
 from holdfast_jepsen.model.reference.views import (
     closed_keys,
     compute_statistics,
+    due_keys,
     explanation,
     group_outcomes,
     keeps_arguments,
@@ -281,6 +283,9 @@ class Pair:
         for by in get_args(ClosedBy):
             listed = machine.closures("", by, None, 10)
             expect(f"the keys closed by {by}", listed, (closed_keys(model, by), None))
+        for due in get_args(wire.Due):
+            listed = machine.closures("", due, None, 10)
+            expect(f"the {due} that are due", listed, (due_keys(model, due), None))
         done = sorted(each.key for each in model.closures if each.by == "done")
         for after in ("", *KEYS):
             rest = [key for key in done if key > after]

@@ -26,8 +26,9 @@ from holdfast.stores.sql.rows.once_codec import KeyRecord, decode_record
 from holdfast.stores.sql.rows.statements import select_unsettled, session_is_alive
 from holdfast.stores.sql.schema.tables import locks, now_ms, records, sessions
 from holdfast.table.once.attempts import check_closed_key_refusal
-from holdfast.table.once.closed_views import build_closed_key_view, classify_due_key
+from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.once.doubts import claims_digest, read_attempt_digest
+from holdfast.table.once.open_keys import classify_open_key
 from holdfast.table.operations import Terms
 from holdfast.table.rules.refusals import payload_mismatch
 
@@ -129,7 +130,7 @@ def list_closed_keys(
         record = decode_record(row, is_held=row.is_held)
         if (closure := record.listed_closure) is not None:
             view = build_closed_key_view(record.moment, closure)
-            if by in (None, "done", view.by, classify_due_key(record.moment, closure)):
+            if by in (None, "done", view.by, classify_open_key(closure, record.now_ms)):
                 page.append(view)
         if len(page) == limit:
             break

@@ -1,0 +1,99 @@
+"""The index of the open keys (pending or in doubt), from which listings take a page without a scan.
+
+The index is derived: no decision reads it, and no snapshot contains it. The first listing builds it. From then on the table only
+notes which keys have changed, and the next listing sorts them in, a step at a time.
+
+Invariant: once `update` has returned True, and until the table changes, each open key is in the group that `classify_open_key`
+names, and in no other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from heapq import heappop, heappush, merge
+from itertools import takewhile
+from operator import methodcaller
+from typing import TYPE_CHECKING, Final, Literal
+
+from holdfast.table.containers.sorted_keys import SortedKeys
+
+if TYPE_CHECKING:
+    from holdfast.table.entities import Closure
+    from holdfast.table.state import State
+
+Group = Literal["pending", "doubts", "checks"]
+
+GROUPS_BY_FILTER: Final[dict[str | None, tuple[Group, ...]]] = {
+    "pending": ("pending",),
+    "in_doubt": ("doubts", "checks"),
+    "doubts": ("doubts",),
+    "checks": ("checks",),
+}
+"""The groups that a listing shows, for each value of its `by` or `due` that selects only open keys."""
+
+KEYS_PER_STEP: Final = 500
+"""The keys that one step sorts in, which takes about two milliseconds."""
+
+BACKLOG_SLACK: Final = 10_000
+"""How far the index's notes and timers may exceed three for each closed key. Beyond that, a new index is cheaper."""
+
+
+def classify_open_key(closure: Closure, now_ms: int) -> Group | None:
+    """Return whether an open key can wait (`pending`) or which kind of lookup it needs now. Return None for any other key."""
+    if closure.by != "in_doubt":
+        return None
+    if (details := closure.details) is None or details.check_at_ms is None:
+        return "doubts"
+    if details.check_at_ms > now_ms:
+        return "pending"
+    return "doubts" if details.note else "checks"
+
+
+class OpenKeyIndex:
+    """The open keys of a lock table, by group and in key order."""
+
+    __slots__ = ("_changed", "_groups", "_timers", "_unsorted")
+
+    def __init__(self, state: State) -> None:
+        self._unsorted = [*state.closures, *state.recoveries]  # a set would take too long to build
+        self._changed: set[str] = set()
+        self._groups = {each: SortedKeys() for each in ("pending", "doubts", "checks")}
+        self._timers: list[
+            tuple[int, str]
+        ] = []  # a heap of check times; an outdated one is dropped when it is due
+
+    def note_change(self, state: State, key: str) -> None:
+        """Note that the record of `key` has changed. If the notes pile up, as on a node that nobody asks, drop the index."""
+        self._changed.add(key)
+        if len(self._changed) + len(self._timers) > 3 * len(state.closures) + BACKLOG_SLACK:
+            state.open_keys = None
+
+    def update(self, state: State) -> bool:
+        """Sort in some of the keys that have changed or become due, and return whether the index is current."""
+        timers = self._timers
+        for _ in range(KEYS_PER_STEP):
+            if changed := self._unsorted or self._changed:
+                key = changed.pop()
+                if (check_at_ms := self._sort_in(state, key)) is not None:
+                    heappush(timers, (check_at_ms, key))
+            elif timers and timers[0][0] <= state.cluster_time_ms:
+                self._sort_in(state, heappop(timers)[1])
+            else:
+                return True
+        return False
+
+    def _sort_in(self, state: State, key: str) -> int | None:
+        """Move `key` to its present group, if it has one. Return its check time if that is still to come."""
+        for keys in self._groups.values():
+            keys.discard(key)
+        closure = state.recoveries.get(key) or state.closures.get(key)
+        if closure is None or (group := classify_open_key(closure, state.cluster_time_ms)) is None:
+            return None
+        self._groups[group].add(key)
+        return closure.details.check_at_ms if group == "pending" and closure.details else None
+
+    def iterate(self, groups: Iterable[Group], prefix: str, after: str) -> Iterator[str]:
+        """Yield, in order, the keys of `groups` that start with `prefix` and sort after `after`."""
+        first = max(prefix, after + "\0")
+        keys = merge(*[self._groups[each].iterate_from(first) for each in groups])
+        return takewhile(methodcaller("startswith", prefix), keys)
