@@ -36,9 +36,9 @@ from holdfast.once import (
     find_once_function,
 )
 from holdfast.once.collisions import warn_of_shared_template
-from holdfast.once.heartbeat import HeartbeatWriter
-from holdfast.once.passes import list_open_keys, run_in_tasks
-from holdfast.once.reconcile import ReconcileKeywords, ReconcilePass
+from holdfast.once.passes import TaskDriver, link_async_client
+from holdfast.once.reconcile import ReconcileKeywords, bind_functions, parse_options
+from holdfast.once.scheduler import Scheduler
 from holdfast.options import (
     DEFAULTS,
     HoldKeywords,
@@ -485,6 +485,7 @@ class AsyncClient(ClusterCalls):
 
         Each call makes one pass, needs read permission, and may overlap with others. `recover` gets the arguments stored by `keep`
         or parsed from the key. A key that stays unresolved is skipped for a tenth of its age, up to five times `older_than`.
+        Doubts come before routine checks. A function whose lookups keep failing rests, and then its other keys are skipped.
         The pass stores a heartbeat for each key template, so that `holdfast doctor` can tell when `reconcile` last ran.
 
         For a `payment` handler, the pass calls `find` and `book`, and resends a missing payment within `resend_for`.
@@ -499,8 +500,8 @@ class AsyncClient(ClusterCalls):
                 `rerun`: whether to run the body instead of reopening the key.
                 `rerun_within`: seconds after the first attempt until `rerun` stops and leaves the key to an operator; the default
                 is 23 hours. Keep it below the time for which the provider remembers an idempotency key.
-                `rate`: the maximum provider lookups per second; the default is 500. The rate falls to 20 while lookups fail.
-                `concurrency`: the number of lookups at a time; the default is 1.
+                `rate`: the maximum provider lookups per second; the default is 500.
+                `concurrency`: the number of lookups at a time. The default is 1, with which they run in the calling task or thread.
                 `on_progress`: called after each key with its `ReconciledKey`, the number of keys so far, and their total.
 
         Returns:
@@ -513,18 +514,13 @@ class AsyncClient(ClusterCalls):
             UnknownOutcome: No node responded in time, and the last key may or may not have been settled.
             Unsuitable: The store is Redis, or a cluster below format level 8.
         """
-        work = ReconcilePass(functions, keywords, self, is_async=True)
-        work.add_keys(await list_open_keys(self, work.prefixes))
-        heartbeats = HeartbeatWriter(self, functions, self._ports.clock.now, is_async=True)
-        await heartbeats.write()
-
-        async def run_lookup(flow: Flow) -> Any:
-            if heartbeats.is_due:
-                await heartbeats.write()
-            return await run_flow(flow, self)
-
-        await run_in_tasks(work, run_lookup, self._ports.clock)
-        return work.finish()
+        options, clock = parse_options(keywords), self._ports.clock
+        scheduler = Scheduler({self: bind_functions(functions, is_async=True)}, options)
+        driver = TaskDriver(scheduler, {self: link_async_client(self, scheduler, clock)}, clock)
+        await driver.run(in_calling_task=options.concurrency == 1)
+        if driver.errors:
+            raise driver.errors[0]
+        return scheduler.summarize()
 
     async def _run_after_commit(self, flow: Flow, guard: AbstractContextManager[None]) -> None:
         """Run the last steps of a `once` call after its database transaction ends. Use a temporary client if this one is closed."""

@@ -43,8 +43,9 @@ from holdfast.once import (
 )
 from holdfast.once.collisions import warn_of_shared_template
 from holdfast.once.heartbeat import HeartbeatWriter
-from holdfast.once.passes import list_open_keys, run_in_threads
-from holdfast.once.reconcile import ReconcileKeywords, ReconcilePass
+from holdfast.once.passes import list_open_keys, run_in_threads, run_turn_in_thread
+from holdfast.once.reconcile import ReconcileKeywords, bind_functions, parse_options
+from holdfast.once.scheduler import Scheduler, Turn
 from holdfast.options import (
     DEFAULTS,
     HoldKeywords,
@@ -300,19 +301,21 @@ class Client(BlockingClusterCalls):
         self, *functions: Callable[..., object], **keywords: Unpack[ReconcileKeywords]
     ) -> Reconciliation:
         """Settle the in-doubt and overdue pending keys of the given `once` functions: call `recover` and store each result."""
-        work = ReconcilePass(functions, keywords, self, is_async=False)
+        options = parse_options(keywords)
+        scheduler = Scheduler({self: bind_functions(functions, is_async=False)}, options)
         thread = self._ensure_loop_thread()
-        work.add_keys(thread.run_coroutine(list_open_keys(thread.client, work.prefixes)))
-        heartbeats = HeartbeatWriter(thread.client, functions, boot_seconds, is_async=False)
-        thread.run_coroutine(heartbeats.write())
+        listing = list_open_keys(thread.client, scheduler.list_prefixes(self))
+        scheduler.add_keys(self, thread.run_coroutine(listing))
+        heartbeats = HeartbeatWriter(scheduler.handlers_by_client[self], boot_seconds)
+        thread.run_coroutine(heartbeats.write(thread.client))
 
-        def run_lookup(flow: Flow) -> Any:
+        def run_turn(turn: Turn) -> None:
             if heartbeats.is_due:
-                thread.run_coroutine(heartbeats.write())
-            return run_flow(flow, self)
+                thread.run_coroutine(heartbeats.write(thread.client))
+            run_turn_in_thread(turn, run_flow)
 
-        run_in_threads(work, run_lookup)
-        return work.finish()
+        run_in_threads(scheduler, run_turn)
+        return scheduler.summarize()
 
     @acts_for_task
     @share_docstring(AsyncClient.acquire_lock)

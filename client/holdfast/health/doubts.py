@@ -172,10 +172,11 @@ def build_finding(doubts: Doubts) -> Finding:
 
 def format_counts(doubts: Doubts) -> str:
     """Format the counts of in-doubt and pending keys, and the age of the oldest in-doubt key, for display."""
-    if not (doubts.complete or doubts.in_doubt):
+    if not (doubts.complete or doubts.in_doubt or doubts.pending):
         return "the number of keys in doubt is unknown"
     bound = "" if doubts.complete else "at least "
-    text = f"{bound}{_count_keys(doubts.in_doubt)} in doubt"
+    # The pending keys are listed only after all keys in doubt.
+    text = f"{'' if doubts.pending else bound}{_count_keys(doubts.in_doubt)} in doubt"
     if doubts.overdue:
         text += f" ({doubts.overdue:,} pending and overdue)"
     if doubts.oldest_age_seconds is not None:

@@ -1,14 +1,18 @@
-"""The health check that warns if `holdfast reconcile` has stopped, or if keys in doubt have no reconciler."""
+"""The health check that warns if `holdfast reconcile` has stopped or falls behind, or if keys in doubt have no reconciler."""
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
 
 from holdfast.errors import HoldfastError, Unsuitable
 from holdfast.health.damaged_stores import find_damaged_nodes
 from holdfast.health.finding import Finding
 from holdfast.once.heartbeat import read_store_summary
-from holdfast.protocol.cluster.node_report import ReconcilerSummary
+from holdfast.once.reconcile import CONCURRENCY_MAX
+from holdfast.protocol.cluster.node_report import Backlog, ReconcilerSummary
 from holdfast.runtime.durations import format_duration
 from holdfast.wire import MS_PER_SECOND
 
@@ -23,6 +27,10 @@ STOPPED_SECONDS: Final = 600
 STOPPED_ADVICE: Final = (
     "if it was retired on purpose, this warning ends a day after its last pass; "
     "otherwise read its log and start it again: holdfast reconcile MODULE"
+)
+FAILING_ADVICE: Final = (
+    "read the reconciler's log, check the provider and your database, and give `find` or `recover` a timeout; "
+    "more concurrency does not help, and the reconciler resumes by itself"
 )
 UNCOVERED_ADVICE: Final = (
     "find their functions with `holdfast closed --by in_doubt` and `--by pending`, resolve the keys of those "
@@ -59,9 +67,11 @@ def summary_to_json(summary: ReconcilerSummary) -> dict[str, Any]:
     """Convert the summary of the reconcilers' heartbeats to its `--json` representation."""
     heartbeats = [
         {"template": each.template, "age_seconds": each.age_ms / MS_PER_SECOND}
+        | ({"backlog": msgspec.structs.asdict(each.backlog)} if each.backlog else {})
         for each in summary.heartbeats
     ]
-    return {"heartbeats": heartbeats, "uncovered_keys": summary.uncovered_keys}
+    found = {"heartbeats": heartbeats, "uncovered_keys": summary.uncovered_keys}
+    return found if summary.complete else found | {"complete": False}
 
 
 def _build_findings(summary: ReconcilerSummary) -> list[Finding]:
@@ -71,10 +81,37 @@ def _build_findings(summary: ReconcilerSummary) -> list[Finding]:
         seen = f"the reconciler of {name} last ran {format_duration(age)} ago"
         if age > STOPPED_SECONDS:
             findings.append(Finding(CHECK, "warning", (), seen, STOPPED_ADVICE))
+        elif each.backlog is not None:
+            findings.append(_describe_backlog(name, each.backlog))
         else:
             findings.append(Finding(CHECK, "ok", (), seen))
     if count := summary.uncovered_keys:
         keys = "1 key that is" if count == 1 else f"{count:,} keys that are"
-        seen = f"none has run in the last day for {keys} in doubt or pending"
+        bound = "" if summary.complete else "at least "
+        seen = f"none has run in the last day for {bound}{keys} in doubt or pending"
         findings.append(Finding(CHECK, "warning", (), seen, UNCOVERED_ADVICE))
+    elif not summary.complete:
+        findings.append(
+            Finding(CHECK, "ok", (), "too many keys are open to check that each has a reconciler")
+        )
     return findings or [Finding(CHECK, "ok", (), "none has run in the last day, and no key waits")]
+
+
+def _describe_backlog(name: str, backlog: Backlog) -> Finding:
+    if backlog.cause == "failing":
+        seen = f"the lookups of {name} fail or hang, so its reconciler rests; due keys without a lookup: {backlog.keys:,}"
+        return Finding(CHECK, "warning", (), seen, FAILING_ADVICE)
+    seen = (
+        f"the reconciler of {name} falls behind: {backlog.keys:,} keys are due, and take "
+        f"{format_duration(backlog.wait_seconds)} at its pace; a lookup takes {backlog.lookup_ms:,} ms"
+    )
+    options = [f"--concurrency {min(backlog.concurrency, CONCURRENCY_MAX)}"] * bool(
+        backlog.concurrency
+    )
+    options += [f"--rate {backlog.rate}"] * bool(backlog.rate)
+    advice = f"if the provider allows it, run `holdfast reconcile` with {' '.join(options)}"
+    if backlog.concurrency > CONCURRENCY_MAX:
+        advice += f", in {math.ceil(backlog.concurrency / CONCURRENCY_MAX)} processes"
+    if not options:
+        advice = "its options suffice; read its log for a store or another handler that holds it up"
+    return Finding(CHECK, "warning", (), seen, advice)

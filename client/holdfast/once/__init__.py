@@ -1,9 +1,11 @@
 """`once`: run a function at most once for each key, and give its result to every duplicate call.
 
 `function.py` validates the decorated function, `flow.py` has the logic of a call, and `serialization/` encodes arguments and
-results. For `reconcile`, `reconcile.py` chooses the in-doubt keys to check, `restoring.py` rebuilds their original calls, and
-`passes.py` runs the workers. `transactions.py` finds the database transactions that must commit before a result is stored.
-`collisions.py` warns if different calls use the same key.
+results. `transactions.py` finds the database transactions that must commit before a result is stored. `collisions.py` warns if
+different calls use the same key.
+
+For `reconcile`, `scheduler.py` chooses the next key from the queues of `due_keys.py`, `restoring.py` rebuilds its original call,
+`reconcile.py` looks it up, and `passes.py` does the I/O. `heartbeat.py` tells `doctor` what `backlog.py` has measured.
 """
 
 from holdfast.once.flow import NOT_DONE, NotDone

@@ -4,6 +4,8 @@ A heartbeat is a session that holds no lock and has the template in its owner na
 elapsed part of the lease is the heartbeat's age, by the store's clock. This needs no key, event or extra permission. All
 reconcilers of a template derive the same session id, so that short-lived clients do not pile up sessions. When the lease expires,
 the template is forgotten, and its in-doubt and pending keys are reported as having no reconciler.
+
+A reconciler that falls behind says so in the owner name of a further session, which expires after a minute.
 """
 
 from __future__ import annotations
@@ -16,11 +18,12 @@ import re
 import weakref
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from holdfast import wire
 from holdfast.errors import BadRequest, HoldfastError, Refused
-from holdfast.once.function import find_once_function
 from holdfast.protocol.bodies import OpenSessionBody
-from holdfast.protocol.cluster.node_report import Heartbeat, ReconcilerSummary
+from holdfast.protocol.cluster.node_report import Backlog, Heartbeat, ReconcilerSummary
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.requests import RenewBody, Request, SessionAgesBody
 from holdfast.protocol.views import SessionAgesView
@@ -29,40 +32,43 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from holdfast.locking.cluster_calls import ClusterCalls
+    from holdfast.once.scheduler import Handler
 
 log: Final = logging.getLogger("holdfast")
 
 OWNER_PREFIX: Final = "holdfast reconcile: "
+BACKLOG_PREFIX: Final = "holdfast backlog: "
+COMMON_PREFIX: Final = "holdfast "
+"""The beginning of the owner names of heartbeats and backlog reports."""
 PLACEHOLDER: Final = "{}"
 LEASES_MS: Final = (wire.TTL_MS_MAX, 3_600_000, 60_000)
 """How long a heartbeat is remembered. The shorter leases are for a cluster with a lower `ttl_ms_max`."""
+BACKLOG_LEASE_MS: Final = 60_000
+"""How long a backlog report counts. It spans two heartbeats, so a template has two or three such sessions at most."""
 SESSION_IDS_MAX: Final = 4
 """The number of session ids tried for a heartbeat. A restore may end a session early, and an ended session's id is refused."""
 REPEAT_SECONDS: Final = 30.0
-"""The time after which a long pass repeats its heartbeats, before its next lookup."""
+"""The time after which `reconcile` repeats its heartbeats, at its next poll or lookup."""
 TEMPLATES_MAX: Final = 500
 """The most templates in a summary. Any client may open sessions, and each template slows down the count of uncovered keys."""
 LISTING_SECONDS_MAX: Final = 3.0
 """The time for counting the uncovered keys of a SQL store, which must fit a Prometheus scrape."""
+COMPARED_PAGES_MAX: Final = 10
+"""The pages after which that count skips the prefixes of covered keys, although other templates may share them."""
 
+_LAST_CHARACTER: Final = "\U0010ffff"
 _SESSION_GONE: Final = (wire.Code.NO_SUCH_SESSION, wire.Code.SESSION_EXPIRED)
+_BACKLOG_OWNER: Final = re.compile(
+    BACKLOG_PREFIX + r"(\w+) (\w+)" + r" ([0-9]{1,15})" * 5 + r"(?: .*)?"
+)
 _failing_clients: Final[weakref.WeakSet[ClusterCalls]] = weakref.WeakSet()
 
 
 class HeartbeatWriter:
-    """Records in the store that `reconcile` is running for the given functions. `now` returns the client's time in seconds."""
+    """Records in the store that `reconcile` is running for `handlers`. `now` returns the client's time in seconds."""
 
-    def __init__(
-        self,
-        client: ClusterCalls,
-        functions: Iterable[object],
-        now: Callable[[], float],
-        *,
-        is_async: bool,
-    ) -> None:
-        found = (find_once_function(each, is_async=is_async)[0] for each in functions)
-        self._owners = sorted({_build_owner(each.templates.literal_texts) for each in found})
-        self._client = client
+    def __init__(self, handlers: Iterable[Handler], now: Callable[[], float]) -> None:
+        self._meters = {_build_owner(it.templates.literal_texts): it.meter for it in handlers}
         self._now = now
         self._due_at = -math.inf
 
@@ -71,32 +77,38 @@ class HeartbeatWriter:
         """Whether it is time for `reconcile` to call `write` again."""
         return self._now() >= self._due_at
 
-    async def write(self) -> None:
+    async def write(self, client: ClusterCalls) -> None:
         """Write a heartbeat for each key template. Errors are not raised, and only the first of consecutive failures is logged."""
         self._due_at = math.inf  # for the other workers of the pass
         try:
-            store_ms = round((await self._client.status()).cluster_time * wire.MS_PER_SECOND)
-            for owner in self._owners:
-                await self._write_heartbeat(owner, store_ms)
-            _failing_clients.discard(self._client)
+            store_ms = round((await client.status()).cluster_time * wire.MS_PER_SECOND)
+            for owner, meter in self._meters.items():
+                await self._write_heartbeat(client, owner, store_ms)
+                if (backlog := meter.backlog) is not None:
+                    words = (_hash_owner(owner), *map(str, msgspec.structs.astuple(backlog)))
+                    report = BACKLOG_PREFIX + " ".join(words)
+                    await self._renew_or_open(client, report, BACKLOG_LEASE_MS, store_ms)
+            _failing_clients.discard(client)
         except HoldfastError as error:
-            if self._client not in _failing_clients:
-                _failing_clients.add(self._client)
+            if client not in _failing_clients:
+                _failing_clients.add(client)
                 message = "reconcile could not write its heartbeat, so `holdfast doctor` may report it as stopped: %s"
                 log.warning(message, error)
         finally:
             self._due_at = self._now() + REPEAT_SECONDS
 
-    async def _write_heartbeat(self, owner: str, store_ms: int) -> None:
+    async def _write_heartbeat(self, client: ClusterCalls, owner: str, store_ms: int) -> None:
         for lease_ms in LEASES_MS:
             try:
-                return await self._renew_or_open(owner, lease_ms, store_ms)
+                return await self._renew_or_open(client, owner, lease_ms, store_ms)
             except BadRequest as refusal:
                 if refusal.field != "ttl_ms" or lease_ms == LEASES_MS[-1]:
                     raise
         return None
 
-    async def _renew_or_open(self, owner: str, lease_ms: int, store_ms: int) -> None:
+    async def _renew_or_open(
+        self, client: ClusterCalls, owner: str, lease_ms: int, store_ms: int
+    ) -> None:
         """Renew or open the heartbeat session. Its id changes every `lease_ms`, so no session expires while its id is in use."""
         requests: list[Request] = []
         for number in range(SESSION_IDS_MAX):
@@ -105,7 +117,7 @@ class HeartbeatWriter:
             requests += [RenewBody(session), OpenSessionBody(lease_ms, session, owner)]
         for request in requests:
             try:
-                await _send_request(self._client, request)
+                await _send_request(client, request)
             except Refused as refusal:
                 if refusal.code not in _SESSION_GONE or request is requests[-1]:
                     raise
@@ -121,15 +133,29 @@ def _build_owner(literal_texts: Sequence[str]) -> str:
     return owner.decode(errors="ignore")
 
 
+def _hash_owner(owner: str) -> str:
+    """Return the id by which a backlog report refers to a heartbeat, whose owner name may leave no room for the figures."""
+    return hashlib.sha256(owner.encode()).hexdigest()[:16]
+
+
 async def _send_request(client: ClusterCalls, request: Request) -> Any:
     return await client._request_or_raise(request)  # noqa: SLF001 - sessions have no public call
 
 
 def select_heartbeats(ages_ms: Iterable[tuple[str, int]]) -> list[Heartbeat]:
     """Convert (session owner, age) pairs to heartbeats. Keep the newest for each key template, and sort the list oldest first."""
-    newest = dict(sorted(ages_ms, key=lambda each: -each[1]))
+    newest: dict[str, int] = {}
+    backlogs: dict[str, Backlog] = {}
+    for owner, age_ms in sorted(ages_ms, key=lambda each: -each[1]):
+        if owner.startswith(OWNER_PREFIX):
+            newest[owner] = age_ms
+        elif report := _BACKLOG_OWNER.fullmatch(owner):
+            backlogs[report[1]] = Backlog(report[2], *map(int, report.groups()[2:]))
     oldest_first = sorted(newest.items(), key=lambda each: (-each[1], each[0]))[:TEMPLATES_MAX]
-    return [Heartbeat(owner.removeprefix(OWNER_PREFIX), max(0, ms)) for owner, ms in oldest_first]
+    return [
+        Heartbeat(owner.removeprefix(OWNER_PREFIX), max(0, ms), backlogs.get(_hash_owner(owner)))
+        for owner, ms in oldest_first
+    ]
 
 
 def compile_templates(heartbeats: Iterable[Heartbeat]) -> re.Pattern[str]:
@@ -143,15 +169,32 @@ def compile_templates(heartbeats: Iterable[Heartbeat]) -> re.Pattern[str]:
 
 
 async def read_store_summary(client: ClusterCalls) -> ReconcilerSummary:
-    """Read a SQL store's reconciler heartbeats, and count unsettled keys without a reconciler. A timeout cuts the count short."""
-    found = await _send_request(client, SessionAgesBody(OWNER_PREFIX))
+    """Read a SQL store's reconciler heartbeats, and count unsettled keys without a reconciler. The count may be a lower bound."""
+    found = await _send_request(client, SessionAgesBody(COMMON_PREFIX))
     heartbeats = select_heartbeats(decode_response(found, SessionAgesView).ages_ms.items())
-    covered, uncovered = compile_templates(heartbeats), 0
+    covered, uncovered, is_complete = compile_templates(heartbeats), 0, True
     try:
         async with asyncio.timeout(LISTING_SECONDS_MAX):
             for by in ("in_doubt", "pending"):
-                async for closed in client.all_closures(by=by):
-                    uncovered += not covered.fullmatch(closed.key)
+                after, pages = None, 0
+                while after is not None or not pages:
+                    page = await client.closures(by=by, limit=wire.LIST_LIMIT_MAX, after=after)
+                    uncovered += sum(not covered.fullmatch(each.key) for each in page.closed)
+                    after, pages = page.next, pages + 1
+                    prefix, is_whole = _find_covered_prefix(heartbeats, after or "")
+                    if after and prefix is not None and (is_whole or pages >= COMPARED_PAGES_MAX):
+                        after, is_complete = (
+                            max(after, prefix + _LAST_CHARACTER),
+                            is_complete and is_whole,
+                        )
     except TimeoutError:
-        log.info("the count of keys without a reconciler stopped after %g s", LISTING_SECONDS_MAX)
-    return ReconcilerSummary(heartbeats, uncovered)
+        is_complete = False
+    return ReconcilerSummary(heartbeats, uncovered, is_complete)
+
+
+def _find_covered_prefix(heartbeats: Iterable[Heartbeat], key: str) -> tuple[str | None, bool]:
+    """Return the prefix of a template that matches `key`, or None, and whether that template matches all keys with the prefix."""
+    matching = [it.template or "" for it in heartbeats if compile_templates([it]).fullmatch(key)]
+    parts = (each.partition(PLACEHOLDER) for each in matching)
+    found = [(prefix, not rest) for prefix, placeholder, rest in parts if placeholder]
+    return max(found, key=lambda each: each[1], default=(None, False))

@@ -1,4 +1,4 @@
-"""The I/O-free logic of one `reconcile` run: which keys to check with the provider, how to check a key, and how long to pause.
+"""The I/O-free logic of `reconcile` for one key: whether the key must wait, and how to check it with the provider.
 
 Invariant: listing a key decides nothing. A key is reopened or rerun only under its lock, based on the age that the store reported
 when it granted the lock, before the provider was asked. So any number of `reconcile` runs may overlap.
@@ -6,10 +6,7 @@ when it granted the lock, before the provider was asked. So any number of `recon
 
 from __future__ import annotations
 
-import logging
 import math
-import threading
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Any, Final, TypedDict, cast
@@ -27,32 +24,26 @@ from holdfast.errors import (
 )
 from holdfast.locking.flows import Mark
 from holdfast.once.flow import NOT_DONE, PENDING_NOT_FOUND_MESSAGE
-from holdfast.once.function import find_once_function
-from holdfast.once.restoring import ArgumentsUnavailable, restore_calls
+from holdfast.once.function import OnceFunction, find_once_function
+from holdfast.once.restoring import ArgumentsUnavailable
 from holdfast.options import is_number
 from holdfast.payments.flow import PaymentCall
-from holdfast.results.reconciliation import ReconciledKey, Reconciliation
+from holdfast.results.reconciliation import ReconciledKey
 from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
     from holdfast.locking.flows import Flow
     from holdfast.once.flow import OnceCall
     from holdfast.once.restoring import RestoredCall
-    from holdfast.once.transactions import CommitClient
     from holdfast.results.closed import Closure, Doubt
     from holdfast.results.reconciliation import KeyOutcome
-
-log: Final = logging.getLogger("holdfast")
 
 BACKOFF_FRACTION: Final = 0.1
 BACKOFF_FACTOR_MAX: Final = 5
 """After a lookup without a result, a key is skipped for `BACKOFF_FRACTION` of its age, up to this many times `older_than`."""
-
-FAILING_INTERVAL_SECONDS: Final = 0.05
-"""The longest interval between lookups to which a pass backs off while its lookups fail."""
 
 CONCURRENT_WAIT_SECONDS: Final = 5.0
 """The wait for a lock in a pass with several workers, which may need the same `lock=` key. A single worker does not wait."""
@@ -60,11 +51,12 @@ CONCURRENT_WAIT_SECONDS: Final = 5.0
 CONCURRENCY_MAX: Final = 256
 DETAIL_CHARACTERS_MAX: Final = 500
 
-UPGRADE_MESSAGE: Final = (
-    "reconcile needs format level 8, and a node runs an older version; upgrade all nodes"
-)
-
 ProgressCallback = Callable[[ReconciledKey, int, int], object]
+BoundFunctions = list[tuple[OnceFunction, tuple[Any, ...]]]
+"""Functions to reconcile, each with the instance that it is bound to, if any."""
+
+_session_users: Final[dict[int, KeyLookup]] = {}
+"""The running lookup of each SQLAlchemy session, by its `id`. A session that is not scoped must serve one lookup at a time."""
 
 
 class ReconcileKeywords(TypedDict, total=False):
@@ -118,6 +110,7 @@ class KeyLookup:
         self._options = options
         self._session: Any = None
         """The SQLAlchemy session whose transaction belongs to this lookup, and not to the caller of the pass."""
+        self._used_sessions: dict[int, Any] = {}
 
     def run(self) -> Flow:
         """Lock the key, ask the provider for its outcome, record the answer, and return a `ReconciledKey`."""
@@ -125,7 +118,8 @@ class KeyLookup:
         for restored in self._calls:
             self._call = call = restored.call
             call.options = replace(call.options, wait=wait)
-            self._adopt_session()
+            if not self._adopt_session():
+                return self._report("busy", "another lookup uses its session; pass a scoped one")
             try:
                 yield from call.take_key()
                 break
@@ -154,13 +148,28 @@ class KeyLookup:
             return self._report("missing", PENDING_NOT_FOUND_MESSAGE)
         return (yield from self._reopen_or_rerun(restored))
 
-    def _adopt_session(self) -> None:
+    @property
+    def has_recover(self) -> bool:
+        """Whether the first function of the user that `run` calls is `recover` or `find`, which may safely be cancelled."""
+        return not isinstance(self._call, PaymentCall) or self._call.function.can_find
+
+    def _adopt_session(self) -> bool:
+        """Take over the transaction of the call's session if it is free. Return False if another lookup uses the session."""
         call, function = self._call, self._call.function
         call.session = call.session or function.transaction.find_default_session()
         if call.session is not None:
             from holdfast.contrib._sqlalchemy_transactions import is_free_to_commit
 
+            if _session_users.setdefault(id(call.session), self) is not self:
+                return False
+            self._used_sessions[id(call.session)] = call.session
             self._session = call.session if is_free_to_commit(call.session) else None
+        return True
+
+    def close(self) -> None:
+        """Let other lookups use this lookup's sessions."""
+        for each in self._used_sessions:
+            del _session_users[each]
 
     def commit(self, report: ReconciledKey) -> Any:
         """Commit this key's database transaction unless `report` shows a failure. For an async function, return a coroutine."""
@@ -248,118 +257,45 @@ class KeyLookup:
         return ReconciledKey(self._closed.key, outcome, detail[:DETAIL_CHARACTERS_MAX])
 
 
-class ReconcilePass:
-    """The state of one `reconcile` run. Its workers call `take_key`, `plan_lookup` and `record` until no key is left."""
+def parse_options(keywords: ReconcileKeywords) -> ReconcileOptions:
+    """Check the options of `reconcile`. Raise `TypeError` or `ValueError` if they are unusable."""
+    names = [each.name for each in fields(ReconcileOptions)]
+    if unknown := keywords.keys() - names:
+        raise TypeError(
+            f"reconcile has no option {min(unknown)!r}; its options are {', '.join(names)}"
+        )
+    return ReconcileOptions(**cast("Any", keywords))
 
-    def __init__(
-        self,
-        functions: Sequence[object],
-        keywords: ReconcileKeywords,
-        client: CommitClient | None = None,
-        *,
-        is_async: bool,
-    ) -> None:
-        """Check the functions and options. Raise `TypeError` or `ValueError` if they are unusable."""
-        names = [each.name for each in fields(ReconcileOptions)]
-        if unknown := keywords.keys() - names:
-            raise TypeError(
-                f"reconcile has no option {min(unknown)!r}; its options are {', '.join(names)}"
-            )
-        if not functions:
-            raise TypeError("reconcile needs at least one `once` function")
-        self.options: ReconcileOptions = ReconcileOptions(**cast("Any", keywords))
-        found = [find_once_function(each, is_async=is_async) for each in functions]
-        self._functions = list({(it[0], *map(id, it[1])): it for it in found}.values())
-        self._client = client
-        self._mutex = threading.Lock()
-        self._listed: deque[Closure] = deque()
-        self._total = 0
-        self._reports: list[ReconciledKey] = []
-        self._logged_errors: set[type] = set()
-        self._interval = 1 / self.options.rate
 
-    @property
-    def prefixes(self) -> list[str]:
-        """The non-overlapping key prefixes to list in order to find all keys of the functions being reconciled."""
-        found = {function.templates.prefix for function, _ in self._functions}
-        return sorted(each for each in found if not each.startswith(tuple(found - {each})))
+def bind_functions(functions: Sequence[object], *, is_async: bool) -> BoundFunctions:
+    """Return the distinct `once` functions behind the decorated `functions`. Raise `TypeError` if one cannot be reconciled."""
+    if not functions:
+        raise TypeError("reconcile needs at least one `once` function")
+    found = [find_once_function(each, is_async=is_async) for each in functions]
+    return list({(it[0], *map(id, it[1])): it for it in found}.values())
 
-    def add_keys(self, listed: Iterable[Closure]) -> None:
-        """Queue the listed keys that match a function's key template. Call this before the workers start."""
-        templates = [function.templates for function, _ in self._functions]
-        by_key = {
-            each.key: each
-            for each in listed
-            if any(template.split_key(each.key) is not None for template in templates)
-        }
-        self._listed.extend(by_key[key] for key in sorted(by_key))
-        self._total = len(by_key)
 
-    def take_key(self) -> Closure | None:
-        """Remove and return the next key to reconcile, or None if the queue is empty."""
-        with self._mutex:
-            return self._listed.popleft() if self._listed else None
-
-    def plan_lookup(self, closed: Closure) -> KeyLookup | None:
-        """Return a `KeyLookup` that will reconcile the key `closed`. If the key must be skipped, record why and return None."""
-        if closed.doubt is None:
-            raise Unsuitable(UPGRADE_MESSAGE)
-        try:
-            calls = restore_calls(self._functions, closed.key, closed.doubt.arguments)
-        except ArgumentsUnavailable as error:
-            self._add_report(ReconciledKey(closed.key, "no_arguments", str(error)))
-            return None
-        if not calls:
-            with self._mutex:
-                self._total -= 1
-        elif (report := self._find_reason_to_wait(closed.key, closed.doubt)) is not None:
-            self._add_report(report)
-        else:
-            for each in calls:
-                each.call.client = self._client
-            return KeyLookup(closed, calls, self.options)
+def find_reason_to_wait(closed: Closure, older_than: float) -> ReconciledKey | None:
+    """Return the report of a listed key that must not be looked up yet, or None if it may be."""
+    key, doubt = closed.key, cast("Doubt", closed.doubt)
+    if doubt.recovering:
+        return ReconciledKey(key, "busy", "another call is recovering it")
+    if doubt.check_after:
+        return ReconciledKey(key, "pending", f"due in {math.ceil(doubt.check_after)} s")
+    if doubt.age < older_than:
+        return ReconciledKey(key, "young", f"its last attempt ended {doubt.age:.0f} s ago")
+    rest = min(BACKOFF_FRACTION * doubt.age, BACKOFF_FACTOR_MAX * older_than)
+    if doubt.later_age is None or doubt.later_age >= rest or _has_check_time_from_lookup(doubt):
         return None
+    return ReconciledKey(key, "backoff", f"it was looked up {doubt.later_age:.0f} s ago")
 
-    def _find_reason_to_wait(self, key: str, doubt: Doubt) -> ReconciledKey | None:
-        older_than = self.options.older_than
-        if doubt.recovering:
-            return ReconciledKey(key, "busy", "another call is recovering it")
-        if doubt.check_after:
-            return ReconciledKey(key, "pending", f"due in {math.ceil(doubt.check_after)} s")
-        if doubt.age < older_than:
-            return ReconciledKey(key, "young", f"its last attempt ended {doubt.age:.0f} s ago")
-        rest = min(BACKOFF_FRACTION * doubt.age, BACKOFF_FACTOR_MAX * older_than)
-        if doubt.later_age is None or doubt.later_age >= rest:
-            return None
-        if doubt.check_after is not None and doubt.later_error == Pending.__name__:
-            return None  # `recover` has set the time of this lookup
-        return ReconciledKey(key, "backoff", f"it was looked up {doubt.later_age:.0f} s ago")
 
-    def record(self, report: ReconciledKey, seconds: float, error: Exception | None) -> float:
-        """Record the `report` of a key that took `seconds` to reconcile. Return the seconds to pause before the next key."""
-        shortest = 1 / self.options.rate
-        with self._mutex:
-            if report.outcome != "failed":
-                self._interval = max(shortest, self._interval / 2)
-            else:
-                self._interval = max(shortest, min(FAILING_INTERVAL_SECONDS, self._interval * 2))
-                if type(error) not in self._logged_errors:
-                    self._logged_errors.add(type(error))
-                    log.warning("reconcile has left a key in doubt", exc_info=error)
-        self._add_report(report)
-        return max(0.0, self._interval * self.options.concurrency - seconds)
+def is_repeated(closed: Closure) -> bool:
+    """Return whether a listed key has had a lookup since its last attempt, and that lookup decided nothing."""
+    doubt = cast("Doubt", closed.doubt)
+    has_had_lookup = doubt.later_age is not None and doubt.later_age < doubt.age
+    return has_had_lookup and not _has_check_time_from_lookup(doubt)
 
-    def _add_report(self, report: ReconciledKey) -> None:
-        with self._mutex:  # so that the callback needs no lock of its own
-            self._reports.append(report)
-            if self.options.on_progress is not None:
-                self.options.on_progress(report, len(self._reports), self._total)
 
-    def stop(self) -> None:
-        """Empty the queue, so that each worker stops after its current key."""
-        with self._mutex:
-            self._listed.clear()
-
-    def finish(self) -> Reconciliation:
-        """Return the reports of all reconciled keys, sorted by key."""
-        return Reconciliation(tuple(sorted(self._reports, key=lambda each: each.key)))
+def _has_check_time_from_lookup(doubt: Doubt) -> bool:
+    return doubt.check_after is not None and doubt.later_error == Pending.__name__

@@ -22,9 +22,9 @@ class ReconciledKey:
         key: The key that was in doubt or pending.
         outcome: `settled` or `declined` (a result or a final error is stored), `reopened`, or `changed` (somebody else has
             settled or reopened it). Any other value says why the key is still open: `young` (below `older_than`), `backoff`
-            (looked up recently), `pending`, `missing` (pending, but `recover` does not find it), `busy` (held by another call),
-            `not_done` (below `reopen_after`), `failed`, `no_arguments`, `review` (it needs a person) or `uncommitted` (its
-            result waits for a transaction that the caller of `reconcile` has opened).
+            (looked up recently, or its handler keeps failing), `pending`, `missing` (pending, but `recover` does not find it),
+            `busy` (held by another call), `not_done` (below `reopen_after`), `failed`, `no_arguments`, `review` (it needs a
+            person) or `uncommitted` (its result waits for a transaction that the caller of `reconcile` has opened).
         detail: The reason in words.
     """
 

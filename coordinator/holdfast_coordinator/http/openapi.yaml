@@ -2874,19 +2874,31 @@ components:
 
             With more than 5,000 sessions and waiting keys, the figures may be 20 s old.
           type: object
-          required: [heartbeats, uncovered_keys]
+          required: [heartbeats, uncovered_keys, complete]
           properties:
             heartbeats:
               type: array
               items:
                 description: The time since `reconcile` last ran for the keys of one key template.
                 type: object
-                required: [template, age_ms]
+                required: [template, age_ms, backlog]
                 properties:
                   template: {type: [string, 'null'], description: 'A key template such as `payments/{}/collect`. Null if the caller may read none of its keys.'}
                   age_ms: {$ref: '#/components/schemas/Count'}
+                  backlog:
+                    description: Null unless a reconciler has reported in the last minute that it falls behind.
+                    type: [object, 'null']
+                    required: [cause, keys, wait_seconds, lookup_ms, concurrency, rate]
+                    properties:
+                      cause: {type: string, description: '`slow` if it makes too few lookups, or `failing` if its lookups fail or hang.'}
+                      keys: {$ref: '#/components/schemas/Count', description: The due keys that wait for a lookup.}
+                      wait_seconds: {$ref: '#/components/schemas/Count', description: The time that these keys take at the present pace.}
+                      lookup_ms: {$ref: '#/components/schemas/Count'}
+                      concurrency: {$ref: '#/components/schemas/Count', description: 'The `--concurrency` that would keep up, or 0 if the present one suffices.'}
+                      rate: {$ref: '#/components/schemas/Count', description: 'The `--rate` that would keep up, or 0 if the present one suffices.'}
               description: At most 500 heartbeats, oldest first. A template is forgotten a day after its last pass.
             uncovered_keys: {$ref: '#/components/schemas/Count', description: The keys of `once` that are in doubt or pending and match no template.}
+            complete: {type: boolean, description: False if not all keys were compared with the templates. A node compares all.}
         backups: {$ref: '#/components/schemas/BackupSummary'}
         limits:
           description: The four replicated limits that older command-line clients read. The report's `usage` field has all capacity limits.

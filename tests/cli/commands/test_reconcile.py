@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
 import os
@@ -10,6 +9,7 @@ import signal
 import subprocess
 import sys
 import textwrap
+import threading
 import uuid
 
 import pytest
@@ -19,6 +19,8 @@ import holdfast
 from holdfast.cli import output
 from holdfast.cli.app import command
 from holdfast.cli.records import pass_report
+from holdfast.locking.cluster_calls import ClusterCalls
+from holdfast.once import scheduler
 
 SHOP = """
 import contextlib, functools, signal
@@ -152,53 +154,102 @@ def test_async_method_is_reconciled_on_its_own_client_beside_a_blocking_function
 
 @pytest.mark.parametrize(("options", "exit_code"), [((), 0), (("--once",), 128 + signal.SIGTERM)])
 def test_signal_lets_the_running_lookup_finish_and_starts_no_other(project, options, exit_code):
-    project.write(SHOP, "answers['1'] = lambda: signal.raise_signal(signal.SIGTERM) or 5")
+    project.write(
+        SHOP, "answers = dict.fromkeys('123', lambda: signal.raise_signal(signal.SIGTERM) or 5)"
+    )
     result = project.run(*options)
-    assert (result.exit_code, project.module.asked) == (exit_code, ["1"])
+    assert (result.exit_code, len(project.module.asked)) == (exit_code, 1)
     assert "1 settled, 0 reopened, 0 pending, 0 in doubt; the pass is incomplete" in result.stdout
 
 
 def test_second_signal_interrupts_the_lookup(project):
-    project.write(SHOP, "answers['1'] = lambda: [signal.raise_signal(2) for _ in 'ab']")
-    assert (project.run().exit_code, project.module.asked) == (130, ["1"])
+    project.write(
+        SHOP, "answers = dict.fromkeys('123', lambda: [signal.raise_signal(2) for _ in 'ab'])"
+    )
+    assert (project.run().exit_code, len(project.module.asked)) == (130, 1)
 
 
-@pytest.fixture
-def pauses(monkeypatch):
-    """The pauses between passes, which take no time. The fifth gets a Ctrl-C."""
-    seen, wait_for = [], asyncio.wait_for
-
-    async def record(waiting, seconds):
-        seen.append(seconds)
-        if len(seen) == 5:
-            signal.raise_signal(signal.SIGINT)
-        await wait_for(waiting, 50 if len(seen) == 5 else 0)
-
-    monkeypatch.setattr(asyncio, "wait_for", record)
-    return seen
+STOP_AT_FIFTH_LOOKUP = """
+def answer_until_stopped(answer):
+    if asked.count("1") == 5:
+        signal.raise_signal(signal.SIGINT)
+    if isinstance(answer, Exception):
+        raise answer
+    return answer
+"""
+QUICKLY = ("--every", "0.01")
 
 
-def test_repeated_passes_without_news_print_nothing(project, pauses):
-    project.write(SHOP, "answers['1'] = holdfast.NOT_DONE")
-    result = project.run()
-    assert (result.exit_code, pauses, project.module.asked.count("1")) == (0, [10] * 5, 5)
-    assert len(result.stdout.splitlines()) == 4
+def test_repeated_lookups_without_news_print_nothing(project):
+    project.write(
+        SHOP, STOP_AT_FIFTH_LOOKUP, "answers['1'] = lambda: answer_until_stopped(holdfast.NOT_DONE)"
+    )
+    result = project.run(*QUICKLY)
+    assert (result.exit_code, project.module.asked.count("1")) == (0, 5)
+    keys = sorted(line.split()[:2] for line in result.stdout.splitlines() if "payments/" in line)
+    assert keys == [
+        ["not_done", "payments/1"],
+        ["settled", "payments/2"],
+        ["settled", "payments/3"],
+    ]
 
 
-def test_unreachable_store_is_retried_with_backoff(project, pauses, monkeypatch):
-    errors, reconcile = [holdfast.Unreachable("no node")] * 4, holdfast.Client.reconcile
+def test_unreachable_store_is_tried_again(project, monkeypatch):
+    errors, read = [holdfast.Unreachable("no node")] * 4, ClusterCalls._read_due_keys
 
-    def fail_at_first(*args, **options):
+    async def fail_at_first(*args):
         if errors:
             raise errors.pop()
-        return reconcile(*args, **options)
+        return await read(*args)
 
-    monkeypatch.setattr(holdfast.Client, "reconcile", fail_at_first)
-    project.write(SHOP)
-    result = project.run()
-    assert (result.exit_code, pauses) == (0, [10, 20, 40, 60, 10])
+    monkeypatch.setattr(ClusterCalls, "_read_due_keys", fail_at_first)
+    project.write(
+        SHOP, STOP_AT_FIFTH_LOOKUP, "answers['1'] = lambda: answer_until_stopped(holdfast.NOT_DONE)"
+    )
+    result = project.run(*QUICKLY)
+    assert (result.exit_code, "no node; trying again in 0.01 s" in result.stderr) == (0, True)
     assert "answers again" in result.stderr
-    assert "3 settled" in result.stdout
+    assert "settled       payments/3" in result.stdout
+
+
+def test_blocking_lookups_use_the_main_thread_and_a_hanging_one_holds_up_no_other(
+    project, monkeypatch
+):
+    monkeypatch.setattr(scheduler, "YIELD_SECONDS", 0.05)
+    monkeypatch.setattr(scheduler, "HANG_SECONDS_MIN", 0.05)
+    project.write(
+        SHOP,
+        """
+        import threading
+        is_last_asked, threads = threading.Event(), []
+
+        def hang():
+            threads.append(threading.current_thread())
+            return 5 if is_last_asked.wait(30) else holdfast.NOT_DONE
+
+        answers.update({"1": hang, "3": lambda: is_last_asked.set() or 5})
+        """,
+    )
+    result = project.run("--once")
+    assert (result.exit_code, project.module.threads) == (0, [threading.main_thread()])
+
+
+def test_single_pass_serves_the_other_clients_if_one_store_fails(project):
+    project.write(
+        """
+        import holdfast
+        other = holdfast.connect_sync(ADDRESS + "-mails")
+
+        @other.once("mails/{mail}", recover=lambda mail: 1)
+        def send(mail: str) -> int: ...
+
+        other.close()
+        """,
+        SHOP,
+    )
+    result = project.run("--once")
+    assert (result.exit_code, "closed" in result.stderr) == (1, True)
+    assert "3 settled, 0 reopened, 0 pending, 0 in doubt; the pass is incomplete" in result.stdout
 
 
 @pytest.mark.parametrize(
@@ -208,10 +259,10 @@ def test_unreachable_store_is_retried_with_backoff(project, pauses, monkeypatch)
 def test_store_error_that_is_not_retried_ends_the_command(
     project, monkeypatch, error, options, exit_code
 ):
-    def fail(*_, **__):
+    async def fail(*_):
         raise error
 
-    monkeypatch.setattr(holdfast.Client, "reconcile", fail)
+    monkeypatch.setattr(ClusterCalls, "_read_closed_page", fail)
     project.write(SHOP)
     result = project.run(*options)
     assert (result.exit_code, result.stdout) == (exit_code, "")
@@ -307,11 +358,15 @@ def test_overdue_key_that_recover_does_not_find_counts_as_in_doubt(project):
     assert (result.exit_code, "0 pending, 1 in doubt" in result.stdout) == (1, True)
 
 
-def test_failing_recover_prints_one_escaped_traceback_in_all_passes(project, pauses, monkeypatch):
+def test_failing_recover_prints_one_escaped_traceback_for_all_lookups(project, monkeypatch):
     monkeypatch.setattr(logging.getLogger("holdfast"), "hasHandlers", lambda: False)
-    project.write(SHOP, r"answers['1'] = OSError('\x1b[2J')")
-    result = project.run()
-    assert (project.module.asked.count("1"), result.stderr.count("Traceback")) == (len(pauses), 1)
+    project.write(
+        SHOP,
+        STOP_AT_FIFTH_LOOKUP,
+        r"answers['1'] = lambda: answer_until_stopped(OSError('\x1b[2J'))",
+    )
+    result = project.run(*QUICKLY)
+    assert (project.module.asked.count("1"), result.stderr.count("Traceback")) == (5, 1)
     assert r"OSError: \x1b[2J" in result.stderr
 
 

@@ -13,7 +13,6 @@ import pytest
 
 import holdfast
 from holdfast.keys.key_templates import KeyTemplates
-from holdfast.once.reconcile import ReconcilePass
 from holdfast.testing import Cluster
 
 NOW = {"older_than": 0}
@@ -136,14 +135,6 @@ async def test_pass_keeps_to_its_rate_and_reports_its_progress(cluster):
     assert progress == [(each, at, 10) for at, each in enumerate(result.keys, 1)]
     assert (len(result.settled), result.open["p/10"].detail) == (5, "ConnectionError: ")
     await hf.aclose()
-
-
-def test_pass_slows_down_while_lookups_fail_and_speeds_up_afterwards(hf):
-    collect = hf.once("p/{payment}", recover=find_paid)(time_out)
-    work = ReconcilePass([collect], {"rate": 100}, is_async=False)
-    reports = [holdfast.ReconciledKey("p/1", each) for each in ["failed"] * 4 + ["settled"] * 4]
-    pauses = [work.record(each, 0.0, None) for each in reports]
-    assert pauses == pytest.approx([0.02, 0.04, 0.05, 0.05, 0.025, 0.0125, 0.01, 0.01])
 
 
 # -- faults

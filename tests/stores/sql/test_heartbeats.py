@@ -10,8 +10,12 @@ from click.testing import CliRunner
 from prometheus_client import CollectorRegistry
 
 import holdfast
+from holdfast import wire
 from holdfast.cli.app import command
 from holdfast.contrib.prometheus import ReconcilerMetrics
+from holdfast.once import heartbeat
+from holdfast.once.backlog import LoadMeter
+from holdfast.protocol.cluster.node_report import Backlog
 from holdfast.stores.sql.schema.tables import sessions
 
 AGE, UNCOVERED = "holdfast_reconciler_age_seconds", "holdfast_keys_without_reconciler"
@@ -38,10 +42,10 @@ def declare(hf, template):
     return hf.once(template, recover=answer_later)(answer_later)
 
 
-def age_heartbeats(url, seconds):
+def age_heartbeats(url, seconds, owner="holdfast reconcile"):
     earlier = sessions.update().values(deadline_ms=sessions.c.deadline_ms - seconds * 1_000)
     with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
-        connection.execute(earlier.where(sessions.c.owner.startswith("holdfast reconcile")))
+        connection.execute(earlier.where(sessions.c.owner.startswith(owner)))
 
 
 def run_doctor(url, *words):
@@ -96,3 +100,43 @@ def test_scrape_leaves_the_metrics_out_if_the_client_fails(hf, registry, caplog)
 def test_metrics_refuse_a_store_that_is_not_sql():
     with holdfast.connect_sync("memory://") as hf, pytest.raises(ValueError, match="not memory"):
         ReconcilerMetrics(hf, CollectorRegistry())
+
+
+def test_backlog_report_reaches_doctor_and_expires(url, hf, monkeypatch):
+    def report_backlog(meter, *_, **__):
+        meter.backlog = Backlog("slow", 250_000, 75_000, 300, 27)
+
+    monkeypatch.setattr(LoadMeter, "measure", report_backlog)
+    monkeypatch.setattr(heartbeat, "REPEAT_SECONDS", 0)
+    collect = declare(hf, "pay/{item}")
+    for item in "12":
+        with pytest.raises(TimeoutError):
+            collect(item)
+    hf.reconcile(collect, older_than=0)
+    assert "run `holdfast reconcile` with --concurrency 27\n" in run_doctor(url)
+    age_heartbeats(url, 60, "holdfast backlog")
+    assert "warning reconcilers" not in run_doctor(url)
+
+
+@pytest.mark.parametrize(
+    ("template", "pages_max", "count"),
+    [
+        ("pay/{item}", 10, "1 key"),
+        ("pay/{item}/x", 10, "1 key"),
+        ("pay/{item}/x", 1, "at least 1 key"),
+    ],
+)
+def test_key_without_a_reconciler_is_found_behind_many_that_have_one(
+    url, hf, monkeypatch, template, pages_max, count
+):
+    monkeypatch.setattr(wire, "LIST_LIMIT_MAX", 2)
+    monkeypatch.setattr(heartbeat, "COMPARED_PAGES_MAX", pages_max)
+    collect = declare(hf, template)
+    hf.reconcile(collect)
+    for function, item in (
+        *((collect, each) for each in "1234é"),
+        (declare(hf, "pay0{item}"), "1"),
+    ):
+        with pytest.raises(TimeoutError):
+            function(item)
+    assert f"none has run in the last day for {count} that" in run_doctor(url)

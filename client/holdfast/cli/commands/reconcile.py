@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
+import math
 import signal
+import threading
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 import holdfast
+from holdfast.blocking.flows import run_flow
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.errors import print_error_and_get_exit_code
@@ -18,23 +23,26 @@ from holdfast.cli.options import json_option
 from holdfast.cli.output import print_notice
 from holdfast.cli.records.once_discovery import find_functions_by_client, load_django_hooks
 from holdfast.cli.records.pass_report import NoticeHandler, PassReporter, is_in_doubt
-from holdfast.once.reconcile import CONCURRENCY_MAX, ReconcileOptions
+from holdfast.cli.records.worker_threads import WorkerThreads
+from holdfast.once.heartbeat import HeartbeatWriter
+from holdfast.once.passes import (
+    ClientLink,
+    TaskDriver,
+    link_async_client,
+    run_turn_in_task,
+    run_turn_in_thread,
+)
+from holdfast.once.reconcile import CONCURRENCY_MAX, ReconcileOptions, bind_functions
+from holdfast.once.scheduler import Scheduler
+from holdfast.runtime.clock import BootClock
 
 if TYPE_CHECKING:
     from holdfast.cli.records.once_discovery import FoundFunction
-    from holdfast.results.reconciliation import ReconciledKey
+    from holdfast.once.scheduler import Turn
 
 EVERY_SECONDS: Final = 10.0
-RETRY_SECONDS_MAX: Final = 60.0
-"""While a store is unreachable, the pause between passes doubles up to this, or stays at `--every` if that is longer."""
 
 _DEFAULTS: Final = ReconcileOptions()
-_TRANSIENT_ERRORS: Final = (
-    holdfast.Unreachable,
-    holdfast.UnknownOutcome,
-    holdfast.SessionLost,
-    holdfast.LimitReached,
-)
 
 
 @click.command(
@@ -47,7 +55,7 @@ _TRANSIENT_ERRORS: Final = (
     "--every",
     type=SecondsRange(0, min_open=True),
     default=EVERY_SECONDS,
-    help="Pause between passes.",
+    help="Time between polls for due keys.",
 )
 @click.option(
     "--older-than",
@@ -80,7 +88,7 @@ _TRANSIENT_ERRORS: Final = (
     type=click.IntRange(1, CONCURRENCY_MAX),
     metavar="N",
     default=_DEFAULTS.concurrency,
-    help="Lookups at a time.",
+    help="Lookups at a time, without those that hang.",
 )
 @json_option
 def reconcile(
@@ -103,7 +111,7 @@ def reconcile(
       128+n  signal n cut --once short, or came twice
     """
     try:
-        ReconcileOptions(**options)
+        checked = ReconcileOptions(**options)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
     by_client = find_functions_by_client(targets)
@@ -114,108 +122,123 @@ def reconcile(
             log.addHandler(handler := NoticeHandler())
             stack.callback(log.removeHandler, handler)
         runner = stack.enter_context(asyncio.Runner())
-        passes = _PassLoop(by_client, options, runner, PassReporter(as_json=as_json))
+        reporter = PassReporter(as_json=as_json)
+        reconciler = _Reconciler(by_client, checked, None if is_single else every, runner, reporter)
         for number in (signal.SIGINT, signal.SIGTERM):
-            stack.callback(signal.signal, number, signal.signal(number, passes.handle_signal))
-        stack.callback(passes.close_clients)
-        exit_code = passes.run_single() if is_single else passes.repeat(every)
+            stack.callback(signal.signal, number, signal.signal(number, reconciler.handle_signal))
+        stack.callback(reconciler.close_clients)
+        exit_code = reconciler.run()
     raise click.exceptions.Exit(exit_code)
 
 
-class _Stopped(Exception):
-    """Raised after a stop signal, to end a pass of `reconcile` between two keys."""
-
-
-class _PassLoop:
-    """The main loop of `holdfast reconcile`. Async `once` functions share one event loop, and blocking ones run outside it."""
+class _Reconciler:
+    """One run of `holdfast reconcile`. Async functions share the scheduler's event loop, and blocking ones run outside it."""
 
     def __init__(
         self,
         by_client: dict[Any, list[FoundFunction]],
-        options: dict[str, Any],
+        options: ReconcileOptions,
+        every: float | None,
         runner: asyncio.Runner,
         reporter: PassReporter,
     ) -> None:
-        self._by_client = by_client
-        self._options = options
         self._runner = runner
         self._loop = runner.get_loop()
         self._reporter = reporter
+        self._clock = BootClock()
         self._django = load_django_hooks()
+        self._thread_state = threading.local()
+        self._workers = WorkerThreads()
         self._signal: int | None = None
-        self._stop_requested = asyncio.Event()
-        self._keys: list[ReconciledKey] = []
+        self._printed_at = self._clock.now()
+        if every is None:
+            options = replace(options, on_progress=reporter.print_progress)
+        functions = {
+            client: bind_functions([it.decorated for it in found], is_async=_is_async(client))
+            for client, found in by_client.items()
+        }
+        self._scheduler = Scheduler(functions, options, every)
+        self._links = {client: self._link_client(client) for client in by_client}
+        self._driver = TaskDriver(self._scheduler, self._links, self._clock, print_notice)
 
     def handle_signal(self, number: int, _frame: object) -> None:
         """Handle a stop signal. The first signal lets running provider lookups finish; a second one exits immediately."""
         if self._signal is not None:
             raise SystemExit(128 + number)
-        self._signal = number
-        self._loop.call_soon_threadsafe(self._stop_requested.set)
+        self._signal, self._scheduler.is_stopped = number, True
+        self._loop.call_soon_threadsafe(self._driver.wake.set)
 
-    def run_single(self) -> int:
-        """Run `reconcile` once on each client, and return the command's exit code."""
-        if errors := self._run_pass():
-            return max(map(print_error_and_get_exit_code, errors))
+    def run(self) -> int:
+        """Reconcile until the single pass ends, a stop signal comes or a store refuses. Return the command's exit code."""
+        work = self._driver.run(before_wait=self._print_if_due)
+        if all(map(_is_async, self._links)):
+            self._runner.run(work)
+        else:
+            self._workers.serve_during(self._loop, work)
+        keys, errors = self._scheduler.reports, self._driver.errors
+        self._reporter.print_pass(keys, is_complete=not errors and self._signal is None)
+        codes = {}
+        for error in errors:
+            if not isinstance(error, holdfast.HoldfastError):
+                raise error
+            if str(error) not in codes:  # several reads may have failed at once
+                codes[str(error)] = print_error_and_get_exit_code(error)
+        if codes or self._scheduler.every is not None:
+            return max(codes.values(), default=exit_codes.OK)
         if self._signal is not None:
             return 128 + self._signal
-        return exit_codes.FAILED if any(map(is_in_doubt, self._keys)) else exit_codes.OK
-
-    def repeat(self, every: float) -> int:
-        """Run `reconcile` with pauses of `every` seconds until a stop signal or a permanent error, and return the exit code."""
-        pause, was_failing = every, False
-        while self._signal is None:
-            errors = self._run_pass()
-            if refusals := [each for each in errors if not isinstance(each, _TRANSIENT_ERRORS)]:
-                return max(map(print_error_and_get_exit_code, refusals))
-            is_repeated = was_failing and bool(errors)
-            pause = max(every, min(2 * pause, RETRY_SECONDS_MAX)) if is_repeated else every
-            for message in dict.fromkeys(map(str, errors)):  # clients may share a store
-                print_notice(f"{message}; trying again in {pause:g} s")
-            if was_failing and not errors:
-                print_notice("the store answers again")
-            was_failing = bool(errors)
-            with contextlib.suppress(TimeoutError):
-                self._runner.run(asyncio.wait_for(self._stop_requested.wait(), pause))
-        return exit_codes.OK
+        return exit_codes.FAILED if any(map(is_in_doubt, keys)) else exit_codes.OK
 
     def close_clients(self) -> None:
         """Close the Holdfast clients of the imported application, ending their sessions."""
-        for client in self._by_client:
-            if isinstance(client, holdfast.AsyncClient):
+        for client in self._links:
+            if _is_async(client):
                 self._runner.run(client.aclose())
             else:
                 client.close()
 
-    def _run_pass(self) -> list[holdfast.HoldfastError]:
-        """Run `reconcile` once on each client, print the results, and return any store errors."""
-        self._keys, errors = [], []
-        self._reporter.begin_pass()
-        for client, functions in self._by_client.items():
-            if self._signal is not None:
-                break
-            try:
-                self._reconcile(client, [each.decorated for each in functions])
-            except _Stopped:
-                break
-            except holdfast.HoldfastError as error:
-                errors.append(error)
-        self._reporter.print_pass(self._keys, is_complete=not errors and self._signal is None)
-        return errors
+    def _print_if_due(self) -> None:
+        """Print the outcomes of a running reconciler when it has nothing more to do, and otherwise once in each interval."""
+        scheduler, now = self._scheduler, self._clock.now()
+        if scheduler.every is None or scheduler.is_stopped:
+            return
+        if self._driver.is_idle or now >= self._printed_at + scheduler.every:
+            keys, scheduler.reports, self._printed_at = scheduler.reports, [], now
+            self._reporter.print_pass(keys, is_complete=not scheduler.has_paused_client)
 
-    def _reconcile(self, client: Any, functions: list[Any]) -> None:
-        options = {**self._options, "on_progress": self._record_key}
-        if isinstance(client, holdfast.AsyncClient):
-            if self._django is not None:
-                self._runner.run(self._django.aclose_old_connections())
-            self._runner.run(client.reconcile(*functions, **options))
-        else:
-            if self._django is not None:
-                self._django.close_old_connections()
-            client.reconcile(*functions, **options)
+    def _link_client(self, client: Any) -> ClientLink:
+        if _is_async(client):
+            link = link_async_client(client, self._scheduler, self._clock)
+            return link._replace(run_turn=self._run_async_turn)
 
-    def _record_key(self, key: ReconciledKey, count: int, total: int) -> None:
-        self._keys.append(key)
-        if self._signal is not None:
-            raise _Stopped
-        self._reporter.print_progress(count, total)
+        def send(work: Any) -> Any:
+            thread = client._ensure_loop_thread()  # noqa: SLF001 - our own client
+            return thread.run_coroutine(work(thread.client))
+
+        return ClientLink(
+            HeartbeatWriter(self._scheduler.handlers_by_client[client], self._clock.now),
+            functools.partial(self._workers.call, self._run_blocking_turn, prefers_main=True),
+            functools.partial(self._workers.call, send, prefers_main=False),
+        )
+
+    async def _run_async_turn(self, turn: Turn) -> None:
+        if self._django is not None and self._start_cleanup():
+            await self._django.aclose_old_connections()
+        await run_turn_in_task(turn, self._clock)
+
+    def _run_blocking_turn(self, turn: Turn) -> None:
+        if self._django is not None and self._start_cleanup():
+            self._django.close_old_connections()
+        run_turn_in_thread(turn, run_flow)
+
+    def _start_cleanup(self) -> bool:
+        """Return whether this thread must close Django's old connections, which it does once in each interval."""
+        now = self._clock.now()
+        if now < getattr(self._thread_state, "cleanup_at", -math.inf):
+            return False
+        self._thread_state.cleanup_at = now + (self._scheduler.every or EVERY_SECONDS)
+        return True
+
+
+def _is_async(client: object) -> bool:
+    return isinstance(client, holdfast.AsyncClient)

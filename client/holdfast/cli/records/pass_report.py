@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import traceback
-from collections import Counter
+from collections import Counter, OrderedDict
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
@@ -20,6 +20,8 @@ FRAMES_SHOWN_MAX: Final = 6
 """The innermost frames of a traceback that are printed; the outer ones are the library's."""
 OPEN_KEYS_SHOWN_MAX: Final = 20
 """The most open keys that one pass prints as text for each reason."""
+REMEMBERED_KEYS_MAX: Final = 50_000
+"""The most keys in doubt whose last outcome is remembered. A key that is forgotten is printed again."""
 
 _WAITING_OUTCOMES: Final = frozenset({"young", "backoff", "busy"})
 """The outcomes of keys that a pass skipped without a lookup. They are not printed for a key that was already reported."""
@@ -31,38 +33,25 @@ def is_in_doubt(key: ReconciledKey) -> bool:
 
 
 class PassReporter:
-    """Prints the results of `reconcile`: all keys of the first pass, and afterwards only the keys whose outcome has changed."""
+    """Prints the results of `reconcile`: all keys of the first report, and afterwards only the keys whose outcome has changed."""
 
     def __init__(self, *, as_json: bool) -> None:
         self._as_json = as_json
-        self._reported: dict[str, str] | None = None
+        self._is_first = True
+        self._in_doubt: OrderedDict[str, str] = OrderedDict()
         self._progress = Progress()
 
-    def begin_pass(self) -> None:
-        """Restart the timer for progress messages, so that a short pass prints none."""
-        self._progress = Progress()
-
-    def print_progress(self, count: int, total: int) -> None:
+    def print_progress(self, _key: ReconciledKey, count: int, total: int) -> None:
         """Print that `count` of `total` keys have been checked, unless a progress message was printed recently."""
         if count < total:
             self._progress.report(f"{count:,} of {total:,} keys")
 
     def print_pass(self, keys: Sequence[ReconciledKey], *, is_complete: bool) -> None:
-        """Print the result of a pass of `reconcile`, unless nothing has changed since the previous pass."""
-        is_first, before = self._reported is None, self._reported or {}
-        news = [
-            each
-            for each in keys
-            if before.get(each.key) != each.outcome
-            and not (each.key in before and each.outcome in _WAITING_OUTCOMES)
-        ]
-        latest = before | {each.key: each.outcome for each in news}
-        finished = {each.key for each in keys if not each.is_open}
-        remaining = {each.key for each in keys} if is_complete else latest.keys()
-        self._reported = {key: latest[key] for key in remaining - finished}
-        has_changed = self._reported != before or (is_first and is_complete)
-        if not (news or has_changed):
+        """Print the outcomes of a single pass, or of one interval of a running reconciler, unless none of them is news."""
+        news = [each for each in keys if self._remember(each) or self._is_first]
+        if not (news or (self._is_first and is_complete)):
             return
+        self._is_first = False
         now = format_time(datetime.now(UTC))
         counts = {
             "settled": sum(each.outcome in ("settled", "declined") for each in keys),
@@ -78,6 +67,16 @@ class PassReporter:
         _print_keys(news)
         summary = ", ".join(f"{count:,} {name.replace('_', ' ')}" for name, count in counts.items())
         print_line(f"{now}  {summary}{'' if is_complete else '; the pass is incomplete'}")
+
+    def _remember(self, key: ReconciledKey) -> bool:
+        """Remember the outcome of `key`, and return whether it is news. A routine check that finds a key pending is none."""
+        before = self._in_doubt.pop(key.key, None)
+        outcome = before if before and key.outcome in _WAITING_OUTCOMES else key.outcome
+        if is_in_doubt(key):
+            self._in_doubt[key.key] = outcome
+            if len(self._in_doubt) > REMEMBERED_KEYS_MAX:
+                self._in_doubt.popitem(last=False)
+        return outcome != (before or "pending")
 
 
 def _print_keys(keys: Sequence[ReconciledKey]) -> None:

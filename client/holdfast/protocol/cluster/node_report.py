@@ -116,12 +116,30 @@ class BacklogStatus(msgspec.Struct, frozen=True):
         return 100 * self.size_bytes // self.due_bytes if self.due_bytes else 0
 
 
+class Backlog(msgspec.Struct, frozen=True):
+    """A reconciler's report that it falls behind with the keys of one template."""
+
+    cause: str
+    """`slow` if it makes too few lookups, or `failing` if its lookups fail or hang."""
+    keys: wire.Count
+    """The due keys that wait for a lookup."""
+    wait_seconds: wire.Count = 0
+    """The time that these keys take at the present pace."""
+    lookup_ms: wire.Count = 0
+    concurrency: wire.Count = 0
+    """The `--concurrency` that would keep up, or 0 if the present one suffices."""
+    rate: wire.Count = 0
+    """The `--rate` that would keep up, or 0 if the present one suffices."""
+
+
 class Heartbeat(msgspec.Struct, frozen=True):
     """The time since `reconcile` last ran for the keys of one key template."""
 
     template: str | None
     """A key template such as `payments/{}/collect`. Null if the caller may read none of its keys."""
     age_ms: wire.Count
+    backlog: Backlog | None = None
+    """Null unless a reconciler has reported in the last minute that it falls behind."""
 
 
 class ReconcilerSummary(msgspec.Struct, frozen=True):
@@ -134,6 +152,8 @@ class ReconcilerSummary(msgspec.Struct, frozen=True):
     """At most 500 heartbeats, oldest first. A template is forgotten a day after its last pass."""
     uncovered_keys: wire.Count = 0
     """The keys of `once` that are in doubt or pending and match no template."""
+    complete: bool = True
+    """False if not all keys were compared with the templates. A node compares all."""
 
     def list_gauges(self) -> list[tuple[str, str, float]]:
         """Return the name, description and value of each Prometheus gauge."""

@@ -160,7 +160,7 @@ def _hide_unreadable_templates(summary: ReconcilerSummary, identity: Identity) -
     heartbeats = [
         each
         if identity.permitted_prefixes(Right.READ, (each.template or "").partition(PLACEHOLDER)[0])
-        else Heartbeat(None, each.age_ms)
+        else Heartbeat(None, each.age_ms, each.backlog)
         for each in summary.heartbeats
     ]
     return ReconcilerSummary(heartbeats, summary.uncovered_keys)

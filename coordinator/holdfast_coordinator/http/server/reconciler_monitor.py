@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from holdfast.once.heartbeat import OWNER_PREFIX, compile_templates, select_heartbeats
+from holdfast.once.heartbeat import COMMON_PREFIX, compile_templates, select_heartbeats
 from holdfast.protocol.cluster.node_report import Heartbeat, ReconcilerSummary
 from holdfast.table.once import doubt_summary
 from holdfast_coordinator.http.server.doubt_monitor import SummaryMonitor
@@ -30,7 +30,7 @@ class ReconcilerScan:
         self._ages_ms += [
             (each.owner, self._now_ms - (each.deadline_ms - each.ttl_ms))
             for each in self._sessions[-count:]
-            if each.owner and each.owner.startswith(OWNER_PREFIX) and each.deadline_ms
+            if each.owner and each.owner.startswith(COMMON_PREFIX) and each.deadline_ms
         ]
         del self._sessions[-count:]
         if self._sessions:

@@ -14,7 +14,8 @@ from holdfast.grant import Grant
 from holdfast.locking.flows import Call
 from holdfast.once import NOT_DONE, OnceFunction
 from holdfast.once.flow import OnceCall
-from holdfast.once.reconcile import KeyLookup, ReconcilePass
+from holdfast.once.reconcile import KeyLookup
+from holdfast.once.scheduler import Scheduler
 from holdfast.once.serialization.digest import ArgumentHasher
 from holdfast.once.transactions import TransactionOption
 from holdfast.sessions.session import Session
@@ -113,7 +114,7 @@ ONCE_MUTANTS: Final = (
     AttributeMutant("key-per-attempt", "each attempt has its own idempotency key",
            Grant, "idempotency_key", property(lambda grant: str(grant.token))),
     AttributeMutant("no-reconciler", "reconcile finds no keys, so only messages and webhooks end a doubt",
-           ReconcilePass, "add_keys", lambda *_: None),
+           Scheduler, "add_keys", lambda *_: None),
     AttributeMutant("no-effect-drops-doubt", "a body without effect deletes the doubt of an earlier attempt",
            doubts, "find_doubt_after_attempt", _forget_doubt_after_refused_body),
     AttributeMutant("reopens-early", "reconcile acts on NOT_DONE before reopen_after",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import json
 
 import pytest
@@ -73,6 +74,35 @@ async def test_live_reconciler_does_not_hide_a_stopped_one(caller, node):
         ],
         "uncovered_keys": 0,
     }
+
+
+@pytest.mark.parametrize(
+    ("figures", "advice"),
+    [
+        ("slow 250000 75000 300 27 0", "with --concurrency 27\n"),
+        ("slow 9000 4500 20 0 7 later", "with --rate 7\n"),
+        ("slow 900000 9000 1000 300 600", "with --concurrency 256 --rate 600, in 2 processes\n"),
+        ("slow 900 300 300 0 0", "its options suffice"),
+        ("failing 12 0 0 0 0", "more concurrency does not help"),
+        ("slow many", None),
+    ],
+)
+async def test_doctor_advises_on_the_newest_backlog_report_until_it_expires(
+    caller, node, figures, advice
+):
+    await make_pass(caller, PAYMENTS, EMAILS)
+    owner = hashlib.sha256(b"holdfast reconcile: pay/{}/collect").hexdigest()[:16]
+    for number, text in enumerate(["slow 1 1 1 99 0"] * bool(advice) + [figures]):
+        await node.submit(
+            OpenSession(f"{SESSION}-{number}", 60_000, f"holdfast backlog: {owner} {text}")
+        )
+        pass_seconds(node, 20)
+    assert len(await read_warnings(caller)) == bool(advice)
+    assert len((await read_summary(caller))[0]) == 2
+    if advice is not None:
+        assert advice in (await run(caller, "doctor")).stdout
+    pass_seconds(node, 41)
+    assert await read_warnings(caller) == []
 
 
 async def test_retired_reconciler_is_forgotten_after_a_day_unless_keys_wait_for_it(caller, node):
