@@ -99,11 +99,11 @@ class SpanRecorder:
             return await request
 
     async def trace_acquire(
-        self, acquire: Awaitable[ClientHold], keys: tuple[str, ...], may_skip: bool
+        self, acquire: Callable[[], Awaitable[ClientHold]], keys: tuple[str, ...], may_skip: bool
     ) -> ClientHold:
-        """Await `acquire` in a span, then start a span for the held lock. With `may_skip`, a busy lock is not a span error."""
+        """Run `acquire` in a span, then start a span for the held lock. With `may_skip`, a busy lock is not a span error."""
         with self._record_span("holdfast.acquire", keys, may_skip) as span:
-            hold = await acquire
+            hold = await acquire()
             attributes: dict[str, Any] = {
                 "holdfast.token": hold.token,
                 "holdfast.mode": hold.response.mode,

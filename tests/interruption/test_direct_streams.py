@@ -143,12 +143,12 @@ def test_uncontended_acquire_and_release_bypass_the_event_loop(hf, loop_calls):
     assert pay(7) == 7
     assert loop_calls == []
     assert pay(7) == 7
-    assert loop_calls == ["acquire"]
+    assert loop_calls == ["_request"]
 
 
 @pytest.mark.parametrize(
     ("lost_exchange", "on_event_loop"),
-    [(None, []), (1, ["acquire"]), (2, ["mark"]), (3, ["complete"])],
+    [(None, []), (1, ["_request"]), (2, ["mark"]), (3, ["complete"])],
 )
 @pytest.mark.parametrize("has_arrived", [True, False])
 def test_payment_is_recorded_before_it_is_booked_and_uses_the_event_loop_only_for_a_retry(

@@ -8,26 +8,19 @@ import threading
 import pytest
 
 from holdfast.errors import ClientClosed
-from holdfast.stores import threads
-from holdfast.stores.base import Refusal
 from holdfast.stores.threads import StoreThreadPool
 
 
-async def test_full_queue_rejects_call_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It did nothing, so it is a refusal that may be repeated; what stands in the line is done."""
-    monkeypatch.setattr(threads, "QUEUED_CALLS_MAX", 2)
+async def test_long_queue_refuses_no_call_and_is_closed_to_application_threads() -> None:
     gate, ended = threading.Event(), threading.Event()
     few = StoreThreadPool("test", 1, ended.set)
-    begun = threading.Event()
-    first = asyncio.create_task(few.run(lambda: (begun.set(), gate.wait())))
-    await asyncio.to_thread(begun.wait)
-    line = [asyncio.create_task(few.run(lambda: 1)) for _ in range(2)]
-    await asyncio.sleep(0)
-    with pytest.raises(Refusal, match="waiting for the store"):
-        await few.run(lambda: 1)
+    first = few.submit(gate.wait)
+    assert few.is_ready
+    line = [few.submit(lambda: 1) for _ in range(2000)]
+    assert not few.is_ready
     gate.set()
     await first
-    assert await asyncio.gather(*line) == [1, 1]
+    assert await asyncio.gather(*line) == [1] * 2000
     few.close()
     await asyncio.to_thread(ended.wait)
     with pytest.raises(ClientClosed):

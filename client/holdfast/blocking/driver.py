@@ -2,7 +2,8 @@
 
 It has no rules of its own: it calls the same steps of `Acquirer`, `Session` and `ClientHold` as the asynchronous client.
 It first tries the thread's own WebSocket. After a refusal, a slow response or a session problem, it defers to the event loop,
-which continues under the same request id. Renewals and hedging happen only there.
+which continues under the same request id. Renewals, hedging and admission happen only there, so an acquire defers too if it would
+overtake a queued one. The number of streams, or of calls in a SQL store's queue, bounds what the threads send themselves.
 
 The calling thread always takes delivery of a grant itself (`sessions/handover.py`). After any exception, including
 `KeyboardInterrupt` between two steps, that thread gives up the lock and lets the event loop clean up.
@@ -16,6 +17,7 @@ from holdfast import tracing
 from holdfast.blocking.calling_task import find_calling_task
 from holdfast.blocking.thread_streams import ThreadStreams, can_call_directly
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
+from holdfast.connection.requester import ACKNOWLEDGED
 from holdfast.connection.stream.stream_frames import (
     complete_entry,
     decode_acquire_outcome,
@@ -66,6 +68,7 @@ class BlockingDriver:
 
     def __init__(self, thread: EventLoopThread, core: ClientCore) -> None:
         self._thread = thread
+        self._requester = core.requester
         self._sessions = core.sessions
         self._acquirer = core.acquirer
         self._holds = core.holds
@@ -90,6 +93,7 @@ class BlockingDriver:
                 session is None
                 or not (options is DEFAULTS or _is_direct(options))
                 or tracing.recorder
+                or not self._requester.admission.is_clear(keys)
                 or self._holds.find_lenders(keys, options, holder)
             ):
                 begun = BlockingAcquire(started_at)
@@ -177,10 +181,9 @@ class BlockingDriver:
             return self._release_on_loop(session.release(hold))
         if not session.begin_release(hold):
             return False
-        entry = release_entry(session.id, hold.token)
-        sent = self._exchange(entry, self._now())
-        if sent is None or not is_acknowledgement(sent[0], entry):
-            return self._release_on_loop(session.send_release(hold, _decode(sent)))
+        first = self._try_directly(release_entry(session.id, hold.token))
+        if first is not ACKNOWLEDGED:
+            return self._release_on_loop(session.send_release(hold, first))
         session.forget(hold)
         if not session.is_open:
             self._thread.call_soon(session.mark_ended, hold)
@@ -196,13 +199,11 @@ class BlockingDriver:
     ) -> None:
         """Store `result`, which the caller has validated, for the locked keys, and release the lock."""
         hold.require_held()
-        session = hold.session
-        entry, sent = complete_entry(session.id, hold.token, result, retain_ms), None
+        session, first = hold.session, None
         if keys is None and hold.on_end is None:
-            sent = self._exchange(entry, self._now())
-        if sent is None or not is_acknowledgement(sent[0], entry):
-            work = session.complete(hold, result, retain_ms, keys, _decode(sent))
-            self._thread.run_coroutine(work)
+            first = self._try_directly(complete_entry(session.id, hold.token, result, retain_ms))
+        if first is not ACKNOWLEDGED:
+            self._thread.run_coroutine(session.complete(hold, result, retain_ms, keys, first))
             return
         try:
             if session.begin_release(hold):
@@ -218,13 +219,12 @@ class BlockingDriver:
     ) -> None:
         """Record the progress of the running `once` attempt in the store."""
         hold.require_held()
-        session, sent = hold.session, None
+        session, first = hold.session, None
         if note is not None:
             entry = mark_entry(session.id, hold.token, mark, check_after_ms, note)
-            sent = self._exchange(entry, self._now())
-            if sent is not None and is_acknowledgement(sent[0], entry):
-                return
-        self._thread.run_coroutine(session.mark(hold, mark, check_after_ms, note, _decode(sent)))
+            first = self._try_directly(entry)
+        if first is not ACKNOWLEDGED:
+            self._thread.run_coroutine(session.mark(hold, mark, check_after_ms, note, first))
 
     def close(self) -> None:
         """Close the direct streams."""
@@ -235,6 +235,17 @@ class BlockingDriver:
             return self._thread.run_coroutine(release)
         except ClientClosed:  # the closing session sends the release
             return False
+
+    def _try_directly(self, entry: Entry) -> FirstTry | None:
+        """Make the first try of a mark, a completion or a release on this thread, like `Requester.try_fast_path`."""
+        if (sent := self._exchange(entry, self._now())) is None:
+            return None
+        response, sent_at, endpoint = sent
+        if response is None:
+            return UnansweredTry(endpoint, sent_at)
+        if is_acknowledgement(response, entry):
+            return ACKNOWLEDGED
+        return decode_outcome(response, None, sent_at, endpoint)
 
     def _exchange(self, entry: Entry, now: float) -> _Sent | None:
         """Send `entry` from the calling thread, over its WebSocket or to a SQL store. Return None if nothing could be sent."""
@@ -269,15 +280,6 @@ def _undo_acquire(hold: ClientHold) -> None:
     """Release a lock that was granted but never delivered, because its caller was interrupted. Runs on the event loop."""
     hold.give_back()
     hold.session.clean_up(hold)
-
-
-def _decode(sent: _Sent | None) -> FirstTry | None:
-    if sent is None:
-        return None
-    response, sent_at, endpoint = sent
-    if response is None:
-        return UnansweredTry(endpoint, sent_at)
-    return decode_outcome(response, None, sent_at, endpoint)
 
 
 def _decode_acquire(sent: _Sent, keys: tuple[str, ...]) -> GrantResponse | FirstTry:

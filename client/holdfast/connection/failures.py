@@ -33,6 +33,8 @@ class RetryableFailure:
 class RetryState:
     """The state of one request across its retries."""
 
+    is_budgeted: bool = False
+    """Whether the next hedge or retry needs the client's `RepeatBudget`."""
     tries: int = 0
     hedges: int = 0
     may_have_acted: bool = False

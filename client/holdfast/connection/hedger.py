@@ -17,7 +17,7 @@ from holdfast.connection.hedging import (
     HEDGE_DELAY_SECONDS_MAX,
     HedgePolicy,
 )
-from holdfast.connection.retry import LAST_TRY_SECONDS_MIN
+from holdfast.connection.retry import LAST_TRY_SECONDS_MIN, RepeatBudget
 from holdfast.connection.stream.stream_frames import is_session_request
 from holdfast.protocol.requests import RenewBody
 
@@ -86,6 +86,7 @@ class Hedger:
         self, clock: Clock, endpoints: Endpoints, get_transport: Callable[[], HedgingTransport]
     ) -> None:
         self.policy: Final = HedgePolicy()
+        self.budget: Final = RepeatBudget()
         self._clock = clock
         self._endpoints = endpoints
         self._get_transport = get_transport
@@ -148,6 +149,8 @@ class Hedger:
         """Switch away from an unresponsive endpoint if the policy allows a duplicate request now. Return whether it switched."""
         state, endpoint, now = tries.state, tries.endpoint, self._clock.now()
         if not self.policy.try_hedge(state.hedges, tries.sent_at, now):
+            return False
+        if state.is_budgeted and not self.budget.try_spend(tries.sent_at, now, is_hedge=True):
             return False
         state.hedges += 1
         state.last_error = f"{endpoint} did not respond within {now - silent_since:.3g} s"

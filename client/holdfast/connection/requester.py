@@ -3,6 +3,9 @@
 A retry or a hedge always repeats the same request, so callers must pass only idempotent ones: reads, and calls with a request
 id, a token or a client-chosen id. `no_leader` and `overloaded` are retried; other refusals are returned. A timeout raises
 `Unreachable` if no try can have taken effect, and `UnknownOutcome` otherwise.
+
+Hedges and retries share a budget (`retry.RepeatBudget`). Requests for a lease are exempt. So is a waiting acquire, unless it is
+refused as `overloaded`: it is repeated only after its node has failed, and no answer would show when it may go on.
 """
 
 from __future__ import annotations
@@ -13,12 +16,14 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 from holdfast import wire
 from holdfast.connection import retry
+from holdfast.connection.admission import Admission
 from holdfast.connection.failures import RetryableFailure, RetryState, classify_outcome
 from holdfast.connection.hedger import RECHECK_SECONDS, Hedger
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS, HEDGED_TRY_SECONDS
 from holdfast.connection.open_tries import OpenTries
 from holdfast.connection.retry import FailureKind
 from holdfast.connection.stream.pending_call import PendingCall
+from holdfast.connection.stream.stream_frames import is_acknowledgement
 from holdfast.connection.transport import (
     FailedTry,
     HedgingTransport,
@@ -28,9 +33,11 @@ from holdfast.connection.transport import (
     Transport,
     UnansweredTry,
 )
-from holdfast.protocol.requests import Request
+from holdfast.protocol.bodies import OpenSessionBody
+from holdfast.protocol.requests import RenewBody, Request
 from holdfast.results.refusals import CLOSED_CODES, HELD_CODES
 from holdfast.runtime.values import hashable_dataclass
+from holdfast.runtime.warning_summary import WarningSummary
 
 if TYPE_CHECKING:
     import asyncio
@@ -39,6 +46,7 @@ if TYPE_CHECKING:
     from holdfast.connection.endpoints import Endpoints
     from holdfast.connection.stream.stream_connection import StreamConnection
     from holdfast.connection.stream.stream_frames import Entry
+    from holdfast.results.granted import GrantResponse
     from holdfast.runtime.clock import Clock
 
 TRY_SECONDS: Final = 3.0
@@ -60,6 +68,11 @@ NODE_LOCAL_CODES: Final = frozenset(
     {wire.Code.LIMIT_REACHED, wire.Code.UNAUTHENTICATED, wire.Code.FORBIDDEN}
 )
 """The refusals that one node may give to a hedge while another node has accepted the earlier try."""
+
+LEASE_REQUESTS: Final = (RenewBody, OpenSessionBody)
+
+ACKNOWLEDGED: Final = Response({}, -math.inf, "")
+"""Stands for the successful response to a release, a completion or a mark on a fast path, whose fields nobody reads."""
 
 FirstTry: TypeAlias = Response | FailedTry | PendingCall | UnansweredTry
 """The first try of a request, made on a fast path: its outcome, or the pending call if no response has arrived yet."""
@@ -90,19 +103,88 @@ class Requester:
     bind_loop: Callable[[], None] = lambda: None
     """A hook that binds the client to the running event loop before a user's request."""
 
+    admission: Admission = field(default_factory=Admission)
     hedger: Hedger = field(init=False)
+    warnings: WarningSummary = field(init=False)
+    _responded_at: float = field(init=False, default=-math.inf)
 
     def __post_init__(self) -> None:
+        self.warnings = WarningSummary(self.clock.now)
         self.hedger = Hedger(
             self.clock, self.endpoints, lambda: cast("HedgingTransport", self.transport)
         )
 
-    def send_on_fast_path(self, entry: Entry, seconds: float) -> PendingCall | None:
-        """Send the request `entry` directly on an open WebSocket, avoiding the cost of a coroutine.
+    async def send_in_turn(
+        self,
+        request: Request,
+        rank: float,
+        *,
+        entry: Entry | None = None,
+        ended: asyncio.Future[str] | None = None,
+        first: FirstTry | None = None,
+    ) -> Response:
+        """Wait for a place, send a request, and retry it for the client's `timeout`. Raise like `send_and_retry`.
 
-        Returns None if no connection is ready. In that case, or if the request fails or is slow, call `send_and_retry`
-        or `send_waiting_acquire`, and pass the decoded outcome as `first`.
+        `entry` is the same request for the fast path. A request with a `first` try does not queue, because it may have acted.
         """
+        admission, now = self.admission, self.clock.now
+        places = admission.places
+        if places.free > 0 or first is not None:
+            places.free -= 1
+        else:
+            await places.enter(rank, now())
+        try:
+            if first is None and entry is not None:
+                seconds = min(HEDGED_TRY_SECONDS, admission.timeout)
+                first = cast("FirstTry | None", await self.try_fast_path(entry, seconds))
+            response = ACKNOWLEDGED
+            if first is not ACKNOWLEDGED:
+                give_up_at = now() + admission.timeout
+                sending = self.send_and_retry(
+                    request, give_up_at=give_up_at, ended=ended, first=first
+                )
+                response = (await sending).response
+            admission.answered_at = now()
+            return response
+        finally:
+            places.leave()
+
+    async def try_fast_path(
+        self,
+        entry: Entry,
+        seconds: float,
+        keys: tuple[str, ...] = (),
+        waits: set[PendingCall] | None = None,
+    ) -> GrantResponse | FirstTry | None:
+        """Make the first try of a request on an open WebSocket, and return its outcome, or None if no connection is ready.
+
+        Unless the outcome is a grant or `ACKNOWLEDGED`, pass it as `first` to `send_and_retry` or `send_waiting_acquire`. `keys`
+        are those of an acquire. The call is listed in `waits` while it is open.
+        """
+        if (sent := self.send_on_fast_path(entry, seconds)) is None:
+            return None
+        if waits is not None:
+            waits.add(sent)
+        try:
+            result = await sent.future
+        except BaseException:
+            sent.abandon()
+            raise
+        finally:
+            if waits is not None:
+                waits.discard(sent)
+        if keys:
+            return sent.decode_grant(result, keys)
+        return ACKNOWLEDGED if is_acknowledgement(result, entry) else sent.decode_outcome(result)
+
+    def note_silence(self, since: float, cause: str) -> None:
+        """Tell the admission that a request has had no definite response `since` a time."""
+        admission = self.admission
+        responded_at = max(self._responded_at, admission.answered_at)
+        admission.note_silence(since, self.clock.now(), responded_at, cause)
+
+    def send_on_fast_path(self, entry: Entry, seconds: float) -> PendingCall | None:
+        """Queue the request `entry` on the open WebSocket. Return None if no connection is ready."""
         streams: Mapping[str, StreamConnection] | None = getattr(
             self.transport, "connections", None
         )
@@ -133,13 +215,14 @@ class Requester:
             Unreachable: No try took effect.
             UnknownOutcome: A try may have taken effect.
         """
-        state = RetryState()
+        state = RetryState(is_budgeted=not isinstance(request, LEASE_REQUESTS))
         tries = OpenTries(self.clock, state)
+        tries.sent_at = began_at = getattr(first, "sent_at", self.clock.now())
         if isinstance(first, UnansweredTry):
             state.tries, state.may_have_acted = 1, True
             hedge_at = first.sent_at + self.hedger.policy.delay(first.sent_at)
             if self.is_hedging and self.clock.now() >= hedge_at:
-                tries.endpoint, tries.sent_at = first.endpoint, first.sent_at
+                tries.endpoint = first.endpoint
                 self.hedger.try_hedge(tries, first.sent_at)
             first = None
         try:
@@ -156,16 +239,21 @@ class Requester:
                         tries, request, try_seconds, give_up_at
                     )
                 else:
-                    seconds = min(try_seconds, left)
+                    seconds, tries.sent_at = min(try_seconds, left), self.clock.now()
                     outcome = classify_outcome(await self._send_once(endpoint, request, seconds))
                 first = None
                 if not isinstance(outcome, Response):
                     if ended is not None and ended.done():
                         give_up_at = -math.inf
-                    on_failure(state.last_error if outcome is None else outcome.message)
-                    outcome = await self._prepare_retry(tries, outcome, give_up_at)
+                    cause = state.last_error if outcome is None else outcome.message
+                    on_failure(cause)
+                    self.note_silence(began_at, cause)
+                    outcome = await self._prepare_retry(tries, outcome, give_up_at, ended)
                 if outcome is not None:
                     final = await self._conclude(tries, outcome)
+                    if state.is_budgeted:
+                        is_prompt = self.clock.now() - outcome.sent_at < HEDGE_DELAY_SECONDS
+                        self.hedger.budget.record_answer(outcome.sent_at, is_prompt=is_prompt)
                     if self.is_hedging:
                         self.hedger.record_response(request, outcome)
                     return final
@@ -190,7 +278,7 @@ class Requester:
         give_up_at = wait_until + request_timeout
         state = RetryState()
         tries = OpenTries(self.clock, state)
-        endpoint = self.endpoints.current
+        endpoint, tries.sent_at = self.endpoints.current, self.clock.now()
         if isinstance(first, UnansweredTry):
             state.tries, state.may_have_acted, first = 1, True, None
         try:
@@ -218,7 +306,11 @@ class Requester:
                 first = None
                 is_resend = outcome is None and hedges == state.hedges
                 if not (isinstance(outcome, Response) or ended.done()):
-                    outcome = await self._prepare_retry(tries, outcome, give_up_at, wait_until)
+                    state.is_budgeted = outcome is not None and outcome.is_overloaded
+                    outcome = await self._prepare_retry(
+                        tries, outcome, give_up_at, ended, wait_until
+                    )
+                    state.is_budgeted = False
                 if ended.done():
                     return None
                 if isinstance(outcome, Response):
@@ -260,6 +352,7 @@ class Requester:
         if state.hedges:
             self.endpoints.switch_to(response.endpoint)
         self.endpoints.record_success()
+        self._responded_at = self.clock.now()
         return FinalResponse(response, state.may_have_acted or len(tries) > 0)
 
     # -- retrying
@@ -269,6 +362,7 @@ class Requester:
         tries: OpenTries,
         failed: RetryableFailure | None,
         give_up_at: float,
+        ended: asyncio.Future[str] | None,
         wait_until: float = math.inf,
     ) -> Response | None:
         """Prepare to resend a request: switch endpoints and back off if `failed` is set. Raise if no retry is left.
@@ -280,16 +374,27 @@ class Requester:
         delay = 0.0 if now < give_up_at else None
         if failed is not None:
             delay = self._fail_over(state, failed, give_up_at)
-        if delay is None:
-            # The tries end at `give_up_at` by themselves, and then say whether they were sent at all.
-            until = min(give_up_at + RECHECK_SECONDS, now + HEDGED_TRY_SECONDS)
-            if (response := await tries.drain(until)) is not None:
-                return response
-            state.may_have_acted |= len(tries) > 0
-            raise state.build_error()
-        if delay <= 0.0:
-            return None
-        retry_at = min(now + delay, max(wait_until, now + self.policy.backoff_first))
+        while delay is not None:
+            if delay > 0.0:
+                retry_at = min(now + delay, max(wait_until, now + self.policy.backoff_first))
+                if (response := await self._back_off(tries, retry_at)) is not None:
+                    return response
+                now = self.clock.now()
+            if failed is None or not state.is_budgeted or (ended is not None and ended.done()):
+                return None
+            if self.hedger.budget.try_spend(tries.sent_at, now, is_hedge=False):
+                return None
+            has_time = now + RECHECK_SECONDS + retry.LAST_TRY_SECONDS_MIN < give_up_at
+            delay, wait_until = RECHECK_SECONDS if has_time else None, math.inf
+        # The tries end at `give_up_at` by themselves, and then say whether they were sent at all.
+        until = min(give_up_at + RECHECK_SECONDS, now + HEDGED_TRY_SECONDS)
+        if (response := await tries.drain(until)) is not None:
+            return response
+        state.may_have_acted |= len(tries) > 0
+        raise state.build_error()
+
+    async def _back_off(self, tries: OpenTries, retry_at: float) -> Response | None:
+        """Sleep until `retry_at`, or return the response of an earlier try that arrives before."""
         if not tries:
             await self.clock.sleep_until(retry_at)
             return None

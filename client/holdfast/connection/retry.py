@@ -1,4 +1,4 @@
-"""The retry schedule: exponential backoff with jitter, bounded by a deadline and a try count.
+"""The retry schedule: exponential backoff with jitter, bounded by a deadline, a try count and a budget for the whole client.
 
 Jitter keeps clients from all retrying at the end of an election. The caller passes in the time and the random number, and
 decides whether a request is safe to retry.
@@ -6,6 +6,7 @@ decides whether a request is safe to retry.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from enum import Enum
 from typing import Final
@@ -20,6 +21,11 @@ LAST_TRY_SECONDS_MIN: Final = 0.01
 
 A try without time for a response would only turn `Unreachable` into `UnknownOutcome`.
 """
+
+REPEATS_BURST: Final = 64.0
+"""The hedges and retries that a client may send at once without a sign that they help. A small client never needs more."""
+REPEATS_PER_SECOND: Final = 20.0
+"""The rate at which that budget is refilled."""
 
 
 class FailureKind(Enum):
@@ -37,6 +43,37 @@ class RetryPolicy:
     backoff_first: float = 0.05
     backoff_max: float = 1.0
     tries_max: int = TRIES_MAX
+
+
+@dataclass(slots=True)
+class RepeatBudget:
+    """The budget that the hedges and retries of one client share, so that a slow store gets less traffic rather than more.
+
+    A repeat is free if a request that was sent later has been answered, as after a failover. For a hedge that answer must have been
+    prompt, because at a store that is merely slow the first try will be answered too.
+    """
+
+    _left: float = REPEATS_BURST
+    _counted_at: float = -math.inf
+    _answered_send: float = -math.inf
+    _promptly_answered_send: float = -math.inf
+
+    def record_answer(self, sent_at: float, *, is_prompt: bool) -> None:
+        """Record that the try that was sent at `sent_at` has got a definite response."""
+        self._answered_send = max(self._answered_send, sent_at)
+        if is_prompt:
+            self._promptly_answered_send = max(self._promptly_answered_send, sent_at)
+
+    def try_spend(self, sent_at: float, now: float, *, is_hedge: bool) -> bool:
+        """Return whether the request whose last try was sent at `sent_at` may be repeated now; if so, count the repeat."""
+        if sent_at < (self._promptly_answered_send if is_hedge else self._answered_send):
+            return True
+        refill = (now - self._counted_at) * REPEATS_PER_SECOND
+        self._left, self._counted_at = min(REPEATS_BURST, self._left + refill), now
+        if self._left < 1.0:
+            return False
+        self._left -= 1.0
+        return True
 
 
 def next_retry_delay(

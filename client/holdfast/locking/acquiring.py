@@ -3,13 +3,17 @@
 * A grant reaches the caller only while its session is certainly alive. A lock that is granted too late is released.
 * Cancellation never leaks a lock. This module releases the lock if the task is cancelled before the grant is handed over, and
   there is no `await` between the handover and the caller's code.
+* An acquire is admitted (`turn.py`) before it opens a session or takes a request id, so a queued one has nothing to withdraw.
 * If the session ends during an acquire, the request is retried on a new session.
 """
 
 from __future__ import annotations
 
+import asyncio
+import dataclasses
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from holdfast import tracing, wire
 from holdfast.async_grant import SharedGrant
@@ -27,15 +31,17 @@ from holdfast.errors import (
 )
 from holdfast.grant import wrap_hold
 from holdfast.keys.key_validation import describe_keys, invalid_key_reason
+from holdfast.locking.turn import AcquireTurn, rank_acquire
 from holdfast.options import DEFAULTS, AttemptOptions, SkippableOptions
 from holdfast.protocol.decoding import decode_problem
 from holdfast.results.granted import GrantResponse
+from holdfast.results.refusals import HELD_CODES
 from holdfast.runtime.contexts import TaskAndThreadNames
 from holdfast.sessions.hold import MANUAL, ClientHold
 from holdfast.sessions.lease import HoldTimeLimit
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Coroutine, Mapping
 
     from holdfast.connection.requester import FirstTry, Requester
     from holdfast.grant import Grant
@@ -111,7 +117,22 @@ class Acquirer:
             self._holds.raise_if_self_deadlock(keys, options, holder, self._settings)
         return self._contexts.context_name_of(holder, options.context, is_holding)
 
-    async def acquire(
+    async def wait_while_crowded(self) -> None:
+        """Queue a call before it prepares its acquire, if that would have to queue anyway.
+
+        `asyncio.gather` starts all its calls in one turn of the event loop. Preparing 100,000 of them would outlast a lease.
+        """
+        if self._requester.admission.places.free > 0:
+            return
+        self._check_open()
+        places = self._requester.admission.places
+        rank = rank_acquire(is_holding=self._holds.is_holding(asyncio.current_task()))
+        await places.enter(rank, self._clock.now())
+        # The caller's acquire takes this place before the task is suspended again. If it does not, the next call gets it.
+        places.free += 1
+        asyncio.get_running_loop().call_soon(places.admit)
+
+    def acquire(
         self,
         keys: tuple[str, ...],
         options: LockOptions,
@@ -119,82 +140,117 @@ class Acquirer:
         user: object,
         stop_body: Callable[[], object] | None = None,
         blocking: BlockingAcquire | None = None,
-        in_span: bool = False,
-    ) -> ClientHold:
+    ) -> Coroutine[Any, Any, ClientHold]:
         """Acquire `keys` for the task or thread `holder`, and return the held lock, marked as in use by `user`.
 
         If `blocking` is given, the lock is not marked as in use. The calling thread must then mark or release the lock itself.
         """
-        if (recorder := tracing.recorder) is not None and not in_span:
-            work = self.acquire(
-                keys, options, holder, user, stop_body, blocking=blocking, in_span=True
-            )
-            return await recorder.trace_acquire(work, keys, _may_skip(options, user))
+        may_reuse = options.reentrant or self._holds.may_lend
+        acquire = self._reuse_or_request if may_reuse else self._request
+        if tracing.recorder is None:
+            return acquire(keys, options, holder, user, stop_body, blocking)
+        work = partial(acquire, keys, options, holder, user, stop_body, blocking)
+        return tracing.recorder.trace_acquire(work, keys, _may_skip(options, user))
+
+    async def _reuse_or_request(
+        self,
+        keys: tuple[str, ...],
+        options: LockOptions,
+        holder: object,
+        user: object,
+        stop_body: Callable[[], object] | None,
+        blocking: BlockingAcquire | None,
+    ) -> ClientHold:
+        """Re-enter the caller's lock, or borrow the keys that its open transaction holds. Request the keys that remain."""
         lenders = self._holds.find_lenders(keys, options, holder)
         if lenders and (rest := tuple(each for each in keys if each not in lenders)):
-            hold = await self.acquire(rest, options, holder, user, stop_body, blocking, True)
+            hold = await self._reuse_or_request(rest, options, holder, user, stop_body, blocking)
             hold.lenders = tuple(set(lenders.values()))
             for lender in hold.lenders:
                 lender.users[hold] = None
             _show_borrowed_keys(cast("Grant", hold.grant), keys, lenders)
             return hold
-        if (lenders or options.reentrant) and (
-            held := self._find_hold_to_enter(keys, options, holder, lenders)
-        ):
+        if held := self._find_hold_to_enter(keys, options, holder, lenders):
             held.is_reentered = True
             held.is_unclean_on_error |= options.unclean_on_error
             if blocking is not None or held.enter(user, stop_body):
                 return held
             held.give_back(user)
-        now = started_at = self._clock.now()
+        return await self._request(keys, options, holder, user, stop_body, blocking)
+
+    async def _request(
+        self,
+        keys: tuple[str, ...],
+        options: LockOptions,
+        holder: object,
+        user: object,
+        stop_body: Callable[[], object] | None,
+        blocking: BlockingAcquire | None,
+    ) -> ClientHold:
+        """Wait for admission, and ask the store for `keys` until it grants or finally refuses them."""
+        started_at = self._clock.now()
         context, session, begun, first = None, None, None, None
         if blocking is not None:
             started_at, context, session, begun, first = blocking
         context = context or self.check_request(keys, options, holder)
-        wait_until, own_ttl = started_at, None
+        wait, own_ttl = 0.0, None
         if options is not DEFAULTS:
-            own_ttl = options.session_ttl(self._settings.ttl)
-            wait_until += options.wait_seconds
-        replaced = 0
-        while True:
-            if session is None and own_ttl is None:
-                session = self._sessions.shared_session_if_usable(now)
-            if session is None:
-                session = await self._open_session(keys, options, own_ttl, started_at, replaced > 0)
-                _refuse_foreign_attempt(session, options)
-            response, is_granted = None, False
-            hold = begun or ClientHold(session, session.lease, self._clock, holder)
-            try:
-                if hold is begun or session.begin_request(hold):
-                    request = session.acquire(hold, keys, wait_until, context, options, first)
-                    if recorder is not None and wait_until > now:
-                        request = recorder.trace_wait(request, keys)
-                    response = await request
-                if isinstance(response, GrantResponse):
-                    self.create_grant(hold, response, options)
-                    if session.accept_grant(hold, user) and not self._sessions.is_closed:
-                        is_granted = (
-                            hold.enter(user, stop_body)
-                            if blocking is None
-                            else hold.remaining() > 0.0
-                        )
-                    if is_granted:
-                        session.start_monitoring(hold)
-                        return hold
-            finally:
-                if not is_granted:
-                    hold.give_back(user)
-                    session.end_if_expired()
-                    session.clean_up(hold)
-                if own_ttl is not None:
-                    session.stop_accepting_acquires()  # a dedicated session ends with its only hold
-            session, begun, first = None, None, None
-            if isinstance(response, Response) and _is_final_refusal(response):
-                await self._raise_refusal_unless_waiting(response, keys, options, wait_until)
-            else:
-                replaced += 1
-                await self._back_off_before_new_session(replaced, wait_until)
-            now = self._clock.now()
+            wait, own_ttl = options.wait_seconds, options.session_ttl(self._settings.ttl)
+        admission, is_holding = self._requester.admission, self._holds.is_holding(holder)
+        turn = AcquireTurn(admission, self._clock, keys, started_at, wait, is_holding)
+        try:
+            if not turn.try_enter(first is not None):
+                if begun is not None:  # its thread had no connection, and has sent nothing
+                    begun.refuse()
+                    begun.session.clean_up(begun)
+                    session = begun = None
+                self._check_open()
+                await turn.enter()
+            replaced = 0
+            while True:
+                if session is None and own_ttl is None:
+                    session = self._sessions.shared_session_if_usable(self._clock.now())
+                if session is None:
+                    session = await self._open_session(
+                        keys, options, own_ttl, started_at, replaced > 0
+                    )
+                    _refuse_foreign_attempt(session, options)
+                response, is_granted = None, False
+                hold = begun or ClientHold(session, session.lease, self._clock, holder)
+                try:
+                    if hold is begun or session.begin_request(hold):
+                        wait_until = turn.wait_until if turn.has_seat else -math.inf
+                        request = session.acquire(hold, keys, wait_until, context, options, first)
+                        if tracing.recorder is not None and wait_until > self._clock.now():
+                            request = tracing.recorder.trace_wait(request, keys)
+                        response = await request
+                    if isinstance(response, GrantResponse):
+                        turn.note_answer(options.mode == "exclusive")
+                        self.create_grant(hold, response, options)
+                        if session.accept_grant(hold, user) and not self._sessions.is_closed:
+                            is_granted = (
+                                hold.enter(user, stop_body)
+                                if blocking is None
+                                else hold.remaining() > 0.0
+                            )
+                        if is_granted:
+                            session.start_monitoring(hold)
+                            return hold
+                finally:
+                    if not is_granted:
+                        hold.give_back(user)
+                        session.end_if_expired()
+                        session.clean_up(hold)
+                    if own_ttl is not None:
+                        session.stop_accepting_acquires()  # a dedicated session ends with its only hold
+                session, begun, first = None, None, None
+                if isinstance(response, Response) and _is_final_refusal(response):
+                    await self._raise_refusal_unless_waiting(response, keys, options, turn)
+                else:
+                    replaced += 1
+                    await self._back_off_before_new_session(replaced, turn.wait_until)
+        finally:
+            turn.end()
 
     def _find_hold_to_enter(
         self,
@@ -227,6 +283,7 @@ class Acquirer:
             try:
                 return await self._sessions.get_or_open_session(ttl)
             except Unreachable as error:
+                self._requester.note_silence(started_at, str(error))
                 if is_replacement:  # the previous session may have been granted the lock
                     raise UnknownOutcome(
                         f"the session ended during the acquire, and a new one cannot be opened: {error}"
@@ -247,13 +304,18 @@ class Acquirer:
                 ) from error
 
     async def _raise_refusal_unless_waiting(
-        self, response: Response, keys: tuple[str, ...], options: LockOptions, wait_until: float
+        self, response: Response, keys: tuple[str, ...], options: LockOptions, turn: AcquireTurn
     ) -> None:
-        now = self._clock.now()
-        if _is_behind_own_release(response, options) and now < wait_until:
-            await self._clock.sleep_until(min(now + OWN_RELEASE_SECONDS, wait_until))
-        elif not (response.code == wire.Code.WAIT_TIMEOUT and now < wait_until):
+        now, is_held = self._clock.now(), response.code in HELD_CODES
+        turn.note_answer(is_held)
+        if is_held and options.wait_seconds and not turn.has_seat:
+            response = dataclasses.replace(response, code=wire.Code.WAIT_TIMEOUT.value)
+        if _is_behind_own_release(response, options) and now < turn.wait_until:
+            await self._clock.sleep_until(min(now + OWN_RELEASE_SECONDS, turn.wait_until))
+        elif not (response.code == wire.Code.WAIT_TIMEOUT and now < turn.wait_until):
             raise error_from_response(response, keys)
+        elif not turn.has_seat:
+            await turn.take_seat()
         self._check_open()
 
     async def _back_off_before_new_session(self, replaced: int, wait_until: float) -> None:

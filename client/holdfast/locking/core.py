@@ -8,6 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
+from holdfast.connection import admission
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.http import HttpTransport
@@ -28,6 +29,7 @@ from holdfast.runtime.event_loop import EventLoopBinding
 from holdfast.sessions.holds import HoldRegistry
 from holdfast.sessions.pool import SessionPool
 from holdfast.stores.address import create_store_transport
+from holdfast.stores.capabilities import SupportedOperations
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -76,6 +78,7 @@ class ClientCore:
             transport.track_leader(endpoints)
         is_hedging = settings.store is None and isinstance(transport, HedgingTransport)
         requester = Requester(transport, endpoints, ports.clock, ports.draw, is_hedging=is_hedging)
+        requester.admission = admission.Admission(_choose_capacity(settings), settings.timeout)
         self.settings: Final = settings
         self.requester: Final = requester
         self.holds: Final = HoldRegistry()
@@ -85,6 +88,13 @@ class ClientCore:
         )
         self.acquirer: Final = Acquirer(settings, requester, self.sessions, self.holds, make_grant)
         self.late_writes: Final = LateWriteReporter(requester, self.sessions)
+
+
+def _choose_capacity(settings: Settings) -> admission.Capacity:
+    if settings.store is None:
+        return admission.TABLE_CAPACITY if settings.stream else admission.HTTP_CAPACITY
+    has_table = settings.store.capabilities.calls is SupportedOperations.ALL
+    return admission.TABLE_CAPACITY if has_table else admission.STORE_CAPACITY
 
 
 def create_transport(settings: Settings, ports: Ports) -> Transport:

@@ -21,6 +21,7 @@ import sys
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from holdfast.connection.admission import Admission
 from holdfast.connection.transport import LeaderAwareTransport
 from holdfast.runtime import forks
 from holdfast.sessions.holds import describe_grants
@@ -108,6 +109,9 @@ class EventLoopBinding:
             )
         self._loop, self._is_running, self._thread = loop, loop.is_running, get_ident()
         if before is not None:
+            # A loop that was closed with unfinished tasks has not given their places back.
+            old = self._requester.admission
+            self._requester.admission = Admission(old.capacity, old.timeout)
             if self._make_transport is not None:
                 transport = self._requester.transport = self._make_transport()
                 if isinstance(transport, LeaderAwareTransport):

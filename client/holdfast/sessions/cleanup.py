@@ -12,6 +12,7 @@ import math
 from typing import TYPE_CHECKING, Final
 
 from holdfast import wire
+from holdfast.connection.admission import FINISHING
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.requester import SESSION_GONE_CODES
 from holdfast.errors import UnknownOutcome, Unreachable
@@ -96,10 +97,18 @@ async def send_with_fallback(
 async def send_until_acknowledged(requester: Requester, request: Request, ttl: float) -> Response:
     """Retry a release or a cancel until the cluster confirms that the hold is gone. The end of the session stops the retries."""
     while True:
-        response = await send_with_fallback(requester, request, math.inf)
+        admission = requester.admission
+        await admission.places.enter(FINISHING, math.inf)
+        try:
+            response = await send_with_fallback(requester, request, math.inf)
+            admission.answered_at = requester.clock.now()
+        finally:
+            admission.places.leave()
         if response.code is None:
             return response
-        log.warning("background release or cancel was refused: %s", error_from_response(response))
+        requester.warnings.warn(
+            "background release or cancel was refused: %s", error_from_response(response)
+        )
         if response.code in HOLD_ENDED_CODES:
             return response
         await fail_over_and_back_off(requester, response, ttl)
@@ -110,17 +119,25 @@ async def send_best_effort(
 ) -> bool:
     """Send the last requests of a session, and return whether all succeeded. After a failure, the locks expire with the session.
 
-    The first request is sent before the rest, so that an unreachable cluster causes only one failure and one warning.
+    The first request is sent before the rest, so that an unreachable cluster causes only one failure and one warning. The requests
+    take no places, because waiting for one could outlast `give_up_at`; they limit their number by themselves.
     """
 
     async def send(request: Request) -> bool:
         try:
             response = await send_with_fallback(requester, request, give_up_at)
         except (Unreachable, UnknownOutcome) as error:
-            log.warning("cannot close the session, so it will expire after its TTL: %s", error)
+            requester.warnings.warn(
+                "cannot close the session, so it will expire after its TTL: %s", error
+            )
             return False
         return response.code is None or response.code in HOLD_ENDED_CODES
 
+    async def send_rest() -> bool:
+        return all([await send(request) for request in rest])
+
     if requests and not await send(requests[0]):
         return False
-    return len(requests) <= 1 or all(await asyncio.gather(*map(send, requests[1:])))
+    rest = iter(requests[1:])
+    senders = min(len(requests) - 1, requester.admission.capacity.places)
+    return senders <= 0 or all(await asyncio.gather(*(send_rest() for _ in range(senders))))

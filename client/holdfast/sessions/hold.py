@@ -6,7 +6,6 @@ caller cannot know which of its changes took effect.
 
 from __future__ import annotations
 
-import logging
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
@@ -26,8 +25,6 @@ if TYPE_CHECKING:
     from holdfast.sessions.lease import HoldTimeLimit, Lease
     from holdfast.table.operations import ReleaseOutcome
     from holdfast.wire import AttemptMark
-
-log: logging.Logger = logging.getLogger("holdfast")
 
 Loss: TypeAlias = tuple[LossCode, str]
 """The cause of a lock's loss, and its description."""
@@ -78,13 +75,17 @@ class TransactionUse:
 
 
 class HoldSession(Protocol):
-    """The interface of `Session` for code that works with a held lock. The first seven members are thread-safe."""
+    """The interface of `Session` for code that works with a held lock. The first eight members are thread-safe."""
 
     is_open: bool
 
     @property
     def id(self) -> str:
         """The session's id at the cluster."""
+
+    @property
+    def warn(self) -> Callable[..., None]:
+        """The function that logs a warning, or counts it if it is one of many (`WarningSummary.warn`)."""
 
     def is_healthy(self) -> bool:
         """Return whether the session is open, and its lease has neither expired nor come close to expiring."""
@@ -370,4 +371,4 @@ class ClientHold(Handover):
         lost = self.build_loss_error(loss)
         if error is None:
             raise lost
-        log.warning("%s; and its body ended with %s", lost, type(error).__name__)
+        self.session.warn("%s; and its body ended with %s", lost, type(error).__name__)

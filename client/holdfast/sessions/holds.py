@@ -106,6 +106,11 @@ class HoldRegistry:
         """Return the number of held keys."""
         return len({key for hold in list(self._holds) for key in hold.response.keys})
 
+    @property
+    def may_lend(self) -> bool:
+        """Whether `find_lenders` can find anything."""
+        return bool(self._by_key)
+
     def is_holding(self, holder: object) -> bool:
         """Return whether the task or thread `holder` holds any lock."""
         return holder in self._first_blocks or holder in self._by_holder
@@ -309,7 +314,7 @@ class HoldRegistry:
 
         The first key of a `once` call, which stores its result, is reused only if `options.enters_kept_hold` is set.
         """
-        if not self._by_key:
+        if not self.may_lend:
             return {}
         own: tuple[ClientHold, ...] = ()
         if isinstance(options, AttemptOptions):

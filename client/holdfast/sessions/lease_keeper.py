@@ -6,7 +6,6 @@ warns holders and ends the session at the deadline. Each hold with a time limit 
 
 from __future__ import annotations
 
-import logging
 import math
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -27,8 +26,6 @@ if TYPE_CHECKING:
     from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.lease import HoldTimeLimit, Lease
 
-log: logging.Logger = logging.getLogger("holdfast")
-
 RENEW_TRY_FRACTION: Final = 1 / 6
 """The longest wait for one renewal try as a fraction of the TTL, so that four tries fit before expiry."""
 RENEW_TRY_SECONDS_MAX: Final = 5.0
@@ -37,6 +34,8 @@ RETRY_FRACTION: Final = 1 / 20
 """The backoff after a temporary refusal, as a fraction of the TTL."""
 LONG_TRANSACTION_SECONDS: Final = 30.0
 """How long a transaction may keep a key before the client warns of a forgotten commit. Duplicate calls wait equally long."""
+
+RENEWAL_FAILED_MESSAGE: Final = "lease renewal failed, retrying: %s"
 
 
 class SessionProtocol(Protocol):
@@ -139,7 +138,7 @@ class LeaseKeeper:
                     on_failure=self._record_renewal_failure,
                 )
             except HoldfastError as error:  # not expected: the monitor cancels the retries
-                log.warning("lease renewal failed, retrying: %s", error)
+                self._requester.warnings.warn(RENEWAL_FAILED_MESSAGE, error)
                 await clock.sleep_until(clock.now() + lease.ttl * RETRY_FRACTION)
                 continue
             response = final.response
@@ -160,7 +159,7 @@ class LeaseKeeper:
             if session.ended.done():
                 return
             self._record_renewal_failure(str(error_from_response(response)))
-            log.warning("lease renewal failed, retrying: %s", error_from_response(response))
+            self._requester.warnings.warn(RENEWAL_FAILED_MESSAGE, error_from_response(response))
             await fail_over_and_back_off(self._requester, response, lease.ttl)
 
     def _record_renewal_failure(self, message: str) -> None:
@@ -224,7 +223,7 @@ def _check_kept_holds(holds: list[ClientHold], now: float) -> None:
                 use.warn_at = now + LONG_TRANSACTION_SECONDS
             elif now >= use.warn_at and not use.was_seen_ended:
                 use.warn_at = math.inf
-                log.warning(
+                hold.session.warn(
                     "%r is not finished and stays held, because the transaction of its call has been open for over %g s; "
                     "commit the transaction, or roll it back",
                     hold.response.keys[0],

@@ -318,6 +318,7 @@ class SessionPool:
         if self._ending is None:
             self.is_closed = True
             self._shared = None
+            self._requester.admission.close()
             self._ending = asyncio.get_running_loop().create_task(
                 self._close_all(), name="holdfast: close"
             )

@@ -5,8 +5,8 @@
 * An ended session is never reused. If the application still held a lock, the session is left to expire: a close would free it under
   running work, and tell the next holder that the work was finished.
 * A hold with a time limit has a dedicated session. At the limit renewals stop, and the cluster expires it within one TTL.
-* Acquire, release and complete first try the fast path (`Requester.send_on_fast_path`). `test_fast_path.py` compares it with the
-  general path.
+* Acquire, mark, complete and release first try the fast path (`Requester.try_fast_path`). `test_fast_path.py` compares it with the
+  general path. An acquire is admitted before it gets here (`locking/turn.py`), and the others by `Requester.send_in_turn`.
 * The steps marked as safe from any thread do no I/O. The blocking driver calls them too.
 """
 
@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import msgspec
 
 from holdfast import wire
+from holdfast.connection.admission import FINISHING
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.hedging import HEDGED_TRY_SECONDS
 from holdfast.connection.requester import (
@@ -32,7 +33,7 @@ from holdfast.connection.requester import (
 from holdfast.connection.stream.stream_frames import (
     acquire_entry,
     complete_entry,
-    is_acknowledgement,
+    mark_entry,
     release_entry,
 )
 from holdfast.connection.transport import PushTransport, Response
@@ -99,6 +100,7 @@ class Session:
         self.lease: Final = lease
         self.ids: Final = RequestIdAllocator()
         self.ended: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self.warn: Final = requester.warnings.warn
         self._requester = requester
         self._now = requester.clock.now
         self._request_timeout = request_timeout
@@ -202,17 +204,9 @@ class Session:
             wait = 0.0 if options is DEFAULTS else wait_until - self._now()
             entry = self.build_acquire_entry(hold.request_id, keys, wait, context, options)
             seconds = wait + self._request_timeout if wait > 0.0 else self._try_seconds
-            if entry is not None and (sent := self._requester.send_on_fast_path(entry, seconds)):
-                if wait > 0.0:
-                    self._waits.add(sent)
-                try:
-                    first = sent.decode_grant(await sent.future, keys)
-                except BaseException:
-                    sent.abandon()
-                    raise
-                finally:
-                    if wait > 0.0:
-                        self._waits.discard(sent)
+            if entry is not None:
+                waits = self._waits if wait > 0.0 else None
+                first = await self._requester.try_fast_path(entry, seconds, keys, waits)
         if isinstance(first, GrantResponse):
             return first
         return await self._acquire_with_retries(hold, keys, wait_until, context, options, first)
@@ -406,44 +400,37 @@ class Session:
 
     async def send_release(self, hold: ClientHold, first: FirstTry | None = None) -> bool:
         """Send a release, and return whether it was acknowledged. `first` is set if a blocking client already tried it once."""
+        requester, request = self._requester, cleanup.build_release(hold)
+        is_plain = type(request) is bodies.ReleaseBody and hold.outcome is None
+        entry = release_entry(self.id, hold.token) if is_plain else None
         try:
-            if first is None and hold.outcome is None:
-                entry = release_entry(self.id, hold.token)
-                if sent := self._requester.send_on_fast_path(entry, self._try_seconds):
-                    try:
-                        result = await sent.future
-                    except BaseException:
-                        sent.abandon()
-                        raise
-                    if is_acknowledgement(result, entry):
-                        self.forget(hold)
-                        if not self.is_open:
-                            self.end_if_retired_and_idle()
-                        return True
-                    first = sent.decode_outcome(result)
-            request = cleanup.build_release(hold)
-            give_up_at = self._now() + self._request_timeout
-            response = await cleanup.send_with_fallback(
-                self._requester, request, give_up_at, self.ended, first
+            response = await requester.send_in_turn(
+                request, FINISHING, entry=entry, ended=self.ended, first=first
             )
+            if response.code is not None:
+                give_up_at = self._now() + self._request_timeout
+                response = await cleanup.send_with_fallback(
+                    requester, request, give_up_at, self.ended, response
+                )
         except BaseException as error:
             self.clean_up(hold)  # a release by token is idempotent, so a retry is always safe
             if not isinstance(error, HoldfastError):
                 raise
-            log.warning(
+            self.warn(
                 "release of token %d is not acknowledged, retrying in the background: %s",
                 hold.token,
                 error,
             )
             return False
         if response.code is not None:
-            log.warning(
+            self.warn(
                 "release of token %d was refused: %s", hold.token, error_from_response(response)
             )
             self.end_if_cluster_ended_it(response)
         if response.code is None or response.code in cleanup.HOLD_ENDED_CODES:
             self.forget(hold)
-            self.end_if_retired_and_idle()
+            if not self.is_open:
+                self.end_if_retired_and_idle()
         else:
             self.clean_up(hold)
         return response.code is None
@@ -453,8 +440,6 @@ class Session:
     async def checkpoint(self, hold: ClientHold, value: str) -> None:
         """Store `value` as a progress checkpoint for the lock's next holder. The call is safe to repeat after `UnknownOutcome`."""
         hold.checkpoint_number += 1
-        hold.require_held()
-        self._requester.bind_loop()
         request = bodies.CheckpointBody(self.id, hold.token, value, hold.checkpoint_number)
         await self._request_for_hold(hold, request)
 
@@ -467,10 +452,9 @@ class Session:
         first: FirstTry | None = None,
     ) -> None:
         """Store the stage (`mark`) that a `once` attempt has reached. Idempotent. `first` is an earlier try of this request."""
-        hold.require_held()
-        self._requester.bind_loop()
-        request = bodies.MarkBody(self.id, hold.token, mark, check_after_ms, note)
-        await self._request_for_hold(hold, request, first)
+        fields = (self.id, hold.token, mark, check_after_ms)
+        entry = None if note is None else mark_entry(*fields, note)
+        await self._request_for_hold(hold, bodies.MarkBody(*fields, note), entry, first)
 
     async def complete(
         self,
@@ -481,22 +465,9 @@ class Session:
         first: FirstTry | None = None,
     ) -> None:
         """Store the `result` of the work and release the lock. `first` is set if a blocking client already tried this request."""
-        hold.require_held()
-        self._requester.bind_loop()
-        is_stored = False
-        if first is None and not keys:
-            entry = complete_entry(self.id, hold.token, result, retain_ms)
-            if sent := self._requester.send_on_fast_path(entry, self._try_seconds):
-                try:
-                    reply = await sent.future
-                except BaseException:
-                    sent.abandon()
-                    raise
-                is_stored = is_acknowledgement(reply, entry)
-                first = None if is_stored else sent.decode_outcome(reply)
-        if not is_stored:
-            request = bodies.CompleteBody(self.id, hold.token, result, retain_ms, keys)
-            await self._request_for_hold(hold, request, first)
+        fields = (self.id, hold.token, result, retain_ms)
+        entry = None if keys else complete_entry(*fields)
+        await self._request_for_hold(hold, bodies.CompleteBody(*fields, keys), entry, first)
         self.mark_ended(hold)
 
     def mark_ended(self, hold: ClientHold) -> None:
@@ -506,13 +477,18 @@ class Session:
         self._finish(hold)
 
     async def _request_for_hold(
-        self, hold: ClientHold, request: Request, first: FirstTry | None = None
+        self,
+        hold: ClientHold,
+        request: Request,
+        entry: Entry | None = None,
+        first: FirstTry | None = None,
     ) -> None:
-        """Send an idempotent request about a hold, and raise if it is refused."""
-        give_up_at = self._now() + self._request_timeout
-        final = await self._requester.send_and_retry(request, give_up_at=give_up_at, first=first)
-        if final.response.code is not None:
-            await self._raise_refusal(hold, final.response)
+        """Send an idempotent request about a held lock, and raise if it is refused."""
+        hold.require_held()
+        self._requester.bind_loop()
+        response = await self._requester.send_in_turn(request, FINISHING, entry=entry, first=first)
+        if response.code is not None:
+            await self._raise_refusal(hold, response)
 
     async def _raise_refusal(self, hold: ClientHold, response: Response) -> NoReturn:
         """Raise the exception for a refused request about a hold. A `not_held` refusal also marks the hold as lost locally."""

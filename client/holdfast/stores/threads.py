@@ -1,6 +1,6 @@
 """A small pool of threads for the blocking calls of one client.
 
-When the queue is full, a call is refused with `overloaded`. The threads are daemons, so that a hung server cannot keep the
+The client's admission bounds the queue, so no call is refused here. The threads are daemons, so that a hung server cannot keep the
 process alive. If a caller is cancelled, a running call finishes and a queued one is dropped.
 """
 
@@ -13,15 +13,14 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from holdfast.errors import ClientClosed
 from holdfast.runtime.work_queue import WorkQueue, has_greenlets, new_work_queue
-from holdfast.stores.base import overloaded_refusal
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 T = TypeVar("T")
 
-QUEUED_CALLS_MAX: Final = 1_000
-"""The maximum number of queued store calls, which matches the connection limit of the HTTP transport."""
+BLOCKING_CALLS_MAX: Final = 32
+"""The length of the queue from which application threads stop adding to it directly, and go through the client's admission."""
 
 
 _Job: TypeAlias = "tuple[Callable[[], Any], asyncio.Future[Any] | queue.SimpleQueue[Any]]"
@@ -51,11 +50,11 @@ class StoreThreadPool:
         self._is_closed = False
 
     async def run(self, work: Callable[[], T]) -> T:
-        """Run `work` on a pool thread and return its result. A full queue raises `Refusal`, a closed pool `ClientClosed`."""
+        """Run `work` on a pool thread and return its result. A closed pool raises `ClientClosed`."""
         return await self.submit(work)
 
     def submit(self, work: Callable[[], T]) -> asyncio.Future[T]:
-        """Queue `work` and return its future. A full queue raises `Refusal`, a closed pool `ClientClosed`."""
+        """Queue `work` and return its future. A closed pool raises `ClientClosed`."""
         if self._is_closed:
             raise ClientClosed("the client was closed")
         has_idle_thread = self._is_on_demand and len(self._unfinished) < self._started
@@ -65,10 +64,6 @@ class StoreThreadPool:
                 self._running += 1
             name = f"holdfast: {self._name} {self._started}"
             threading.Thread(target=self._run_worker, name=name, daemon=True).start()
-        if self._queue.qsize() >= QUEUED_CALLS_MAX:
-            raise overloaded_refusal(
-                f"{QUEUED_CALLS_MAX} calls of this client are waiting for the store"
-            )
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._unfinished.add(done)
         self._queue.put((work, done))
@@ -78,7 +73,7 @@ class StoreThreadPool:
     def is_ready(self) -> bool:
         """Whether `run_blocking` may be called: the pool is open, its queue has room, and all its workers run as OS threads."""
         is_running = self._started == self._count and not self._is_closed
-        return is_running and not self._has_greenlets and self._queue.qsize() < QUEUED_CALLS_MAX
+        return is_running and not self._has_greenlets and self._queue.qsize() < BLOCKING_CALLS_MAX
 
     def run_blocking(self, work: Callable[[], T], seconds: float) -> T | BaseException:
         """Run `work` on a pool thread, wait for it, and return its result or its exception. Safe in a signal handler.

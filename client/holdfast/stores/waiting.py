@@ -5,11 +5,13 @@ Invariants:
   backoff, so a lost notification causes only a delay.
 * A waiter polls once after subscribing, since the lock may have been released before then.
 * A waiter keeps no connection or transaction open.
+* Only a few waiters poll at a time, so that they cannot crowd out the release that they wait for. A notified one polls at once.
 """
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -32,6 +34,8 @@ The second waiter polls half as often as the first, and so on, so 100 waiters po
 """
 POLL_FALLBACK_SECONDS: Final = 5.0
 """The polling interval of a waiter that gets notifications, as a fallback for lost ones."""
+POLLS_AT_ONCE_MAX: Final = 2
+"""The polls of one client in flight, apart from those that follow a notification."""
 EXPIRY_MARGIN_SECONDS: Final = 0.002
 """The margin added to a deadline, so that a poll arrives just after the expiry rather than just before."""
 
@@ -56,6 +60,7 @@ class WaiterWakeups:
 
     by_number: dict[int, asyncio.Event] = field(default_factory=dict)
     by_request: dict[tuple[str, int], asyncio.Event] = field(default_factory=dict)
+    polls: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(POLLS_AT_ONCE_MAX))
 
     def wake(self, number: int) -> None:
         """Wake the waiter with this number, if it belongs to this client."""
@@ -82,10 +87,11 @@ async def wait_for_grant(
     `poll(first)` runs one transaction or script; with `first` it may enqueue the request or extend its wait. `ready` returns
     whether notifications are available. Errors of `poll` propagate, and `Refusal` is raised if a retry takes over the wait.
     """
-    outcome = await poll(True)
+    name = (request.session, request.request_id)
+    async with wakes.polls if name in wakes.by_request else nullcontext():
+        outcome = await poll(True)
     if isinstance(outcome, Granted):
         return outcome
-    name = (request.session, request.request_id)
     older = wakes.by_request.get(name)
     event = wakes.by_request[name] = wakes.by_number[outcome.number] = asyncio.Event()
     if older is not None:
@@ -105,11 +111,12 @@ async def wait_for_grant(
             if outcome.blocked_ms is not None:
                 due = min(due, outcome.blocked_ms / 1000 + EXPIRY_MARGIN_SECONDS)
             await wait_for_event(event, clock, clock.now() + due)
-            event.clear()
+            async with nullcontext() if event.is_set() else wakes.polls:
+                event.clear()
+                if wakes.by_request.get(name) is not event:
+                    raise superseded_by_retry_error()
+                outcome = await poll(False)
             pause = min(pause * 2, POLL_MAX_SECONDS)
-            if wakes.by_request.get(name) is not event:
-                raise superseded_by_retry_error()
-            outcome = await poll(False)
             if isinstance(outcome, Granted):
                 return outcome
     finally:

@@ -13,7 +13,7 @@ from holdfast.blocking import driver
 from holdfast.connection.failures import RetryState
 from holdfast.connection.hedger import Hedger
 from holdfast.connection.open_tries import OpenTries
-from holdfast.connection.requester import Requester
+from holdfast.connection.requester import ACKNOWLEDGED, Requester
 from holdfast.connection.stream.stream_transport import StreamTransport
 from holdfast.connection.transport import UnansweredTry
 from holdfast.once import OnceFunction, commits
@@ -196,8 +196,8 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=lambda _, outcome, detail="": outcome == "reopened" or (outcome == "settled" and detail)),
     Probe("the event loop continues an acquire of a direct stream", driver, "_decode_acquire",
           after=lambda first, *_: isinstance(first, UnansweredTry)),
-    Probe("the event loop continues a release or completion of a direct stream", driver, "_decode",
-          before=lambda sent: sent is not None),
+    Probe("the event loop continues a release or completion of a direct stream", driver.BlockingDriver, "_try_directly",
+          after=lambda first, *_: first is not None and first is not ACKNOWLEDGED),
 )
 # fmt: on
 

@@ -1,0 +1,178 @@
+"""The way of one acquire through its client's admission (`connection/admission.py`).
+
+    a place, in order --> the line of each key --> a spare seat ---------------------> waits at the store
+                                                   or else asks without waiting --> held --> a seat
+
+* The wait begins with the first place, so the length of a batch costs no call its lock. Time in a line counts against it.
+* An acquire never has a place while it waits for a holder, a line or a seat.
+* Lines are entered in the order of their keys, so that acquires of several keys cannot block each other here.
+* If all seats are taken, an acquire asks again from time to time, because its key may become free first.
+* A wait that ends in a line is refused without a request only if the store has shown meanwhile that the key was busy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import TYPE_CHECKING, Final
+
+from holdfast.connection.admission import CONTINUING, NEW
+from holdfast.grant import hold_of, running_grant
+from holdfast.results.refusals import build_wait_timeout
+
+if TYPE_CHECKING:
+    from holdfast.connection.admission import Admission, KeyLine
+    from holdfast.connection.gate import Gate
+    from holdfast.runtime.clock import Clock
+
+POLLS_PER_SECOND: Final = 50
+"""How often the acquires without a seat ask again, all together."""
+POLL_SECONDS_MIN: Final = 0.25
+
+
+def rank_acquire(*, is_holding: bool) -> float:
+    """Return the rank of the caller's acquire.
+
+    A child task of a decorated function works for that function's lock. The newest lock goes first, so that the members of a batch
+    under one outer lock finish before further ones begin.
+    """
+    if is_holding:
+        return CONTINUING
+    grant = running_grant.get()
+    return NEW if grant is None else -hold_of(grant).response.sent_at
+
+
+class AcquireTurn:
+    """What one acquire has of its client's places, lines and seats. Call `end` however the acquire ends."""
+
+    __slots__ = (
+        "_admission",
+        "_clock",
+        "_has_place",
+        "_is_holding",
+        "_keys",
+        "_lined",
+        "_room",
+        "_waits",
+        "has_seat",
+        "wait_until",
+    )
+
+    def __init__(
+        self,
+        admission: Admission,
+        clock: Clock,
+        keys: tuple[str, ...],
+        started_at: float,
+        wait: float,
+        is_holding: bool,
+    ) -> None:
+        self.wait_until: float = started_at + wait
+        self.has_seat: bool = False
+        """Whether the acquire may wait at the store. Otherwise it asks without waiting."""
+        self._admission = admission
+        self._clock = clock
+        self._keys = keys
+        self._waits = wait > 0.0
+        self._is_holding = is_holding
+        self._room = admission.holders_room if is_holding else admission.room
+        self._has_place = False
+        self._lined: tuple[str, ...] = ()
+
+    def try_enter(self, is_sent: bool) -> bool:
+        """Do the work of `enter` and return True, if no queue is in the way or a calling thread has already sent the request."""
+        admission, room = self._admission, self._room
+        if not self._waits:
+            self._has_place = is_sent or admission.places.free > 0
+            admission.places.free -= self._has_place
+            return self._has_place
+        if is_sent or (room.has_spare_seat and admission.is_clear(self._keys)):
+            for key in self._keys:
+                room.find_line(key).free -= 1
+            room.seats.free -= 1
+            self._lined, self.has_seat = self._keys, True
+        return self.has_seat
+
+    async def enter(self) -> None:
+        """Wait until the acquire may send its first request.
+
+        Raises `NotAcquired` if its wait ends in a line, `Unreachable` if the store is down, and `ClientClosed`.
+        """
+        queued_at = self._clock.now()
+        await self._take_place(rank_acquire(is_holding=self._is_holding))
+        self.wait_until += self._clock.now() - queued_at
+        if not self._waits:
+            return
+        room = self._room
+        for key in sorted(set(self._keys)):
+            line, queued_at = room.find_line(key), self._clock.now()
+            try:
+                has_entered = await self._enter_until(line, self.wait_until)
+            finally:
+                room.drop_if_empty(key, line)
+            if not has_entered:
+                await self._prepare_last_try(line, queued_at)
+                return
+            self._lined += (key,)
+        if room.has_spare_seat or not self._has_place:
+            await self.take_seat()
+
+    async def take_seat(self) -> None:
+        """Exchange the place for a seat, because the key is busy. If none becomes free soon, take a place to ask again."""
+        seats = self._room.seats
+        pause = max(POLL_SECONDS_MIN, len(seats) / POLLS_PER_SECOND)
+        until = min(self.wait_until, self._clock.now() + pause)
+        self.has_seat = await self._enter_until(seats, until)
+        if self.has_seat:
+            self._leave_place()
+        else:
+            await self._take_place(CONTINUING)
+
+    def note_answer(self, is_busy: bool) -> None:
+        """Record that the store has answered. `is_busy` says that it has refused the keys as held, or granted them exclusively."""
+        now = self._admission.answered_at = self._clock.now()
+        if is_busy and self._room.lines:
+            for line in self._room.list_lines(self._keys):
+                line.busy_at = now
+
+    def end(self) -> None:
+        """Free all that the acquire has taken."""
+        self._leave_place()
+        for key in self._lined:
+            self._room.leave_line(key)
+        if self.has_seat:
+            self._room.seats.leave()
+
+    async def _enter_until(self, gate: Gate, until: float) -> bool:
+        """Enter a line or take a seat, and give up the place if that takes time. Return False if `until` comes first."""
+        if gate.free > 0:
+            gate.free -= 1
+            return True
+        if self._has_place:
+            # Not at once: the places then limit how many calls of a burst join a line in one turn of the event loop.
+            asyncio.get_running_loop().call_soon(self._admission.places.leave)
+            self._has_place = False
+        now = self._clock.now()
+        try:
+            async with self._clock.timeout(until - now):
+                await gate.enter(0.0, now)
+        except TimeoutError:
+            return False
+        return True
+
+    async def _prepare_last_try(self, line: KeyLine, queued_at: float) -> None:
+        """Raise `NotAcquired` if the key of `line` has been busy since `queued_at`. Otherwise take a place, to ask the store."""
+        if line.busy_at < queued_at:
+            await self._take_place(CONTINUING)
+        if line.busy_at >= queued_at:
+            raise build_wait_timeout(self._keys)
+        self.wait_until = -math.inf
+
+    async def _take_place(self, rank: float) -> None:
+        await self._admission.places.enter(rank, self._clock.now())
+        self._has_place = True
+
+    def _leave_place(self) -> None:
+        if self._has_place:
+            self._has_place = False
+            self._admission.places.leave()
