@@ -79,6 +79,7 @@ export class KeyedLocks {
     if (!oldest) {
       warn(
         `releaseLock('${key}') has released nothing, because its caller does not hold that lock; await acquireLock, and release once, on the same client, if it returns true. Release a lock of tryLock with lock.release()`,
+        "not held",
       );
     }
     return oldest;

@@ -1,9 +1,9 @@
 // The client: its options, the choice of a session, and the public calls.
 
-import { setMaxListeners } from "node:events";
 import { hostname } from "node:os";
 import { inspect } from "node:util";
 import { KeyedLocks } from "./callers.js";
+import type { Ask, AskTerms } from "./connection/admission.js";
 import { now } from "./connection/clock.js";
 import {
   keepLastValue,
@@ -11,6 +11,7 @@ import {
   readEnvironmentToken,
   type TlsOptions,
 } from "./connection/credentials.js";
+import { onAbort, type Signals, TIMER_MS_MAX } from "./connection/gate.js";
 import { type KnownCluster, recallCluster } from "./connection/known.js";
 import { Hold, Session } from "./connection/session.js";
 import { Transport } from "./connection/transport.js";
@@ -23,6 +24,8 @@ import {
 } from "./errors.js";
 import { type Attempt, type Grant, Lock } from "./grant.js";
 import {
+  type AcquireCall,
+  type Arguments,
   type CallOptions,
   type Core,
   Definition,
@@ -41,7 +44,8 @@ import {
 import { createHeartbeatWriter } from "./reconcile/heartbeat.js";
 import { reconcile, type ReconciledKey, type ReconcileOptions } from "./reconcile/pass.js";
 import type { TemplateOf } from "./template.js";
-import { DAY_MS, type OnceAttempt } from "./wire.js";
+import { copyPlainData, isPlainObject } from "./values.js";
+import { DAY_MS } from "./wire.js";
 
 /** The sessions that one acquire may outlive before it gives up, once its wait is over. */
 const SESSION_REPLACEMENTS_MAX = 3;
@@ -114,7 +118,6 @@ export class Client {
     let known: KnownCluster | undefined;
     this.#recallCluster = () => (known ??= recallCluster(urls, readToken()));
     this.#core = { transport: this.#transport, acquire: this.#acquire.bind(this) };
-    setMaxListeners(0, this.#closed.signal);
   }
 
   /**
@@ -134,7 +137,7 @@ export class Client {
       const lock = await this.#acquireLock(keys, options);
       let result: Awaited<T>;
       try {
-        result = await work(lock);
+        result = await this.#transport.admission.runAsHolder(() => work(lock));
       } catch (error) {
         await lock.release({ failed: true });
         throw error;
@@ -229,10 +232,9 @@ export class Client {
     args: Args,
     options?: CallOptions,
   ): Promise<Result | typeof NOT_DONE> {
-    return this.#track(async () => {
-      const call = OnceCall.prepare(this.#core, this.#findRecoverable(once), args, options);
-      return (await call.settle()) as Result | typeof NOT_DONE;
-    });
+    return this.#track(async () =>
+      this.#start(this.#findRecoverable(once), "settle", args, options),
+    );
   }
 
   /** Look up the keys of `once` functions and payments that are in doubt or pending, and report on each. Any number of passes may run at once. */
@@ -245,9 +247,9 @@ export class Client {
       const definitions = toList(functions).map((each) => this.#findRecoverable(each));
       const templates = definitions.map((each) => each.key);
       const writeHeartbeats = createHeartbeatWriter(this.#transport, templates);
-      const acquire: Core["acquire"] = async (...args) => {
+      const acquire: Core["acquire"] = async (call) => {
         await writeHeartbeats();
-        return this.#core.acquire(...args);
+        return this.#core.acquire(call);
       };
       const keys = await reconcile({ ...this.#core, acquire }, [...new Set(definitions)], options);
       await writeHeartbeats();
@@ -272,7 +274,7 @@ export class Client {
     );
     let timer: NodeJS.Timeout | undefined;
     const timeout = new Promise(
-      (resolve) => (timer = setTimeout(resolve, Math.min(waitMs, 2 ** 31 - 1))),
+      (resolve) => (timer = setTimeout(resolve, Math.min(waitMs, TIMER_MS_MAX))),
     );
     await Promise.race([Promise.allSettled(this.#running), timeout]);
     clearTimeout(timer);
@@ -293,11 +295,25 @@ export class Client {
 
   #define<Args, Result>(definition: Definition): OnceFunction<Args, Result> {
     const call = (args: Args, options?: CallOptions) =>
-      this.#track(
-        async () => (await OnceCall.prepare(this.#core, definition, args, options).run()) as Result,
-      );
+      this.#track(() => this.#start<Result>(definition, "run", args, options));
     this.#definitions.set(call, definition);
     return call;
+  }
+
+  /** Start a call. A large batch starts in one synchronous step, which its digests would stretch beyond the lease, so they wait. */
+  #start<T>(
+    definition: Definition,
+    step: "run" | "settle",
+    given: unknown,
+    options: CallOptions = {},
+  ): Promise<T> {
+    const { admission } = this.#transport;
+    const mayWait = admission.isCongested && isPlainObject(given) && isPlainObject(options);
+    const snapshot = mayWait ? copyPlainData(given as Arguments) : undefined;
+    if (snapshot) [given, options] = [{ ...(given as object) }, { ...options }];
+    const start = () =>
+      OnceCall.prepare(this.#core, definition, given, options, snapshot)[step]() as Promise<T>;
+    return snapshot ? admission.pace([options.signal, this.#closed.signal], start) : start();
   }
 
   #findRecoverable(once: object): Definition {
@@ -339,7 +355,7 @@ export class Client {
       throw new TypeError(`a lock takes one or more strings as keys, not ${inspect(keys)}`);
     }
     const waitMs = checkRange("waitMs", options.waitMs ?? 0, 0);
-    const hold = await this.#acquire([...new Set(keys)], waitMs, options.signal);
+    const hold = await this.#acquire({ keys: [...new Set(keys)], waitMs, signal: options.signal });
     this.#unreleasedCount++;
     return new Lock(hold, (releasing) => {
       this.#unreleasedCount--;
@@ -348,39 +364,52 @@ export class Client {
     });
   }
 
-  async #acquire(
-    keys: readonly string[],
-    waitMs: number,
-    signal?: AbortSignal,
-    attempt?: OnceAttempt,
-  ): Promise<Hold> {
-    const waitUntil = now() + waitMs;
-    const signals = [signal, this.#closed.signal];
-    const subject = `'${keys.join("', '")}'`;
+  async #acquire(call: AcquireCall): Promise<Hold> {
+    const subject = `'${call.keys.join("', '")}'`;
+    const signals = [call.signal, this.#closed.signal];
+    const { hold, problem } = await this.#transport.admission.acquire(
+      { subject, waitMs: call.waitMs, signals, rank: call.rank },
+      (terms) => this.#ask(call, subject, signals, terms),
+    );
+    if (problem) throw errorFromProblem(problem, subject);
+    return hold as Hold;
+  }
+
+  /** Send an admitted acquire, and repeat it if its session ends, or if its wait is longer than one request may be. */
+  async #ask(
+    call: AcquireCall,
+    subject: string,
+    signals: Signals,
+    terms: AskTerms,
+  ): ReturnType<Ask<Hold>> {
+    const { keys, attempt } = call;
     let replaced = 0;
-    while (replaced <= SESSION_REPLACEMENTS_MAX || now() < waitUntil) {
+    while (replaced <= SESSION_REPLACEMENTS_MAX || now() < terms.waitUntil) {
       for (const each of signals) each?.throwIfAborted();
       const session = this.#session;
       if (!session?.acceptsAcquires()) {
-        const opened = await untilAborted(this.#openSession(subject, replaced > 0), signal);
-        if (opened.remainingMs() === 0) replaced++;
+        const opening = this.#openSession(subject, replaced > 0, terms.queuedAt);
+        if ((await untilAborted(opening, call.signal)).remainingMs() === 0) replaced++;
         continue;
       }
-      const outcome = await session.acquire({ keys, waitUntil, attempt, signals });
-      if (outcome instanceof Hold) return outcome;
+      const outcome = await session.acquire({ ...terms, keys, attempt, signals });
+      if (outcome instanceof Hold) return { hold: outcome };
       if (!outcome) replaced++;
-      else if (outcome.code !== "wait_timeout" || now() >= waitUntil)
-        throw errorFromProblem(outcome, subject);
+      else if (outcome.code !== "wait_timeout" || now() >= terms.waitUntil)
+        return { problem: outcome };
     }
     throw new UnknownOutcome(
       `the session ended repeatedly during the acquire of ${subject}; retry, or raise ttlMs`,
     );
   }
 
-  async #openSession(subject: string, wasRequested: boolean): Promise<Session> {
+  async #openSession(subject: string, wasRequested: boolean, queuedAt: number): Promise<Session> {
     const open = async () => {
       const known = this.#recallCluster();
-      const session = await new Session(this.#transport, this.#ttlMs, known).open(this.#owner);
+      const session = await new Session(this.#transport, this.#ttlMs, known).open(
+        this.#owner,
+        queuedAt,
+      );
       void this.#session?.retire();
       if (this.#closed.signal.aborted) await session.retire();
       return (this.#session = session);
@@ -423,8 +452,6 @@ function parseEndpoints(given: string | readonly string[] | undefined): URL[] {
 /** Stop waiting for work that other callers share. */
 function untilAborted<T>(work: Promise<T>, signal: AbortSignal | undefined): Promise<T> {
   return new Promise((resolve, reject) => {
-    const abort = () => reject(signal?.reason);
-    signal?.addEventListener("abort", abort);
-    work.then(resolve, reject).finally(() => signal?.removeEventListener("abort", abort));
+    work.then(resolve, reject).finally(onAbort([signal], reject));
   });
 }

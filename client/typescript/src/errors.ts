@@ -104,7 +104,22 @@ for (const [value, kind] of Object.entries({
 }))
   Object.defineProperty(kind, "name", { value });
 
-export function warn(message: string): void {
+/** The warnings of one topic that are all shown. After them, only the 100th, 1,000th and so on are. */
+const WARNINGS_SHOWN = 10;
+/** The count of a topic begins again after this time without a warning. */
+const WARNINGS_QUIET_MS = 60_000;
+const warningsOfTopic = new Map<string, { count: number; at: number }>();
+
+/** Emit a warning. One that a batch can repeat has a `topic`, which is a constant, and is summarized. */
+export function warn(message: string, topic?: string): void {
+  if (topic) {
+    const [earlier, at] = [warningsOfTopic.get(topic), performance.now()];
+    const count = earlier && at < earlier.at + WARNINGS_QUIET_MS ? earlier.count + 1 : 1;
+    warningsOfTopic.set(topic, { count, at });
+    if (count > WARNINGS_SHOWN && !/^10+$/.test(String(count))) return;
+    if (count >= WARNINGS_SHOWN)
+      message += ` (${count} such warnings so far; further ones are summarized)`;
+  }
   process.emitWarning(message, "HoldfastWarning");
 }
 

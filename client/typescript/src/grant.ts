@@ -56,6 +56,7 @@ const droppedLocks = new FinalizationRegistry((hold: Hold) => {
   if (hold.remainingMs() === 0) return;
   warn(
     `the lock ${inspect(hold.response.keys)} was dropped without a release, and stays held until this process exits; write \`await using lock = await hf.tryLock(key)\``,
+    "dropped",
   );
 });
 

@@ -118,15 +118,22 @@ export type OnceFunction<Args, Result> = (args: Args, options?: CallOptions) => 
 /** @internal */
 export type Arguments = Record<string, unknown>;
 
+/** @internal The keys come from `snapshot`, like the digest. */
+export type PreparedOptions = CallOptions & { snapshot?: Arguments };
+
+/** @internal */
+export interface AcquireCall {
+  keys: readonly string[];
+  waitMs: number;
+  signal?: AbortSignal;
+  rank?: number;
+  attempt?: OnceAttempt;
+}
+
 /** @internal What a call needs from its client. */
 export interface Core {
   transport: Transport;
-  acquire(
-    keys: readonly string[],
-    waitMs: number,
-    signal?: AbortSignal,
-    attempt?: OnceAttempt,
-  ): Promise<Hold>;
+  acquire(call: AcquireCall): Promise<Hold>;
 }
 
 /** @internal A function with its checked options. */
@@ -172,7 +179,12 @@ export class Definition {
     return this.options.recover !== undefined;
   }
 
-  createCall(core: Core, args: Arguments, request: OnceAttempt, options: CallOptions): OnceCall {
+  createCall(
+    core: Core,
+    args: Arguments,
+    request: OnceAttempt,
+    options: PreparedOptions,
+  ): OnceCall {
     return new OnceCall(core, this, args, request, options);
   }
 
@@ -211,7 +223,7 @@ export class Definition {
   }
 
   /** Return the text of the kept arguments. Those that stand in a key are always among them. */
-  keep(args: Arguments): string | undefined {
+  keep(args: Arguments, digest: string): string | undefined {
     const { keep } = this.options;
     if (!keep) return undefined;
     const inKeys = [this.key, ...this.#locks].flatMap((each) =>
@@ -226,7 +238,7 @@ export class Definition {
       if (isAll && Buffer.byteLength(text) < TEXT_BYTES_MAX) text += KEPT_ALL;
       if (
         this.digest({ ...args, ...Object.fromEntries(listProperties(this.restore(text))) }) ===
-        this.digest(args)
+        digest
       )
         return text;
       throw new TypeError("they would come back with other types unless revive converts them");
@@ -272,18 +284,23 @@ export class OnceCall {
     readonly definition: Definition,
     protected readonly args: Arguments,
     readonly request: OnceAttempt,
-    private readonly options: CallOptions,
+    private readonly options: PreparedOptions,
   ) {
-    this.#keys = definition.renderKeys(args);
+    this.#keys = definition.renderKeys(options.snapshot ?? args);
     this.key = this.#keys[0] as string;
   }
 
-  /** Return a new call. Everything that can fail because of the arguments fails here, before the attempt begins. */
+  /**
+   * Return a new call. Everything that can fail because of the arguments fails here, before the attempt begins.
+   *
+   * @param snapshot The arguments as they were passed, if the call has queued since.
+   */
   static prepare(
     core: Core,
     definition: Definition,
     given: unknown,
     options: CallOptions = {},
+    snapshot?: Arguments,
   ): OnceCall {
     checkNames("a once call", options, "waitMs, signal");
     if (!isPlainObject(given))
@@ -291,17 +308,20 @@ export class OnceCall {
         `'${definition.key.text}' takes a plain object of named arguments, not ${describeType(given)}`,
       );
     const { recover, verify, waitMs = 30_000 } = definition.options;
-    definition.checkPayload(given);
+    definition.checkPayload(snapshot ?? given);
     const args = definition.addDefaults(given);
+    const compared = snapshot ? definition.addDefaults(snapshot) : args;
+    const digest = definition.digest(compared);
     const request = {
-      digest: definition.digest(args),
-      arguments: definition.keep(args),
+      digest,
+      arguments: definition.keep(compared, digest),
       recover: recover !== undefined,
       lookup: verify === "always",
       verify: verify === true,
     };
     const call = definition.createCall(core, args, request, {
       ...options,
+      snapshot: compared,
       waitMs: checkRange("waitMs", options.waitMs ?? waitMs, 0),
     });
     call.#mayTryEmptyDigest = definition.hasRequiredArgument(args);
@@ -351,8 +371,11 @@ export class OnceCall {
   async takeKey(): Promise<void> {
     const { request, options } = this;
     try {
-      this.hold = await this.core.acquire(this.#keys, options.waitMs ?? 0, options.signal, {
-        ...request,
+      this.hold = await this.core.acquire({
+        keys: this.#keys,
+        waitMs: options.waitMs ?? 0,
+        signal: options.signal,
+        attempt: { ...request },
       });
     } catch (error) {
       const closed = error instanceof InDoubt ? error.problem.closed : undefined;
@@ -399,7 +422,7 @@ export class OnceCall {
         `recover returned ${inspect(found)}, so '${this.key}' is not settled; ${remedy}`,
       );
     if (found === 0 || found === 0n)
-      warn(`recover returned 0, so '${this.key}' counts as done; ${remedy}`);
+      warn(`recover returned 0, so '${this.key}' counts as done; ${remedy}`, "zero");
     return found;
   }
 
@@ -439,7 +462,7 @@ export class OnceCall {
       return this.readStoredResult(closed.result ?? "null");
     }
     try {
-      return await work();
+      return await this.core.transport.admission.runAsHolder(work);
     } finally {
       await this.release();
     }

@@ -103,6 +103,35 @@ export function listProperties(value: object): [string, unknown][] {
   return Object.entries(value).filter(([, each]) => each !== undefined);
 }
 
+/** The depth beyond which a value counts as cyclic. */
+const COPY_DEPTH_MAX = 32;
+
+/** Return a deep copy that has the same digest and stored text, or undefined if the value has an object of a further class. */
+export function copyPlainData<T extends object>(given: T): T | undefined {
+  let isPlain = true;
+  const copy = (value: unknown, depth: number): unknown => {
+    if (Object(value) !== value || !(isPlain &&= depth < COPY_DEPTH_MAX)) return value;
+    if (Array.isArray(value)) return value.map((each) => copy(each, depth + 1));
+    if (types.isDate(value)) return new Date(value);
+    if (types.isUint8Array(value)) return Buffer.from(value);
+    if (types.isSet(value)) return new Set(copy([...value], depth) as unknown[]);
+    if (types.isMap(value)) return new Map(copy([...value], depth) as [unknown, unknown][]);
+    if (!isPlainObject(value)) {
+      isPlain &&= [Decimal, Float, IsoTime, Duration].some((each) => value instanceof each);
+      return value;
+    }
+    const copied = { ...value };
+    // A path of `payload` can read a property that is not enumerable.
+    for (const name of Object.getOwnPropertyNames(value)) {
+      isPlain &&= Object.hasOwn(copied, name);
+      if (isPlain) copied[name] = copy(copied[name], depth + 1);
+    }
+    return copied;
+  };
+  const copied = copy(given, 0) as T;
+  return isPlain ? copied : undefined;
+}
+
 /** Return whether a value is what a lookup gives when it finds nothing, such as null, `""`, `[]` or `{ data: [] }`. */
 export function isEmpty(value: unknown): boolean {
   if (types.isMap(value) || types.isSet(value)) return value.size === 0;

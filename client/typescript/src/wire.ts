@@ -99,6 +99,11 @@ export function isSessionGone(problem: Problem | undefined): boolean {
   return problem?.code === "session_expired" || problem?.code === "no_such_session";
 }
 
+/** Return whether an acquire with a wait would have been queued instead of getting this refusal. */
+export function isKeyBusy(problem: Problem | undefined): problem is Problem {
+  return problem?.code === "held" || problem?.closed?.by === "delay";
+}
+
 export function isHoldGone(problem: Problem | undefined): boolean {
   return problem?.code === "not_held" || isSessionGone(problem);
 }

@@ -217,3 +217,18 @@ test("missing and misspelled options are refused", (t) => {
   script([], { resendForMs: 23 * 3600 });
   assert.match(warnings(), /for 23 days.*\n.*for only 82800 ms/);
 });
+
+test("a batch beyond the client's places is paid once each, beside an unrelated lock", async () => {
+  const [prefix, sent, booked] = [randomUUID(), [], []];
+  const send = ({ id }, { idempotencyKey }) => (
+    sent.push(id),
+    { ...PAID, reference: idempotencyKey }
+  );
+  const options = { find: () => null, book: ({ id }) => booked.push(id), resendForMs: 3_600_000 };
+  const collect = hf.payment(`${prefix}/{id}`, send, options);
+  const payAll = () =>
+    Promise.all(Array.from({ length: 900 }, (_, at) => collect({ id: at % 600 })));
+  const outcomes = await hf.withLock(prefix, payAll);
+  assert.ok(outcomes.every((each) => each.status === "paid"));
+  assert.deepEqual([sent.length, new Set(sent).size, new Set(booked).size], [600, 600, 600]);
+});

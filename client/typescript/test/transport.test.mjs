@@ -2,8 +2,6 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { createServer } from "node:http";
-import { json } from "node:stream/consumers";
 import { describe, test } from "node:test";
 import {
   connect,
@@ -13,37 +11,7 @@ import {
   Unreachable,
   Unsuitable,
 } from "../dist/index.mjs";
-
-const SILENT = () => new Promise(() => {});
-const problem = (status, code) => ({
-  type: `urn:holdfast:problem:${code}`,
-  status,
-  code,
-  detail: code,
-});
-const HEALTHY = {
-  sessions: (body) => ({ remaining_ms: body.ttl_ms }),
-  "locks/acquire": (body) => ({ token: body.request_id, keys: body.keys, idempotency_key: "i" }),
-};
-
-/** Start a node that answers as `script` says, and otherwise with success. It emits each path. */
-async function startNode(t, script = {}) {
-  const requests = [];
-  const server = createServer(async (request, response) => {
-    const [path, body] = [request.url.slice("/v1/".length), await json(request)];
-    requests.push({ path, ...body });
-    server.emit(path, body);
-    const answer = (await (script[path] ?? HEALTHY[path])?.(body, request)) ?? {
-      remaining_ms: 10_000,
-    };
-    response.writeHead(answer.status ?? 200).end(answer.page ?? JSON.stringify(answer));
-  });
-  await once(server.listen(0, "127.0.0.1"), "listening");
-  const stop = () => server.close().closeAllConnections();
-  t.after(stop);
-  const received = (path) => requests.filter((each) => each.path === path);
-  return { url: `http://127.0.0.1:${server.address().port}`, server, received, stop };
-}
+import { HEALTHY, problem, SILENT, startNode } from "./nodes.mjs";
 
 describe("tests that mostly wait", { concurrency: true }, () => {
   for (const [name, answer] of Object.entries({

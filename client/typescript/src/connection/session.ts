@@ -4,14 +4,21 @@
 // is closed only when it has no hold; otherwise it is left to expire, which tells the next holder of unfinished work.
 
 import { randomBytes } from "node:crypto";
-import { setMaxListeners } from "node:events";
 import { setTimeout as sleep } from "node:timers/promises";
 import { errorFromProblem, HoldfastError, LockLost, UnknownOutcome } from "../errors.js";
 import * as wire from "../wire.js";
+import { type AskTerms, RANK } from "./admission.js";
 import { now } from "./clock.js";
+import type { Signals } from "./gate.js";
 import type { KnownCluster } from "./known.js";
 import { armStandby, collectStandbyRenewals, disarmStandby } from "./standby.js";
-import { type PostOptions, type Response, SILENCE_MS, type Transport } from "./transport.js";
+import {
+  type PostOptions,
+  type Response,
+  SILENCE_MS,
+  SILENCE_MS_MAX,
+  type Transport,
+} from "./transport.js";
 
 /** The part of a lease that the client relies on. The rest covers clock drift, and lets aborted work stop. */
 const LEASE_FRACTION = 0.9;
@@ -32,11 +39,10 @@ const FOREIGN_CLUSTER: wire.Problem = {
     "this process has used another cluster at this address, whose records this one lacks, so finished work could happen again. Do not restart this worker: the nodes are too old to refuse the next one. Check the endpoints, and start the nodes on their earlier data; if that is lost, use `holdfast restore`. To go on without those records, run `holdfast verification start`",
 };
 
-export interface AcquireRequest {
+export interface AcquireRequest extends AskTerms {
   keys: readonly string[];
-  waitUntil: number;
   attempt?: wire.OnceAttempt;
-  signals: (AbortSignal | undefined)[];
+  signals: Signals;
 }
 
 export class Session {
@@ -60,24 +66,23 @@ export class Session {
     readonly transport: Transport,
     private readonly ttlMs: number,
     private readonly known: KnownCluster,
-  ) {
-    setMaxListeners(0, this.#ended.signal);
-  }
+  ) {}
 
   /** Return an open session. Every cluster that has it was told of the known cluster. */
-  async open(owner: string): Promise<Session> {
+  async open(owner: string, queuedAt?: number): Promise<Session> {
     const { known, transport, ttlMs } = this;
     const body = () => ({ session: this.id, ttl_ms: ttlMs, owner, cluster_id: this.#namedCluster });
+    const options = { isAdmitted: true, queuedAt };
     const named = (this.#namedCluster = known.id);
-    let response = await transport.post<wire.Lease>("sessions", body);
+    let response = await transport.post<wire.Lease>("sessions", body, options);
     if (named && ["bad_request", "conflict"].includes(response.problem?.code ?? "")) {
       // The node is too old for the id. A period on all keys shows a restore or an operator's consent.
-      const listed = await transport.post<wire.Periods>("verification", () => undefined);
+      const listed = await transport.post<wire.Periods>("verification", () => undefined, options);
       const isAccepted = listed.data?.periods.some(
         (each) => each.prefix === "" && each.operator !== "holdfast found",
       );
       this.#namedCluster = undefined;
-      response = await transport.post<wire.Lease>("sessions", body);
+      response = await transport.post<wire.Lease>("sessions", body, options);
       if (isAccepted && response.data && !response.data.cluster_id) known.id = undefined;
       this.#isForeign = response.data?.cluster_id !== known.id;
     }
@@ -114,9 +119,9 @@ export class Session {
     return !isFull && !this.#isRetired && this.remainingMs() > 0;
   }
 
-  /** Return a valid hold or a refusal, or undefined if the request must be repeated on another session. */
+  /** Send an admitted acquire. Return a valid hold or a refusal, or undefined if it must be repeated on another session. */
   async acquire(request: AcquireRequest): Promise<Hold | wire.Problem | undefined> {
-    const { keys, waitUntil, attempt, signals } = request;
+    const { keys, waitUntil, queuedAt, isBusy, attempt, signals } = request;
     if (attempt && this.#isForeign) {
       await this.retire(); // the next call checks again
       return FOREIGN_CLUSTER;
@@ -131,16 +136,18 @@ export class Session {
     let response: Response<wire.Grant>;
     try {
       response = await this.transport.post("locks/acquire", body, {
-        giveUpAt: Math.max(waitUntil, now()) + this.transport.timeoutMs,
+        isAdmitted: true,
+        waitUntil,
+        queuedAt,
+        silenceMs: isBusy ? SILENCE_MS_MAX : SILENCE_MS,
         signals: [...signals, this.#ended.signal],
       });
     } catch (error) {
       if (error === this.#ended.signal.reason) return undefined;
       // The lock may have been granted. After an abort the cluster is probably there, so the caller waits for the cancel.
       const isAborted = signals.some((each) => each?.aborted);
-      await this.cleanUp("locks/cancel", identity, isAborted ? SILENCE_MS : 0, () =>
-        this.#unsettled.delete(id),
-      );
+      const first = { timeoutMs: isAborted ? SILENCE_MS : 0, isAdmitted: true };
+      await this.cleanUp("locks/cancel", identity, first, () => this.#unsettled.delete(id));
       throw error;
     }
     this.#unsettled.delete(id);
@@ -153,19 +160,21 @@ export class Session {
     const hold = new Hold(this, { ...data, keys: [...keys] });
     this.#holds.set(data.token, hold);
     if (this.remainingMs() > 0) return hold;
-    await hold.release("unused");
+    await hold.release("unused", undefined, true);
     return undefined;
   }
 
-  /** Send a release or a cancel. Without success in `timeoutMs`, it is retried in the background for the session's life. */
+  /** Send a release or a cancel. Without success in `first.timeoutMs`, it is retried in the background for the session's life. */
   async cleanUp(
     path: string,
     body: object,
-    timeoutMs: number,
+    first: { timeoutMs: number; isAdmitted: boolean },
     forget: () => void,
   ): Promise<Response<unknown> | undefined> {
     const send = async (options: PostOptions) => {
-      const response = await this.transport.post(path, () => body, options).catch(() => undefined);
+      const response = await this.transport
+        .post(path, () => body, { ...options, rank: RANK.finishing })
+        .catch(() => undefined);
       // Below format level 8, a release cannot name its error.
       if (response?.problem?.code === "conflict") body = { ...body, error: undefined };
       return response?.problem && !wire.isHoldGone(response.problem) ? undefined : response;
@@ -178,7 +187,7 @@ export class Session {
       forget();
       await this.closeIfIdle(true);
     };
-    const response = timeoutMs > 0 ? await send({ giveUpAt: now() + timeoutMs }) : undefined;
+    const response = first.timeoutMs > 0 ? await send(first) : undefined;
     if (response) {
       forget();
       await this.closeIfIdle();
@@ -203,7 +212,7 @@ export class Session {
     if (!this.#isIdle() || !this.remainingMs()) return;
     if (!this.#isRetired) return void this.#idleTimer?.refresh();
     this.#end("the session is closed");
-    const options = { giveUpAt: now() + 2 * SILENCE_MS, isBackground };
+    const options = { timeoutMs: 2 * SILENCE_MS, isAdmitted: true, isBackground };
     // If this fails, the empty session expires.
     await Promise.allSettled([
       this.transport.post("sessions/close", () => ({ session: this.id }), options),
@@ -222,7 +231,13 @@ export class Session {
   async #keepRenewing(openedAt: number): Promise<void> {
     const { signal } = this.#ended;
     const silenceMs = Math.min(SILENCE_MS, this.ttlMs / 10);
-    const options = { giveUpAt: Infinity, silenceMs, signals: [signal], isBackground: true };
+    const options = {
+      timeoutMs: Infinity,
+      isAdmitted: true,
+      silenceMs,
+      signals: [signal],
+      isBackground: true,
+    };
     let renewAt = openedAt + this.ttlMs * RENEW_FRACTION;
     while (!signal.aborted) {
       await sleep(Math.max(1, renewAt - now()), undefined, { signal, ref: false });
@@ -317,7 +332,11 @@ export class Hold {
   }
 
   /** End the hold, unless it has ended. Return whether the cluster had kept it until now, or undefined if that is unknown. */
-  async release(outcome?: wire.ReleaseOutcome, error?: string): Promise<boolean | undefined> {
+  async release(
+    outcome?: wire.ReleaseOutcome,
+    error?: string,
+    isAdmitted = false,
+  ): Promise<boolean | undefined> {
     if (this.#hasEnded) return undefined;
     this.#hasEnded = true;
     const {
@@ -332,7 +351,7 @@ export class Hold {
     const response = await session.cleanUp(
       "locks/release",
       body,
-      Math.min(timeoutMs, session.transport.timeoutMs),
+      { timeoutMs: Math.min(timeoutMs, session.transport.timeoutMs), isAdmitted },
       () => session.forget(token),
     );
     if (response?.mayHaveActed && wire.isSessionGone(response.problem)) return undefined;
@@ -359,7 +378,9 @@ export class Hold {
   async #post(path: string, fields: object): Promise<void> {
     const { keys, token } = this.response;
     const body = { session: this.session.id, token, ...fields };
-    const { problem, mayHaveActed } = await this.session.transport.post(path, () => body);
+    const { problem, mayHaveActed } = await this.session.transport.post(path, () => body, {
+      rank: RANK.finishing,
+    });
     if (!problem) return;
     if (!wire.isHoldGone(problem)) throw errorFromProblem(problem, `'${keys[0]}'`);
     this.lose(problem.detail);

@@ -7,32 +7,45 @@ import * as http from "node:http";
 import * as https from "node:https";
 import { createSecureContext, type SecureContextOptions } from "node:tls";
 import { isDeepStrictEqual } from "node:util";
-import { UnknownOutcome, Unreachable } from "../errors.js";
+import { LockLost, UnknownOutcome, Unreachable } from "../errors.js";
 import type { Problem } from "../wire.js";
+import { Admission, RANK } from "./admission.js";
 import { now } from "./clock.js";
 import { keepLastValue, type TlsOptions } from "./credentials.js";
+import { onAbort, type Signals } from "./gate.js";
 import type { Target } from "./standby.js";
 
 /** The time after which a silent node's request also goes to the next node. It doubles each time. */
 export const SILENCE_MS = 1_000;
 /** Repeats a waiting acquire before its 30 s at the cluster are over, which keeps its place in the queue. */
-const SILENCE_MS_MAX = 10_000;
+export const SILENCE_MS_MAX = 10_000;
 const OPEN_TRIES_MAX = 8;
 /** The time after which an unused connection is closed. */
 const IDLE_SOCKET_MS = 5_000;
 const TLS_READ_INTERVAL_MS = 1_000;
 const BACKOFF_MS = 20;
 const BACKOFF_MS_MAX = 500;
+/** All hedges and retries share a budget of one in this time, so that a slow cluster gets less traffic. */
+const REPEAT_INTERVAL_MS = 50;
+const REPEAT_BURST = 64;
 /** Above a page of closed keys with their kept arguments. */
 const RESPONSE_BYTES_MAX = 64 * 2 ** 20;
 /** One node may refuse a retry with these although another has accepted the request. */
 const NODE_LOCAL_CODES = new Set(["limit_reached", "unauthenticated", "forbidden"]);
 
 export interface PostOptions {
-  giveUpAt?: number;
+  rank?: number;
+  /** Whether the request needs no place, or its caller has one. Waiting for a second place could deadlock. */
+  isAdmitted?: boolean;
+  /** Only a renewal has `Infinity`. Its repeats are free, and its responses say nothing about admitted requests. */
+  timeoutMs?: number;
+  /** The end of an acquire's wait at the cluster, from which its timeout counts. */
+  waitUntil?: number;
+  /** When the caller began to wait for admission. */
+  queuedAt?: number;
   silenceMs?: number;
   /** The first of these to abort ends the request with its reason. */
-  signals?: (AbortSignal | undefined)[];
+  signals?: Signals;
   /** A background request does not keep the process alive. */
   isBackground?: boolean;
 }
@@ -52,6 +65,7 @@ interface Exchange {
 type Ending = { data?: unknown; problem?: Problem; error?: Error };
 
 export class Transport {
+  readonly admission: Admission;
   readonly #endpoints: URL[];
   readonly #token: () => string | undefined;
   readonly #readTls: () => TlsOptions;
@@ -61,6 +75,10 @@ export class Transport {
   #tlsReadAt = -Infinity;
   #preferred = 0;
   #hasResponded = false;
+  /** The time up to which the budget of repeats is spent. */
+  #repeatsSpentUntil = -Infinity;
+  /** When the latest try was sent that has got a prompt response. */
+  #promptTrySentAt = -Infinity;
 
   constructor(
     endpoints: URL[],
@@ -68,6 +86,7 @@ export class Transport {
     token: () => string | undefined,
     tls: () => TlsOptions,
   ) {
+    this.admission = new Admission(timeoutMs);
     this.#endpoints = endpoints;
     this.#token = token;
     this.#readTls = keepLastValue("the TLS configuration", () => {
@@ -80,13 +99,43 @@ export class Transport {
     this.#refreshAgents();
   }
 
-  /** Send a request to one node after another until a response is definite. Silent tries stay open meanwhile. Without a body it is a GET. */
+  /** Wait for a place, send a request, and tell the admission whether the cluster responds. Without a body it is a GET. */
   async post<T>(
     path: string,
     body: () => object | undefined,
     options: PostOptions = {},
   ): Promise<Response<T>> {
-    const { giveUpAt = now() + this.timeoutMs, signals = [], isBackground = false } = options;
+    const { rank = RANK.read, signals = [], isBackground } = options;
+    if (!options.isAdmitted) {
+      return this.admission.admit(path, { rank, signals, isBackground }, (queuedAt) =>
+        this.post(path, body, { ...options, isAdmitted: true, queuedAt }),
+      );
+    }
+    const sentAt = now();
+    const { timeoutMs = this.timeoutMs, waitUntil = 0, queuedAt = sentAt } = options;
+    const isRenewal = timeoutMs === Infinity;
+    const start = Math.max(this.admission.findStart(queuedAt), waitUntil);
+    const giveUpAt = Math.max(start + timeoutMs, sentAt + Math.min(timeoutMs, SILENCE_MS));
+    try {
+      const response = await this.#tryNodes<T>(path, body, giveUpAt, options);
+      if (!isRenewal) this.admission.noteResponse();
+      return response;
+    } catch (error) {
+      const isSilence = [Unreachable, UnknownOutcome, LockLost].some((it) => error instanceof it);
+      if (isSilence && !isRenewal && waitUntil < now())
+        this.admission.noteSilence(Math.max(sentAt, waitUntil));
+      throw error;
+    }
+  }
+
+  /** Try one node after another until a response is definite. Silent tries stay open meanwhile. */
+  async #tryNodes<T>(
+    path: string,
+    body: () => object | undefined,
+    giveUpAt: number,
+    options: PostOptions,
+  ): Promise<Response<T>> {
+    const { signals = [], isBackground = false } = options;
     const count = this.#endpoints.length;
     const open = new Set<Exchange>();
     const ended: [Exchange, Ending][] = [];
@@ -101,7 +150,7 @@ export class Transport {
     const wake = () => resume?.();
     const isUncertain = () => mayHaveActed || [...open].some((each) => each.isSent);
 
-    for (const signal of signals) signal?.addEventListener("abort", wake);
+    const stopListening = onAbort(signals, wake);
     try {
       for (;;) {
         for (const [exchange, { data, problem, error }] of ended.splice(0)) {
@@ -109,6 +158,8 @@ export class Transport {
           if (!error && (!problem || isDefinite(problem, isUncertain()))) {
             [this.#preferred, this.#hasResponded] = [exchange.node, true];
             const { sentAt } = exchange;
+            if (now() < sentAt + SILENCE_MS)
+              this.#promptTrySentAt = Math.max(this.#promptTrySentAt, sentAt);
             return { data, problem, sentAt, mayHaveActed: isUncertain() } as Response<T>;
           }
           mayHaveActed ||= problem
@@ -132,6 +183,13 @@ export class Transport {
         if (latest && (now() >= giveUpAt || isWrongAddress)) {
           throw buildFailure(path, isUncertain(), cause);
         }
+        if (
+          latest &&
+          now() >= nextTryAt &&
+          options.timeoutMs !== Infinity &&
+          !this.#mayRepeat(latest)
+        )
+          nextTryAt = now() + REPEAT_INTERVAL_MS * (1 + 2 * Math.random());
         if (now() >= nextTryAt) {
           if (latest && open.has(latest)) {
             silenceMs = Math.min(2 * silenceMs, SILENCE_MS_MAX);
@@ -159,7 +217,7 @@ export class Transport {
         clearTimeout(timer);
       }
     } finally {
-      for (const signal of signals) signal?.removeEventListener("abort", wake);
+      stopListening();
       for (const { request } of open) request.destroy();
     }
   }
@@ -175,6 +233,15 @@ export class Transport {
       url: url.href,
       options: { ...(this.#tls as https.RequestOptions), ...this.#buildOptions(url, path, "POST") },
     }));
+  }
+
+  /** Return whether a try may be repeated now. That is free if a later try has shown that the cluster is not slow. */
+  #mayRepeat({ sentAt }: Exchange): boolean {
+    if (this.#promptTrySentAt > sentAt || now() >= sentAt + SILENCE_MS_MAX) return true;
+    if (this.#repeatsSpentUntil > now()) return false;
+    const earliest = now() - REPEAT_BURST * REPEAT_INTERVAL_MS;
+    this.#repeatsSpentUntil = Math.max(this.#repeatsSpentUntil, earliest) + REPEAT_INTERVAL_MS;
+    return true;
   }
 
   /** Read the TLS configuration if that is due, and leave the connections of an outdated one. */

@@ -196,13 +196,17 @@ export class PaymentCall extends OnceCall {
       if (!progress.outcome || this.hold.remainingMs() === 0) throw error;
       const outcome = await this.#finish(progress);
       if (!maySend) throw error; // the provider must repeat its event
-      warn(`'${this.key}' is ${outcome.status}, but its lookup has failed: ${error}`);
+      warn(
+        `'${this.key}' is ${outcome.status}, but its lookup has failed: ${error}`,
+        "failed lookup",
+      );
       return outcome;
     }
     const known = progress.outcome;
     if (!found && known && this.definition.payment.find && !isDeepStrictEqual(known, NOT_FOUND))
       warn(
         `find has no trace of '${this.key}', which is ${known.status}; unless the provider forgets such payments, find misses charges`,
+        "no trace",
       );
     if (!found && this.hold.response.doubt_check_after_ms === undefined) {
       found = await this.#handleUnfound(maySend, isComplete());
@@ -334,6 +338,7 @@ export class PaymentCall extends OnceCall {
     } else if (progress.outcome?.status === "paid" && found.status === "declined") {
       warn(
         `'${this.key}' stays paid, although find reports a decline; if the money has come back, let find return the status "reversed"`,
+        "stays paid",
       );
     }
     return advanced;
@@ -382,7 +387,7 @@ export class PaymentCall extends OnceCall {
     // A further mark would restart the time for which the key is overdue.
     if (dueMs !== 0) await this.report(this.hold.mark("pending", 0));
     const detail = `it has been processing for ${(ageMs / DAY_MS).toFixed(1)} days, which exceeds processingMaxMs; ${RESOLVE}`;
-    warn(`'${this.key}' needs a person: ${detail}`);
+    warn(`'${this.key}' needs a person: ${detail}`, "overdue");
     this.#leaveOpen("review", detail, "ProcessingTooLong");
     return found;
   }
