@@ -7,6 +7,7 @@ would share a key (None, an empty string), or if the key would differ between pr
 from __future__ import annotations
 
 import enum
+import functools
 import operator
 import re
 import string
@@ -87,7 +88,7 @@ class KeyTemplates:
         """Return the string that `arguments` puts into each placeholder of the first key template."""
         return [self._render_placeholder(path, arguments) for _, path in self._templates[0] if path]
 
-    @property
+    @functools.cached_property
     def literal_texts(self) -> tuple[str, ...]:
         """The texts before, between and after the placeholders of the first template."""
         texts = [""]

@@ -11,13 +11,19 @@ import time
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from holdfast import errors
 from holdfast.locking import flows
 from holdfast.locking.cluster_calls import UPGRADE_MESSAGE
 from holdfast.once.due_keys import PAGE_KEYS
 from holdfast.once.heartbeat import HeartbeatWriter
 from holdfast.once.scheduler import HANGING_MAX
+from holdfast.protocol.bodies import ListClosedKeysBody
+from holdfast.protocol.decoding import decode_response
+from holdfast.protocol.views import ClosedKeyView, ClosedPage
 from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.wire import LIST_LIMIT_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping
@@ -26,7 +32,6 @@ if TYPE_CHECKING:
     from holdfast.locking.flows import Flow
     from holdfast.once.due_keys import Sweep
     from holdfast.once.scheduler import Handler, Scheduler, Turn
-    from holdfast.results.closed import Closure
     from holdfast.runtime.clock import Clock
 
 RECOVER_SECONDS_MAX: Final = 300.0
@@ -55,19 +60,28 @@ def link_async_client(client: ClusterCalls, scheduler: Scheduler, clock: Clock) 
     return ClientLink(heartbeats, lambda it: run_turn_in_task(it, clock), lambda work: work(client))
 
 
-async def list_open_keys(client: ClusterCalls, prefixes: list[str]) -> list[Closure]:
-    """List the pending keys, then the in-doubt keys. This order cannot miss a pending key that becomes in doubt meanwhile."""
-    try:
-        return [
-            closed
-            for prefix in prefixes
-            for by in ("pending", "in_doubt")
-            async for closed in client.all_closures(prefix, by=by)
-        ]
-    except errors.BadRequest as refusal:
-        if refusal.field == "by":
-            raise errors.Unsuitable(UPGRADE_MESSAGE) from refusal
-        raise
+async def list_open_keys(client: ClusterCalls, prefixes: list[str]) -> list[ClosedKeyView]:
+    """List the pending keys, then the in-doubt keys. This order cannot miss a pending key that becomes in doubt meanwhile.
+
+    The entries stay in their wire form, because a `Closure` for each key that is not due would double the cost of a pass.
+    """
+    listed: list[ClosedKeyView] = []
+    limit: int | None = LIST_LIMIT_MAX
+    requests = [ListClosedKeysBody(it, by) for it in prefixes for by in ("in_doubt", "pending")]
+    while requests:
+        try:
+            body = await client._send_read_request(replace(requests[-1], limit=limit))  # noqa: SLF001 - the wire form
+        except errors.BadRequest as refusal:
+            if refusal.field == "by":
+                raise errors.Unsuitable(UPGRADE_MESSAGE) from refusal
+            if refusal.field != "limit" or limit is None:
+                raise
+            limit = None  # the node allows fewer
+        else:
+            page, request = decode_response(body, ClosedPage), requests.pop()
+            listed += page.closed
+            requests += [replace(request, after=page.next)] if page.next is not None else []
+    return listed
 
 
 async def run_turn_in_task(turn: Turn, clock: Clock) -> None:

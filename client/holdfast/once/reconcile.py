@@ -281,13 +281,18 @@ def find_reason_to_wait(closed: Closure, older_than: float) -> ReconciledKey | N
     if doubt.recovering:
         return ReconciledKey(key, "busy", "another call is recovering it")
     if doubt.check_after:
-        return ReconciledKey(key, "pending", f"due in {math.ceil(doubt.check_after)} s")
+        return report_pending(key, doubt.check_after)
     if doubt.age < older_than:
         return ReconciledKey(key, "young", f"its last attempt ended {doubt.age:.0f} s ago")
     rest = min(BACKOFF_FRACTION * doubt.age, BACKOFF_FACTOR_MAX * older_than)
     if doubt.later_age is None or doubt.later_age >= rest or _has_check_time_from_lookup(doubt):
         return None
     return ReconciledKey(key, "backoff", f"it was looked up {doubt.later_age:.0f} s ago")
+
+
+def report_pending(key: str, seconds: float) -> ReconciledKey:
+    """Return the report of a pending key that is due in `seconds`."""
+    return ReconciledKey(key, "pending", f"due in {math.ceil(seconds)} s")
 
 
 def is_repeated(closed: Closure) -> bool:

@@ -21,13 +21,17 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from msgspec import UNSET
+
 from holdfast.errors import Unsuitable
 from holdfast.locking.cluster_calls import UPGRADE_MESSAGE
 from holdfast.once.backlog import WINDOW_SECONDS, LoadMeter
 from holdfast.once.due_keys import DueKeys, QueuedKey, rank_repeated_last
-from holdfast.once.reconcile import KeyLookup, find_reason_to_wait, is_repeated
+from holdfast.once.reconcile import KeyLookup, find_reason_to_wait, is_repeated, report_pending
 from holdfast.once.restoring import ArgumentsUnavailable, restore_calls
+from holdfast.results.parsing import parse_closed_key
 from holdfast.results.reconciliation import ReconciledKey, Reconciliation
+from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -35,6 +39,7 @@ if TYPE_CHECKING:
     from holdfast.keys.key_templates import KeyTemplates
     from holdfast.once.due_keys import Sweep
     from holdfast.once.reconcile import BoundFunctions, ReconcileOptions
+    from holdfast.protocol.views import ClosedKeyView
     from holdfast.results.closed import Closure, Doubt
     from holdfast.wire import Due
 
@@ -212,26 +217,27 @@ class Scheduler:
         found = {each.templates.prefix for each in self.handlers_by_client[client]}
         return sorted(each for each in found if not each.startswith(tuple(found - {each})))
 
-    def add_keys(self, client: Any, listed: Iterable[Closure]) -> None:
+    def add_keys(self, client: Any, listed: Iterable[ClosedKeyView]) -> None:
         """Queue the open keys of `client` for a single pass, and report those that are pending and not due."""
-        waiting, queued = [], []
-        for key, closed in {each.key: each for each in listed}.items():
+        pending, queued = [], []
+        for key, view in {each.key: each for each in listed}.items():
             handler, values = self._find_handler(client, key)
             if handler is None:
                 continue
-            if (doubt := closed.doubt) is None:
+            if (doubt := view.doubt) is UNSET:
                 raise Unsuitable(UPGRADE_MESSAGE)
             # Only its arguments tell whether a key with a further slash belongs to a longer template.
-            if doubt.check_after and "/" not in "".join(values):
-                waiting.append(closed)
+            if doubt.check_after_ms and not doubt.recovering and "/" not in "".join(values):
+                pending.append(report_pending(key, doubt.check_after_ms / MS_PER_SECOND))
             else:
-                is_check = doubt.check_after is not None and not doubt.note
-                queued.append((closed, handler.keys.checks if is_check else handler.keys.doubts))
-        self._total += len(waiting) + len(queued)
+                is_check = doubt.check_after_ms is not None and not doubt.note
+                sweep = handler.keys.checks if is_check else handler.keys.doubts
+                queued.append((parse_closed_key(view), sweep))
+        self._total += len(pending) + len(queued)
         for closed, sweep in sorted(queued, key=lambda it: (rank_repeated_last(it[0]), it[0].key)):
             sweep.queue.append(QueuedKey(closed, math.inf))
-        for closed in waiting:
-            self._add_report(cast("ReconciledKey", find_reason_to_wait(closed, 0.0)))
+        for report in pending:
+            self._add_report(report)
 
     def drop_keys(self, client: Any) -> None:
         """End a single pass for `client`, whose store has failed."""
