@@ -247,7 +247,7 @@ class ClusterCalls:
             after: The `next` value of the previous page.
 
         Returns:
-            One page of closed keys.
+            One page of closed keys. It may be short, or empty, without being the last.
 
         Raises:
             Refused: The request is invalid or not allowed.

@@ -282,8 +282,8 @@ class OnceResultStore(Protocol):
 
     async def list_closed_keys(
         self, prefix: str, by: ClosedBy | Due | None, after: str | None, limit: int
-    ) -> list[ClosedView]:
-        """Return up to `limit` closed keys, sorted by key."""
+    ) -> tuple[list[ClosedView], str | None]:
+        """Return up to `limit` closed keys, sorted by key, and the cursor of the next page. A short page need not be the last."""
         ...
 
     async def read_session_ages(self, owner_prefix: str) -> dict[str, int]:

@@ -222,9 +222,10 @@ class StoreTransport:
     async def _list_closed_keys(self, body: bodies.ListClosedKeysBody) -> ClosedPage:
         store = self._require_result_store("it has no closed keys to list")
         read = operations.parse_closed_keys_request(body, wire.LIST_LIMIT_MAX)
-        found = await store.list_closed_keys(read.prefix, read.by, read.after, read.limit + 1)
-        page = [build_closed_key_view(each) for each in found[: read.limit]]
-        return ClosedPage(page, page[-1].key if len(found) > read.limit else None)
+        found, following = await store.list_closed_keys(
+            read.prefix, read.by, read.after, read.limit
+        )
+        return ClosedPage([build_closed_key_view(each) for each in found], following)
 
     def _require_result_store(self, consequence: str) -> OnceResultStore:
         if self._records is None:

@@ -14,7 +14,7 @@ from sqlalchemy.exc import OperationalError
 import holdfast
 from holdfast.stores.base import DoneResult, Refusal, StoreAcquireRequest
 from holdfast.stores.sql import sweeping
-from holdfast.stores.sql.calls import acquires, endings, session_calls
+from holdfast.stores.sql.calls import acquires, endings, listings, session_calls
 from holdfast.stores.sql.dialects import DIALECTS, get_dialect
 from holdfast.stores.sql.rows import generations, once_rows
 from holdfast.stores.sql.schema import tables
@@ -129,7 +129,7 @@ def test_cleanup_deletes_expired_results_in_bounded_batches_and_keeps_unresolved
         for left in (2, 0):
             run_batch(connection)
             assert connection.execute(expired).scalar() == left
-        closed = once_rows.list_closed_keys(connection, "", None, None, 10)
+        closed = listings.list_closed_keys(connection, "", None, None, 10).closed
         assert [(each.key, each.by, each.ended) for each in closed] == [
             ("k1", "in_doubt", "expired"),
             ("k2", "in_doubt", "released"),
@@ -196,8 +196,9 @@ def test_sweep_deletes_abandoned_lookups_and_the_expired_generations_of_free_key
     assert "card-4242" not in dump_tables(engine)
 
 
+@pytest.mark.parametrize("by", ["in_doubt", None])
 def test_filtered_listing_reads_on_until_its_page_is_full(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch
+    engine: Engine, by: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Running attempts are not listed, and must not make a page look like the last."""
     monkeypatch.setattr(once_rows, "SCANNED_ROWS_MIN", 1)
@@ -206,7 +207,7 @@ def test_filtered_listing_reads_on_until_its_page_is_full(
             token = attempt(connection, number)
             if number % 3 == 0:
                 endings.release_hold(connection, SESSION, token, "failed")
-        closed = once_rows.list_closed_keys(connection, "k", "in_doubt", None, 2)
+        closed = listings.list_closed_keys(connection, "k", by, None, 2).closed
         assert [each.key for each in closed] == ["k3", "k6"]
 
 
@@ -218,11 +219,12 @@ def test_listing_of_unsettled_keys_skips_done_records_by_an_index(engine: Engine
         once_rows.replace_records(connection, done, token=1, result=b"", expires_ms=2**60)
         connection.exec_driver_sql(f"ANALYZE {'TABLE' * (engine.name == 'mysql')} holdfast_records")
         event.listen(connection, "before_cursor_execute", lambda *args: queries.append(args[2:4]))
-        assert not once_rows.list_closed_keys(connection, "k", by, None, 10)
+        assert not listings.list_closed_keys(connection, "k", by, None, 10).closed
         explain = "EXPLAIN QUERY PLAN" if engine.name == "sqlite" else "EXPLAIN"
         query, parameters = queries[-1]
         plan = connection.exec_driver_sql(f"{explain} {query}", parameters).all()
-    assert "holdfast_records_expiry" in str([getattr(each, "key", tuple(each)) for each in plan])
+    index = "holdfast_records_expiry" if by == "pending" else "holdfast_records_due"
+    assert index in str([getattr(each, "key", tuple(each)) for each in plan])
 
 
 async def test_old_lock_rows_are_deleted_even_when_no_new_session_is_opened(

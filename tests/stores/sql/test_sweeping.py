@@ -158,10 +158,25 @@ def test_finished_round_holds_off_other_clients_and_earlier_releases(connection)
     is_due_for_earlier_release = tables.store.c.swept_ms < tables.now_ms() + 1_800_000
     assert not connection.execute(select(is_due_for_earlier_release)).scalar()
     add_ended_holds(connection, range(1, 41))
+    get_dialect(connection).draw_tokens(connection, 1)
     assert create_sweeper(connection).run_batch() > sweeping.PAUSE_MS
     assert count_rows(connection, locks) == 40
     connection.execute(update(tables.store).values(swept_ms=2**60))  # the clock was set back
     create_sweeper(connection).run_batch()
+    assert count_rows(connection, locks) < 40
+
+
+@only_sqlite
+def test_idle_store_passes_over_its_lock_rows_only_after_a_grant_or_a_long_time(
+    connection, monkeypatch
+):
+    monkeypatch.setattr(sweeping, "IDLE_SWEEP_EVERY_MS", 2**60)
+    run_round(connection)
+    add_ended_holds(connection, range(1, 41))
+    run_round(connection)
+    assert count_rows(connection, locks) == 40
+    monkeypatch.setattr(sweeping, "IDLE_SWEEP_EVERY_MS", 1)
+    run_round(connection)
     assert count_rows(connection, locks) < 40
 
 

@@ -1,7 +1,7 @@
 """The kinds of obsolete rows in the SQL tables, and how one bounded batch of each is found and removed.
 
 Invariants:
-* A search only reads, and follows an index that every release has created, over a bounded number of rows.
+* A search only reads, and follows an index over a bounded number of rows.
 * A removal gets the keys that a search has found, and checks again whatever may have changed since.
 * Conditions on other tables are scalar subqueries, which run row by row. With EXISTS instead, PostgreSQL may read a whole table.
 """
@@ -16,8 +16,9 @@ from holdfast.stores.base import ENDED_SESSION_SECONDS
 from holdfast.stores.sql.calls import attempts
 from holdfast.stores.sql.calls.reads import read_clock_ms
 from holdfast.stores.sql.dialects import get_dialect
-from holdfast.stores.sql.rows import generations, key_rows, once_codec
+from holdfast.stores.sql.rows import due_rows, generations, key_rows, once_codec
 from holdfast.stores.sql.rows.access import can_use_records_table
+from holdfast.stores.sql.rows.once_rows import build_page_start
 from holdfast.stores.sql.rows.statements import select_unsettled, session_is_alive
 from holdfast.stores.sql.schema.tables import locks, queue, records, requests, sessions
 from holdfast.wire import MS_PER_SECOND
@@ -44,11 +45,13 @@ class Batch(NamedTuple):
         now_ms: The database's time. It is a parameter because PostgreSQL uses no index for a comparison with its running clock.
         evicted_token: The rows of ended locks may be deleted up to this fencing token.
         rows: The most rows to remove with one statement.
+        last_token: The highest fencing token so far.
     """
 
     now_ms: int
     evicted_token: int
     rows: int
+    last_token: int = 0
 
 
 class Found(NamedTuple):
@@ -70,27 +73,37 @@ def _has_row(query: Select[Any]) -> ColumnElement[bool]:
 
 
 def _read_window(
-    connection: Connection, key: Column[str], ordered: Select[Any], after: str, count: int
+    connection: Connection,
+    key: Column[str],
+    ordered: Select[Any],
+    after: str,
+    count: int,
+    first: str = "",
 ) -> tuple[Select[Any], str | None]:
     """Limit the query `ordered` to `count` rows after the key `after`. Return it and its last key (None if fewer rows remain)."""
-    rest = ordered.where(key > after)
+    rest = ordered.where(build_page_start(key, first, after))
     last = connection.execute(rest.offset(count - 1).limit(1)).scalar()
     return (rest if last is None else rest.where(key <= last)), last
 
 
-def _search(
-    connection: Connection, key: Column[str], condition: ColumnElement[bool], after: str, count: int
+def search(
+    connection: Connection,
+    key: Column[str],
+    condition: ColumnElement[bool],
+    after: str,
+    count: int,
+    first: str = "",
 ) -> Found:
-    """Find up to `count` keys that meet `condition`, in a bounded scan after the key `after`. Stored `once` results are skipped."""
+    """Find up to `count` keys from `first` on that meet `condition`, in a bounded scan after `after`. Done records are skipped."""
     ordered = select(key).order_by(key)
     if key is records.c.key:
         ordered = select_unsettled(select(key))
-    window, last = _read_window(connection, key, ordered, after, SEARCHED_ROWS)
+    window, last = _read_window(connection, key, ordered, after, SEARCHED_ROWS, first)
     keys = list(connection.execute(window.where(condition).limit(count)).scalars())
     return Found(keys, keys[-1] if len(keys) == count else last)
 
 
-def _select_unlocked(
+def select_unlocked(
     connection: Connection, key: Column[str], keys: list[str], condition: ColumnElement[bool]
 ) -> Sequence[str]:
     """Lock the rows of `keys` that no other transaction has locked, and return the keys of those that still meet `condition`."""
@@ -104,7 +117,7 @@ def _delete_unlocked(
     connection: Connection, key: Column[str], keys: list[str], condition: ColumnElement[bool]
 ) -> None:
     get_dialect(connection).delete_rows(
-        connection, key, _select_unlocked(connection, key, keys, condition)
+        connection, key, select_unlocked(connection, key, keys, condition)
     )
 
 
@@ -135,7 +148,7 @@ def _is_evictable(connection: Connection, batch: Batch) -> ColumnElement[bool]:
 
 
 def _find_ended_holds(connection: Connection, batch: Batch, after: str) -> Found:
-    return _search(connection, locks.c.key, _is_evictable(connection, batch), after, batch.rows)
+    return search(connection, locks.c.key, _is_evictable(connection, batch), after, batch.rows)
 
 
 def _delete_ended_holds(connection: Connection, batch: Batch, keys: list[str]) -> None:
@@ -158,7 +171,7 @@ def _is_old_session(batch: Batch) -> ColumnElement[bool]:
 
 def _find_sessions_with_requests(connection: Connection, batch: Batch, after: str) -> Found:
     condition = and_(_is_old_session(batch), _HAS_REQUESTS)
-    return _search(connection, sessions.c.id, condition, after, batch.rows)
+    return search(connection, sessions.c.id, condition, after, batch.rows)
 
 
 def _delete_requests(connection: Connection, batch: Batch, ids: list[str]) -> bool:
@@ -180,7 +193,7 @@ def _find_old_sessions(connection: Connection, batch: Batch, after: str) -> Foun
         else_=_has_row(holds.where(locks.c.ended.is_(None))),
     )
     condition = and_(_is_old_session(batch), ~_HAS_REQUESTS, ~is_needed)
-    return _search(connection, sessions.c.id, condition, after, batch.rows)
+    return search(connection, sessions.c.id, condition, after, batch.rows)
 
 
 def _delete_sessions(connection: Connection, batch: Batch, ids: list[str]) -> None:
@@ -213,11 +226,26 @@ def _delete_expired_results(connection: Connection, batch: Batch, keys: list[str
     _delete_unlocked(connection, records.c.key, keys, records.c.expires_ms + 0 <= batch.now_ms)
 
 
-def _find_abandoned_attempts(connection: Connection, _batch: Batch, after: str) -> Found:
+def _search_unmarked(
+    connection: Connection, condition: ColumnElement[bool], after: str, count: int
+) -> Found:
+    """Search `holdfast_records` for rows that cannot have a due mark. With the index, this skips all open keys that have one."""
     if not can_use_records_table(connection):
         return Found([], None)
+    dialect, key, size = get_dialect(connection), records.c.key, due_rows.UNSORTED_ROWS_MAX
+    keys = None
+    if dialect.has_due_index(connection):
+        keys = due_rows.list_candidates(connection, (), [], after, size)
+    if keys is None or len(keys) == size:
+        return search(connection, key, condition, after, count)
+    query = select(key, _IS_UNSETTLED & condition).where(dialect.is_listed(key, keys))
+    found = sorted(each for each, is_met in connection.execute(query) if is_met and each > after)
+    return Found(found[:count], found[count - 1] if len(found) >= count else None)
+
+
+def _find_abandoned_attempts(connection: Connection, _batch: Batch, after: str) -> Found:
     abandoned = and_(records.c.session.isnot(None), ~_IS_HELD)
-    return _search(connection, records.c.key, abandoned, after, KEYS_PER_BATCH)
+    return _search_unmarked(connection, abandoned, after, KEYS_PER_BATCH)
 
 
 def _end_abandoned_attempts(connection: Connection, _batch: Batch, keys: list[str]) -> None:
@@ -226,9 +254,7 @@ def _end_abandoned_attempts(connection: Connection, _batch: Batch, keys: list[st
 
 
 def _find_undated_doubts(connection: Connection, batch: Batch, after: str) -> Found:
-    if not can_use_records_table(connection):
-        return Found([], None)
-    return _search(connection, records.c.key, _IS_UNDATED, after, batch.rows)
+    return _search_unmarked(connection, _IS_UNDATED, after, batch.rows)
 
 
 def _date_found_doubts(connection: Connection, _batch: Batch, keys: list[str]) -> None:
@@ -244,7 +270,7 @@ def date_first_doubts(connection: Connection) -> None:
 
 def date_doubts(connection: Connection, keys: list[str]) -> None:
     """Record the current time as the start of the in-doubt state, for any of `keys` that an older version stored without a time."""
-    undated = _select_unlocked(connection, records.c.key, keys, _IS_UNDATED)
+    undated = select_unlocked(connection, records.c.key, keys, _IS_UNDATED)
     details = once_codec.encode_age(read_clock_ms(connection))
     connection.execute(update(records).where(records.c.key.in_(undated)).values(result=details))
 

@@ -16,16 +16,23 @@ import logging
 import threading
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple, get_args
 
 from holdfast.stores import base
 from holdfast.stores.base import DoneResult, Refusal, Resolution, StoreAcquireRequest
 from holdfast.stores.granted_holds import GrantedHolds, RunningAttempts
 from holdfast.stores.sql import obsolete_rows, sweeping
-from holdfast.stores.sql.calls import acquires, endings, export_import, reads, session_calls
+from holdfast.stores.sql.calls import (
+    acquires,
+    endings,
+    export_import,
+    listings,
+    reads,
+    session_calls,
+)
 from holdfast.stores.sql.connections.database import Database, DiskFull
 from holdfast.stores.sql.connections.direct_calls import DirectCalls
-from holdfast.stores.sql.rows import once_rows, periods
+from holdfast.stores.sql.rows import periods
 from holdfast.stores.threads import StoreThreadPool
 from holdfast.stores.waiting import QueuedAcquireState, WaiterWakeups, wait_for_grant
 from holdfast.wire import Code, Due
@@ -189,16 +196,20 @@ class SqlStore:
 
     async def list_closed_keys(
         self, prefix: str, by: ClosedBy | Due | None, after: str | None, limit: int
-    ) -> list[ClosedView]:
-        """List up to `limit` done, in-doubt or pending keys in order. Also timestamp any listed in-doubt key that lacks a time."""
-        page = await self._read_txn(once_rows.list_closed_keys, prefix, by, after, limit)
-        ageless = [each for each in page if each.doubt and not each.doubt.age_ms]
-        if undated := [each.key for each in ageless if not each.ended_wall_ms]:
-            try:
+    ) -> tuple[list[ClosedView], str | None]:
+        """List a page of closed keys, and its cursor. Also add the times and due marks that rows of earlier releases lack."""
+        listing = await self._read_txn(listings.list_closed_keys, prefix, by, after, limit)
+        ageless = [each for each in listing.closed if each.doubt and not each.doubt.age_ms]
+        try:
+            if undated := [each.key for each in ageless if not each.ended_wall_ms]:
                 await self._write_txn(obsolete_rows.date_doubts, undated)
-            except sweeping.FAILURES as error:
-                log.info("could not date the doubts of earlier releases: %s", error)
-        return page
+            if listing.unmarked or len(listing.ripe) >= listings.RIPE_ROWS_MIN:
+                await self._write_txn(listings.update_marks, listing)
+        except sweeping.FAILURES as error:
+            log.info("could not update the times and due marks of open keys: %s", error)
+        if listing.lacks_index and by in get_args(Due):
+            self._sweeper.start_index_build(self._database.add_due_index)
+        return listing.closed, listing.following
 
     async def read_session_ages(self, owner_prefix: str) -> dict[str, int]:
         """Map each owner name that starts with `owner_prefix` to the milliseconds since that owner last renewed a live session."""

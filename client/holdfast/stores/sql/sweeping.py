@@ -46,6 +46,10 @@ Arguments = TypeVarTuple("Arguments")
 
 SWEEP_EVERY_MS: Final = 60_000
 """The time between two rounds of the sweep, each of which passes over all tables."""
+IDLE_SWEEP_EVERY_MS: Final = 3_600_000
+"""The time between two passes over `holdfast_locks` while nothing is granted. That table has a row for every open key."""
+INDEX_RETRY_SECONDS: Final = 600
+"""The time after which a client tries again to add the index of due keys."""
 PAUSE_MS: Final = 100
 """The time between batches. A writer that waits for SQLite's lock tries at least this often, so it cannot miss a pause."""
 CLAIM_MS: Final = 10_000
@@ -63,6 +67,7 @@ FAILURES: Final = (NotSent, NoResponse, Refusal, SQLAlchemyError, Unsuitable)
 
 _SURVEY: Final = "tokens"
 _PASSES: Final = (_SURVEY, *obsolete_rows.KINDS)
+_IDLE_PASSES: Final = tuple(each for each in _PASSES if each not in (_SURVEY, "ended holds"))
 
 
 class Transact(Protocol):
@@ -83,12 +88,14 @@ class Progress(msgspec.Struct):
         cursors: For each unfinished table scan, the key after which the scan continues.
         samples: The highest fencing tokens sampled so far, in descending order. They determine the next `evicted_token`.
         evicted_token: The rows of ended locks may be deleted up to this fencing token.
+        last_full_round: The last token, `evicted_token` and the period of `IDLE_SWEEP_EVERY_MS` of the last round with all passes.
     """
 
     started_ms: int = 0
     cursors: dict[str, str] = {}
     samples: list[int] = []
     evicted_token: int = 0
+    last_full_round: list[int] = []
 
     def move_cursor(self, name: str, after: str | None) -> None:
         """Save `after` as the cursor of the table scan `name`, or mark the scan as finished if `after` is None."""
@@ -111,6 +118,7 @@ class Sweeper:
         self._shown = shown
         self._due_at = math.inf
         self._warned_at = -math.inf
+        self._index_tried_at = -math.inf
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
 
@@ -121,6 +129,25 @@ class Sweeper:
         if self._task is None or self._task.done():
             first = self._thread.submit(self.run_batch)
             self._task = asyncio.create_task(self._continue_round(first), name="holdfast: sweep")
+
+    def start_index_build(self, add_index: Callable[[], str | None]) -> None:
+        """Run `add_index` in the background, unless it ran recently. If it returns a remedy, log that and try no more."""
+
+        def build() -> None:
+            try:
+                if (remedy := add_index()) is None:
+                    return
+                self._index_tried_at = math.inf
+            except FAILURES as error:
+                remedy = f"adding it has failed, and will be tried again: {error}"
+            message = (
+                "%s lacks the index holdfast_records_due, so reconcile scans all open keys; %s"
+            )
+            log.warning(message, self._shown, remedy)
+
+        if self._clock.now() - self._index_tried_at >= INDEX_RETRY_SECONDS and not self._is_closed:
+            self._index_tried_at = self._clock.now()
+            self._thread.submit(build)
 
     def close(self) -> None:
         """Stop deleting obsolete rows. A batch that has started still finishes, so that short-lived clients help to clean up."""
@@ -176,7 +203,10 @@ class Sweeper:
         """Advance each unfinished scan for obsolete rows by one batch. A failed scan restarts next round; other scans continue."""
         # A pass through a backlog outlasts its round, and must not hold up the next pass over the other tables.
         if not progress.cursors or abs(batch.now_ms - progress.started_ms) >= SWEEP_EVERY_MS:
-            progress.cursors = dict.fromkeys(_PASSES, "") | progress.cursors
+            situation = [batch.last_token, batch.evicted_token, batch.now_ms // IDLE_SWEEP_EVERY_MS]
+            passes = _IDLE_PASSES if situation == progress.last_full_round else _PASSES
+            progress.cursors = dict.fromkeys(passes, "") | progress.cursors
+            progress.last_full_round = situation
             progress.started_ms = batch.now_ms
         cursors = progress.cursors
         progress.cursors = {name: cursors[name] for name in _PASSES if name in cursors}
@@ -189,6 +219,7 @@ class Sweeper:
             except FAILURES as error:
                 self._report_failure(name, error)
                 progress.move_cursor(name, None)
+                progress.last_full_round = []
 
     def _survey_tokens(self, progress: Progress) -> None:
         """Sample the fencing tokens in the next page of `holdfast_locks`, to find the cut-off for deleting rows of ended locks."""
@@ -266,8 +297,9 @@ def _claim_batch(connection: Connection, swept_ms: int) -> tuple[int, Progress, 
     except msgspec.DecodeError as error:
         log.warning("the sweep starts over, because its saved progress is unreadable: %s", error)
         progress = Progress()
-    rows = get_dialect(connection).rows_per_batch
-    return claimed_ms, progress, Batch(read_clock_ms(connection), progress.evicted_token, rows)
+    dialect = get_dialect(connection)
+    limits = progress.evicted_token, dialect.rows_per_batch, dialect.read_last_token(connection)
+    return claimed_ms, progress, Batch(read_clock_ms(connection), *limits)
 
 
 def _save_progress(

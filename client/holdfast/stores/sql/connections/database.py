@@ -159,6 +159,15 @@ class Database:
             lambda c: self.dialect.has_store(c, self._address.schema), None
         )
 
+    def add_due_index(self) -> str | None:
+        """Add the index of due keys to tables of an earlier release. Return the remedy if an operator must do that."""
+        with self._connect(self._prepared, read_only=False) as connection:
+            try:
+                return self.dialect.add_due_index(connection)
+            finally:
+                if not connection.invalidated:
+                    connection.detach()  # its settings may have changed
+
     def _prepare_once(self, outdated: _Prepared | None) -> _Prepared:
         """Check or create the tables and cache the result, unless another thread has already replaced the result `outdated`."""
         is_first = self._preparing.acquire(timeout=CHECK_WAIT_SECONDS)

@@ -116,6 +116,10 @@ class Dialect(ABC):
     def is_listed(self, column: sa.Column[str], keys: Sequence[str]) -> sa.ColumnElement[bool]:
         """Build the SQL condition `column IN keys` in the form that is fastest for thousands of keys on this database."""
 
+    def match_in_index(self, column: sa.Column[int], value: int) -> sa.ColumnElement[bool]:
+        """Build the SQL condition `column = value` so that an ORDER BY of an index's columns still selects that index."""
+        return column == value
+
     def delete_rows(self, connection: Connection, key: sa.Column[str], keys: Sequence[str]) -> None:
         """Delete the rows whose primary key `key` is one of `keys`, without waiting for any other row."""
         connection.execute(sa.delete(key.table).where(self.is_listed(key, keys)))
@@ -225,6 +229,14 @@ class Dialect(ABC):
     @abstractmethod
     def prepare_tables(self, connection: Connection) -> tuple[bool, frozenset[str]]:
         """Create what is missing, and lock out other checks. Return whether the store is new, and the names of what was created."""
+
+    @abstractmethod
+    def has_due_index(self, connection: Connection) -> bool:
+        """Return whether `holdfast_records_due` exists and can be used."""
+
+    @abstractmethod
+    def add_due_index(self, connection: Connection) -> str | None:
+        """Add `holdfast_records_due` if that disturbs no worker, or else return the remedy. `connection` has no transaction."""
 
     def read_access(self, connection: Connection) -> dict[str, bool | None]:
         """Return, by name, whether the role may use `holdfast_records` and `holdfast_generations`; None means missing."""

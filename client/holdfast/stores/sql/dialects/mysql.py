@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import sqlalchemy as sa
 from msgspec.structs import replace
 from sqlalchemy.dialects import mysql
+from sqlalchemy.schema import CreateIndex
 
 from holdfast.connection.transport import NotSent
 from holdfast.errors import Unsuitable
@@ -39,7 +40,7 @@ from holdfast.stores.sql.losses.markers import Loss, Server
 from holdfast.stores.sql.rows import statements
 from holdfast.stores.sql.schema import mysql_tables
 from holdfast.stores.sql.schema.mysql_tables import token_rows
-from holdfast.stores.sql.schema.tables import locks, now_ms
+from holdfast.stores.sql.schema.tables import due_index, locks, now_ms
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -75,6 +76,10 @@ _RECORDS: Final = sa.text(
     f"SELECT TIMESTAMPDIFF(SECOND, '1970-01-01', create_time), {markers.MYSQL_SENTINEL_STATE}"  # noqa: S608 - a constant
     " FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = 'holdfast_records'"
 )
+_HAS_DUE_INDEX: Final = sa.text(
+    "SELECT 1 FROM information_schema.statistics"
+    " WHERE table_schema = DATABASE() AND table_name = 'holdfast_records' AND index_name = :name"
+).bindparams(name=due_index.name)
 _SET_CANARY: Final = sa.text("UPDATE holdfast_records SET canary = :canary WHERE `key` = ''")
 _CHECKED_FILE: Final = "holdfast_records_file"
 _REVIEWED_AT: Final = "holdfast_reviewed_at"
@@ -231,6 +236,14 @@ class MysqlDialect(Dialect):
     def prepare_tables(self, connection: Connection) -> tuple[bool, frozenset[str]]:
         """Create what is missing. No name is returned, because the missing sentinel row tells every client of the loss."""
         return mysql_tables.prepare_tables(connection), frozenset()
+
+    def has_due_index(self, connection: Connection) -> bool:
+        return connection.execute(_HAS_DUE_INDEX).first() is not None
+
+    def add_due_index(self, connection: Connection) -> str:
+        """Add nothing, because every worker would take the changed table for a restored one."""
+        creation = CreateIndex(due_index).compile(connection)
+        return f"run `{creation}` at a quiet time, and end the verification period that this starts"
 
     def explain_lasting_error(self, error: DBAPIError, placement: Placement | None) -> str | None:
         state, reason = (

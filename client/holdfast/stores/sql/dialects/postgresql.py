@@ -148,6 +148,10 @@ class PostgresDialect(Dialect):
         # Comparing with an array makes the planner use the index.
         return column == sa.any_(sa.func.array(_select_listed(keys).scalar_subquery()))
 
+    def match_in_index(self, column: sa.Column[int], value: int) -> sa.ColumnElement[bool]:
+        # With `=`, the planner drops the column from the order, and may then filter another index.
+        return column.between(value, value)
+
     def write_many_records(
         self, connection: Connection, rows: Sequence[Mapping[str, object]]
     ) -> None:
@@ -245,6 +249,12 @@ class PostgresDialect(Dialect):
 
     def prepare_tables(self, connection: Connection) -> tuple[bool, frozenset[str]]:
         return migration.prepare_tables(connection, postgres_tables.complete_tables)
+
+    def has_due_index(self, connection: Connection) -> bool:
+        return postgres_tables.has_due_index(connection)
+
+    def add_due_index(self, connection: Connection) -> str | None:
+        return postgres_tables.add_due_index(connection)
 
     def read_access(self, connection: Connection) -> dict[str, bool | None]:
         return postgres_tables.read_access(connection)

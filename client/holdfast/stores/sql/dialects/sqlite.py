@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import sqlalchemy as sa
 from msgspec.structs import replace
 from sqlalchemy.dialects import sqlite
+from sqlalchemy.schema import CreateIndex
 
 from holdfast.stores.base import Refusal
 from holdfast.stores.fence_recovery import FENCES_PER_MS, FOLLOWS_CLOCK_FROM
@@ -19,7 +20,7 @@ from holdfast.stores.sql.losses import markers
 from holdfast.stores.sql.losses.witnesses import WitnessFile
 from holdfast.stores.sql.rows.statements import NEVER_HELD, add_conflict_clause
 from holdfast.stores.sql.schema import migration
-from holdfast.stores.sql.schema.tables import locks, now_ms, records, requests, store
+from holdfast.stores.sql.schema.tables import due_index, locks, now_ms, records, requests, store
 from holdfast.wire import Code
 
 if TYPE_CHECKING:
@@ -36,6 +37,9 @@ log = logging.getLogger("holdfast")
 
 TAG: Final = "holdfast_records_tag"
 """The name of an empty index whose absence shows that `holdfast_records` was dropped. No earlier release creates it."""
+
+INDEXED_BYTES_MAX: Final = 256 << 20
+"""The largest file to which a client adds an index. That blocks all writers, here for well under `LOCK_SECONDS`."""
 
 _HAS_TAG: Final = f"SELECT 1 FROM sqlite_master WHERE name = '{TAG}'"  # noqa: S608 - a constant
 _STATE: Final = (
@@ -111,6 +115,19 @@ class SqliteDialect(Dialect):
 
     def prepare_tables(self, connection: Connection) -> tuple[bool, frozenset[str]]:
         return migration.prepare_tables(connection)
+
+    def has_due_index(self, connection: Connection) -> bool:
+        query = "SELECT 1 FROM sqlite_master WHERE name = ?"
+        return connection.exec_driver_sql(query, (due_index.name,)).first() is not None
+
+    def add_due_index(self, connection: Connection) -> str | None:
+        creation = CreateIndex(due_index, if_not_exists=True)
+        with connection.begin():
+            size = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
+            if connection.exec_driver_sql(size).scalar_one() > INDEXED_BYTES_MAX:
+                return f"stop the workers, and run `{creation.compile(connection)}`"
+            connection.execute(creation)
+        return None
 
     def watch(self, connection: Connection, checked: Marker, witnesses: Witnesses) -> None:
         """Compare the store with its marker and its witnesses at once, because a file can be replaced unnoticed at any time."""

@@ -7,7 +7,10 @@ are erased by whoever settles the key.
 | state of the key | `token` | `recovering` | `session` | details |
 | --- | --- | --- | --- | --- |
 | an attempt was granted | its own | that of the inherited doubt | its own | `running`, and the inherited `doubt` |
-| its end was recorded | that of the doubt | null | null | `doubt` |
+| its end was recorded | that of the doubt | the due mark | null | `doubt` |
+
+The due mark is a negative number that says when the key needs a lookup. Earlier releases ignore `recovering` once the end was
+recorded, and overwrite it whenever they write the row. So a mark is never outdated, but their rows have none.
 
 A payment's note is also appended to the digest. Earlier releases drop the details that they do not know when they record the end
 of an attempt, but they keep the digest.
@@ -44,6 +47,12 @@ PENDING_PREFIX: Final = "\x01"
 
 NOTE_SEPARATOR: Final = "\x02"
 """The separator between a stored digest and a payment's JSON note. The suffix also keeps lookups of release 0.2.0 off the key."""
+
+DOUBT_MARK: Final = -1
+"""The due mark of a key whose outcome is unknown or unbooked."""
+
+CHECK_MARK: Final = -2
+"""The due mark of a pending key whose check time has come. Any lower mark is a negated check time."""
 
 
 class DatabaseMoment(msgspec.Struct, frozen=True):
@@ -262,7 +271,16 @@ def encode_closure(closure: Closure, completed_by: str | None = None) -> dict[st
         "token": closure.token,
         "digest": _encode_digest(closure.digest, closure.note, is_pending=closure.is_pending),
         "result": _encode(_Details(closure.details, closure.ended)),
+        "recovering": encode_mark(closure),
     }
+
+
+def encode_mark(closure: Closure) -> int:
+    """Return the due mark of a key that is in doubt or pending."""
+    if (details := closure.details) is None or details.check_at_ms is None or details.note:
+        return DOUBT_MARK
+    is_overdue = details.check_at_ms <= max(details.body_ended_ms, details.later_ms or 0)
+    return CHECK_MARK if is_overdue else min(CHECK_MARK, -details.check_at_ms)
 
 
 def encode_age(since_ms: int) -> bytes:

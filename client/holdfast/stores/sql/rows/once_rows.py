@@ -20,15 +20,13 @@ from holdfast.stores.sql.losses.markers import LAST_LOSS_MS
 from holdfast.stores.sql.rows import once_codec
 from holdfast.stores.sql.rows.access import (
     can_use_records_table,
-    require_records_table,
 )
 from holdfast.stores.sql.rows.once_codec import KeyRecord, decode_record
-from holdfast.stores.sql.rows.statements import select_unsettled, session_is_alive
+from holdfast.stores.sql.rows.statements import session_is_alive
 from holdfast.stores.sql.schema.tables import locks, now_ms, records, sessions
 from holdfast.table.once.attempts import check_closed_key_refusal
 from holdfast.table.once.closed_views import build_closed_key_view
 from holdfast.table.once.doubts import claims_digest, read_attempt_digest
-from holdfast.table.once.open_keys import classify_open_key
 from holdfast.table.operations import Terms
 from holdfast.table.rules.refusals import payload_mismatch
 
@@ -38,15 +36,14 @@ if TYPE_CHECKING:
     from sqlalchemy import Column, ColumnElement, Connection, Row, Select
 
     from holdfast.stores.base import Refusal, StoreAcquireRequest
-    from holdfast.table.outcomes import ClosedBy, ClosedView
-    from holdfast.wire import Due
+    from holdfast.table.outcomes import ClosedView
 
 SCANNED_ROWS_MIN: Final = 100
 """The fewest rows that one statement of a listing reads, since its filter may drop some."""
 
 _IS_ATTEMPT: Final = records.c.expires_ms.is_(None)
 _IS_HELD: Final = sessions.c.id.isnot(None)
-_IS_PENDING: Final = func.substr(records.c.digest, 1, 1) == once_codec.PENDING_PREFIX
+IS_PENDING: Final = func.substr(records.c.digest, 1, 1) == once_codec.PENDING_PREFIX
 _writer: Final = sessions.alias("writer")
 _OWN: Final = select(
     records, now_ms().label("now"), case((_IS_ATTEMPT, LAST_LOSS_MS)).label("loss_ms")
@@ -67,7 +64,6 @@ _ALL: Final = (
     .outerjoin(_writer, and_(_IS_ATTEMPT, _writer.c.id == records.c.session))
 )
 _CURRENT: Final = _ALL.where(or_(_IS_ATTEMPT, records.c.expires_ms > now_ms()))
-_UNSETTLED: Final = select_unsettled(_ALL)
 _SELECT_BY_TOKEN: Final = _OWN.add_columns(null().label("hold_ended")).where(
     records.c.token == bindparam("a_token")
 )
@@ -112,26 +108,24 @@ def read_done_record_of_hold(connection: Connection, session: str, token: int) -
     return connection.execute(wrote.limit(1)).first()
 
 
-def list_closed_keys(
-    connection: Connection, prefix: str, by: ClosedBy | Due | None, after: str | None, limit: int
+def read_listed_rows(connection: Connection, keys: Sequence[str]) -> Sequence[Row[Any]]:
+    """Return the rows of up to some thousand `keys` for `decode_record`, in key order."""
+    query = _ALL.where(get_dialect(connection).is_listed(records.c.key, keys))
+    return sorted(connection.execute(query), key=lambda row: row.key) if keys else ()
+
+
+def scan_closed_keys(
+    connection: Connection, prefix: str, by: str | None, after: str | None, limit: int
 ) -> list[ClosedView]:
-    """Return up to `limit` done, in-doubt or pending keys, in key order. `by` selects one state; `done` includes declined keys."""
-    require_records_table(connection)
-    if by == "delay":
-        return []
-    if by in (None, "done"):
-        query = (_CURRENT if by is None else _CURRENT.where(~_IS_ATTEMPT)).order_by(records.c.key)
-        # Without the hint, MySQL may sort all unexpired rows.
-        query = query.with_hint(records, "FORCE INDEX (PRIMARY)", "mysql")
-    else:
-        query = _UNSETTLED.where(_IS_PENDING) if by == "pending" else _UNSETTLED
+    """Return up to `limit` closed keys in key order: all kinds if `by` is None, and otherwise the done and declined ones."""
+    query = (_CURRENT if by is None else _CURRENT.where(~_IS_ATTEMPT)).order_by(records.c.key)
+    # Without the hint, MySQL may sort all unexpired rows.
+    query = query.with_hint(records, "FORCE INDEX (PRIMARY)", "mysql")
     page: list[ClosedView] = []
     for row in _scan_prefix(connection, query, prefix, after, max(limit, SCANNED_ROWS_MIN)):
         record = decode_record(row, is_held=row.is_held)
         if (closure := record.listed_closure) is not None:
-            view = build_closed_key_view(record.moment, closure)
-            if by in (None, "done", view.by, classify_open_key(closure, record.now_ms)):
-                page.append(view)
+            page.append(build_closed_key_view(record.moment, closure))
         if len(page) == limit:
             break
     return page

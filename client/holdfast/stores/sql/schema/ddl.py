@@ -36,10 +36,19 @@ def build_script(
     elements: list[ExecutableDDLElement] = [
         CreateSequence(each, if_not_exists=True) for each in sequences
     ]
+    guarded = []
     for table in tables:
         elements.append(CreateTable(table, if_not_exists=True))
-        indexes = sorted(table.indexes, key=lambda index: str(index.name))
-        elements += [CreateIndex(index, if_not_exists=True) for index in indexes]
+        for index in sorted(table.indexes, key=lambda index: str(index.name)):
+            creation = CreateIndex(index, if_not_exists=True)
+            if not index.info.get("is_optional"):
+                elements.append(creation)
+                continue
+            # On a table that is in use, building the index in this transaction would block the workers.
+            guarded.append(
+                f"DO $holdfast$ BEGIN IF NOT EXISTS (SELECT FROM {table.name}) THEN\n"
+                f"    {creation.compile(dialect=dialect)};\nEND IF; END $holdfast$"
+            )
     name = "'" + quote(schema).replace("'", "''") + "'"
     statements = [
         "BEGIN",
@@ -51,6 +60,7 @@ def build_script(
         END $holdfast$""",
         f"SET LOCAL search_path = {quote(schema)}, pg_temp",
         *(str(each.compile(dialect=dialect)) for each in elements),
+        *guarded,
         *further,
         *(grant for role in roles for grant in table_set.build_grants(schema, role)),
         "COMMIT",

@@ -12,14 +12,18 @@ from typing import TYPE_CHECKING, Final
 from sqlalchemy import select, text
 
 from holdfast.errors import Unsuitable
+from holdfast.stores.sql.connections import poolers
+from holdfast.stores.sql.connections.deadlines import DEADLINE_OPTION
 from holdfast.stores.sql.losses import origin
 from holdfast.stores.sql.schema import ddl, migration, tables
-from holdfast.stores.sql.schema.namespaces import get_schema, quote
+from holdfast.stores.sql.schema.namespaces import get_schema, qualify_name, quote
 from holdfast.stores.sql.schema.tables import (
     ADDED_TABLES,
     SEQUENCES,
     TABLES,
+    due_index,
     locks,
+    records,
 )
 
 if TYPE_CHECKING:
@@ -27,6 +31,16 @@ if TYPE_CHECKING:
 
     from sqlalchemy import Connection, Table
 
+INDEX_BUILD_SECONDS: Final = 3_600
+"""The time limit for building an index, which includes waiting for the transactions that are older than the build."""
+
+_IS_INDEX_VALID: Final = text(
+    "SELECT indisvalid FROM pg_catalog.pg_index WHERE indexrelid = to_regclass(:name)"
+)
+_MAY_ADD_INDEX: Final = text(
+    "SELECT pg_has_role(relowner, 'USAGE') AND has_schema_privilege(relnamespace, 'CREATE')"
+    " FROM pg_catalog.pg_class WHERE oid = to_regclass(:name)"
+)
 _GRANTS: Final = text(
     "SELECT privilege_type, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(grantee)) END"
     " FROM pg_catalog.pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))"
@@ -88,6 +102,31 @@ def _require_primary_keys(connection: Connection, where: str) -> None:
         f"`pg_restore --table`. Unless a restore is running, have the owner run `{repairs}`, and then the SQL that "
         f"`{tables.TABLE_SET.command} --schema {shlex.quote(where)}` prints, which adds missing indexes"
     )
+
+
+def has_due_index(connection: Connection) -> bool:
+    """Return whether `holdfast_records_due` exists, and its build has finished."""
+    name = qualify_name(connection, str(due_index.name))
+    return bool(connection.scalar(_IS_INDEX_VALID, {"name": name}))
+
+
+def add_due_index(connection: Connection) -> str | None:
+    """Build `holdfast_records_due` while others write, in place of one whose build has failed. Return the remedy if not allowed."""
+    options = {DEADLINE_OPTION: INDEX_BUILD_SECONDS, "no_parameters": True}
+    connection.execution_options(isolation_level="AUTOCOMMIT", **options)
+    table, columns = qualify_name(connection, records.name), ", ".join(due_index.columns.keys())
+    dropping = f"DROP INDEX CONCURRENTLY IF EXISTS {qualify_name(connection, str(due_index.name))}"
+    creation = f"CREATE INDEX CONCURRENTLY IF NOT EXISTS {due_index.name} ON {table} ({columns}) WHERE {tables.IS_IN_DUE_INDEX}"
+    if not connection.scalar(_MAY_ADD_INDEX, {"name": table}):
+        return f"have the owner run `{creation}`"
+    # The short wait gives way to another client's build, before the server could end that one as a deadlock.
+    for step, lock_ms in ((dropping, 200), (creation, 0)):
+        if not poolers.is_pooled(connection):  # or the settings would reach other clients
+            connection.exec_driver_sql(f"SET lock_timeout = {lock_ms}")
+            connection.exec_driver_sql(f"SET statement_timeout = '{INDEX_BUILD_SECONDS}s'")
+        if not has_due_index(connection):
+            connection.exec_driver_sql(step)
+    return None
 
 
 def build_creation_script(where: str, roles: Sequence[str]) -> str:

@@ -134,6 +134,18 @@ records = sa.Table(
 """
 sa.Index("holdfast_records_expiry", records.c.expires_ms, records.c.key)
 sa.Index("holdfast_records_token", records.c.token)
+IS_IN_DUE_INDEX: Final = sa.text("expires_ms + 0 IS NULL")
+"""The condition of `due_index`. The addition keeps planners from that index in queries that do not state this condition."""
+due_index = sa.Index(
+    "holdfast_records_due",
+    records.c.expires_ms,
+    records.c.recovering,
+    records.c.key,
+    postgresql_where=IS_IN_DUE_INDEX,
+    sqlite_where=IS_IN_DUE_INDEX,
+    info={"is_optional": True},
+)
+"""The index of open keys by their due mark (`due_rows.py`). A table of an earlier release lacks it until `add_due_index` runs."""
 
 generations = sa.Table(
     "holdfast_generations",

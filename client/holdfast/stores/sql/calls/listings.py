@@ -1,0 +1,133 @@
+"""The listing of closed keys, and the upkeep of the due marks by which it finds the keys in doubt (`due_rows.py`).
+
+Invariant: one call reads and writes a bounded number of rows, however many keys are open. So a page may be short, or empty,
+without being the last.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from sqlalchemy import and_, bindparam, update
+
+from holdfast.stores.sql import obsolete_rows
+from holdfast.stores.sql.calls.reads import read_clock_ms
+from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.obsolete_rows import Found
+from holdfast.stores.sql.rows import due_rows, once_codec, once_rows
+from holdfast.stores.sql.rows.access import require_records_table
+from holdfast.stores.sql.schema.tables import records
+from holdfast.table.once.closed_views import build_closed_key_view
+from holdfast.table.once.open_keys import GROUPS_BY_FILTER, classify_open_key
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection
+
+    from holdfast.table.once.open_keys import Group
+    from holdfast.table.outcomes import ClosedBy, ClosedView
+    from holdfast.wire import Due
+
+FURTHER_READS: Final = (500, 1_000)
+"""The rows of each further read for a page that is not full yet. Decoding and marking them all takes about 0.2 s."""
+RIPE_ROWS_MIN: Final = 100
+"""The number of ripe check times from which it pays to replace them. Fewer are usually looked up first."""
+
+_HAS_ENDED: Final = and_(records.c.expires_ms.is_(None), records.c.session.is_(None))
+_SET_MARK: Final = (
+    update(records).where(records.c.key == bindparam("a_key")).values(recovering=bindparam("mark"))
+)
+
+
+@dataclass(slots=True)
+class Listing:
+    """One page of closed keys, and the upkeep that reading it has shown to be needed.
+
+    Attributes:
+        closed: The keys of the page.
+        following: The cursor of the next page, or None at the end.
+        unmarked: The keys whose rows an earlier release has written, without a due mark.
+        ripe: The keys whose mark is a check time that has come.
+        lacks_index: Whether the page needed `holdfast_records_due`, which does not exist.
+    """
+
+    closed: list[ClosedView] = field(default_factory=list)
+    following: str | None = None
+    unmarked: list[str] = field(default_factory=list)
+    ripe: list[str] = field(default_factory=list)
+    lacks_index: bool = False
+
+
+def list_closed_keys(
+    connection: Connection, prefix: str, by: ClosedBy | Due | None, after: str | None, limit: int
+) -> Listing:
+    """Return a page of up to `limit` closed keys, in key order. `by` selects one state; `done` includes declined keys."""
+    require_records_table(connection)
+    listing = Listing()
+    if by in GROUPS_BY_FILTER:
+        _read_open_keys(connection, listing, GROUPS_BY_FILTER[by], prefix, after or "", limit + 1)
+    elif by != "delay":
+        listing.closed = once_rows.scan_closed_keys(connection, prefix, by, after, limit + 1)
+    if len(listing.closed) > limit:
+        del listing.closed[limit:]
+        listing.following = listing.closed[-1].key
+    return listing
+
+
+def _read_open_keys(
+    connection: Connection,
+    listing: Listing,
+    groups: tuple[Group, ...],
+    prefix: str,
+    after: str,
+    wanted: int,
+) -> None:
+    """Add open keys of `groups` to `listing`, until it has `wanted` keys, there are no more, or the reads are used up."""
+    get_dialect(connection).tune_for_sweep(connection)
+    now_ms, is_pending = read_clock_ms(connection), groups == ("pending",)
+    has_index = not is_pending and get_dialect(connection).has_due_index(connection)
+    listing.lacks_index = not (is_pending or has_index)
+    if has_index and "checks" in groups:
+        listing.ripe = due_rows.list_ripe_keys(connection, now_ms)
+    condition = once_rows.IS_PENDING if is_pending else due_rows.build_due_condition(groups, now_ms)
+    for count in (wanted, *FURTHER_READS):
+        keys, first = None, max(prefix, after)
+        if has_index:  # with one more key, which may be the cursor's own
+            keys = due_rows.list_candidates(connection, groups, listing.ripe, first, count + 1)
+        if keys is None:
+            found = obsolete_rows.search(connection, records.c.key, condition, after, count, prefix)
+        else:
+            found = Found(keys, keys[-1] if len(keys) > count else None)
+        keys = [each for each in found.keys if each > after and each.startswith(prefix)]
+        for row in once_rows.read_listed_rows(connection, keys):
+            record = once_codec.decode_record(row, is_held=row.is_held)
+            closure = record.listed_closure
+            if closure is not None and classify_open_key(closure, record.now_ms) in groups:
+                listing.closed.append(build_closed_key_view(record.moment, closure))
+            if row.session is None and row.result is not None and (row.recovering or 0) >= 0:
+                listing.unmarked.append(row.key)
+        if found.after is None or not found.after.startswith(prefix):
+            listing.following = None
+            return
+        listing.following = after = found.after
+        if len(listing.closed) >= wanted:
+            return
+
+
+def update_marks(connection: Connection, listing: Listing) -> None:
+    """Mark the unmarked rows of `listing`, and replace its ripe check times. Rows that others have locked are left for later."""
+    dialect, key = get_dialect(connection), records.c.key
+    dialect.tune_for_sweep(connection)
+    if listing.unmarked:
+        is_unmarked = and_(_HAS_ENDED, records.c.result.isnot(None))
+        keys = obsolete_rows.select_unlocked(connection, key, listing.unmarked, is_unmarked)
+        rows = once_rows.read_listed_rows(connection, keys)
+        closures = [once_codec.decode_record(each, is_held=False).closure for each in rows]
+        if marks := [{"a_key": c.key, "mark": once_codec.encode_mark(c)} for c in closures if c]:
+            connection.execute(_SET_MARK, marks)
+    if len(listing.ripe) >= RIPE_ROWS_MIN:
+        # The addition keeps the planner from the index, in which it would read the whole backlog.
+        is_ripe = (due_rows.MARK + 0).between(-read_clock_ms(connection), once_codec.CHECK_MARK)
+        keys = obsolete_rows.select_unlocked(connection, key, listing.ripe, is_ripe)
+        marking = update(records).where(dialect.is_listed(key, keys))
+        connection.execute(marking.values(recovering=once_codec.CHECK_MARK))

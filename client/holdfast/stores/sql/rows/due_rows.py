@@ -1,0 +1,74 @@
+"""The search for open keys by their due mark (`once_codec.py`), in the index `holdfast_records_due`.
+
+Invariants:
+* A mark only nominates a key. Every search includes the rows without a mark, and the caller decodes each row that it gets.
+* A search reads a bounded number of index entries. Where that is not possible, it says so, and the caller scans in key order.
+
+A check time that has come is replaced by one common mark. The due checks are then in key order too, so a search under one prefix
+does not pass the backlog of another.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from sqlalchemy import and_, or_, select
+
+from holdfast.stores.sql.dialects import get_dialect
+from holdfast.stores.sql.rows.once_codec import CHECK_MARK, DOUBT_MARK
+from holdfast.stores.sql.schema.tables import IS_IN_DUE_INDEX, due_index, records
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from sqlalchemy import ColumnElement, Connection
+
+    from holdfast.table.once.open_keys import Group
+
+UNSORTED_ROWS_MAX: Final = 5_000
+"""The most rows that a search sorts by key: running lookups, and checks whose time has come but that lack the common mark."""
+
+MARK: Final = records.c.recovering
+IS_UNMARKED: Final = or_(MARK.is_(None), MARK >= 0)
+_MARKS: Final = {"doubts": DOUBT_MARK, "checks": CHECK_MARK}
+
+
+def build_ripe_condition(now_ms: int) -> ColumnElement[bool]:
+    """Build the condition that a row's mark is a check time that has come."""
+    return and_(-now_ms <= MARK, MARK < CHECK_MARK)
+
+
+def build_due_condition(groups: Collection[Group], now_ms: int) -> ColumnElement[bool]:
+    """Build the condition that an open key may belong to one of `groups`, for a scan."""
+    ripe = [build_ripe_condition(now_ms)] * ("checks" in groups)
+    return or_(IS_UNMARKED, MARK.in_([_MARKS[each] for each in groups]), *ripe)
+
+
+def list_ripe_keys(connection: Connection, now_ms: int) -> list[str]:
+    """Return up to `UNSORTED_ROWS_MAX` keys, of any prefix, whose mark is a check time that has come."""
+    return _read_index(connection, UNSORTED_ROWS_MAX, build_ripe_condition(now_ms))
+
+
+def list_candidates(
+    connection: Connection, groups: Collection[Group], ripe: list[str], first: str, count: int
+) -> list[str] | None:
+    """Return, in order from `first` on, `count` keys that are unmarked, marked as one of `groups`, or in `ripe`.
+
+    Return None if there are too many to sort. The index must exist.
+    """
+    recovering = _read_index(connection, UNSORTED_ROWS_MAX, MARK >= 0)
+    if UNSORTED_ROWS_MAX in (len(recovering), len(ripe)):
+        return None
+    keys = [each for each in (*recovering, *ripe) if each >= first]
+    marked = [get_dialect(connection).match_in_index(MARK, _MARKS[each]) for each in groups]
+    for condition in (MARK.is_(None), *marked):
+        keys += _read_index(connection, count, condition, records.c.key >= first)
+    return sorted(keys)[:count]
+
+
+def _read_index(connection: Connection, count: int, *conditions: ColumnElement[bool]) -> list[str]:
+    query = select(records.c.key).where(
+        records.c.expires_ms.is_(None), IS_IN_DUE_INDEX, *conditions
+    )
+    query = query.with_hint(records, f"FORCE INDEX ({due_index.name})", "mysql")
+    return list(connection.scalars(query.order_by(*due_index.columns).limit(count)))
