@@ -66,7 +66,9 @@ class LoadMeter:
             drain_rate = doubts / DOUBTS_DRAIN_SECONDS + checks / CHECKS_DRAIN_SECONDS
             self._needed_rate = max(rate, min(self._arrival_rates) + drain_rate)
             self._turn_seconds = self._busy_seconds / turns if turns else 0.0
-            if turns and self._needed_rate > rate and waiting / rate > WINDOW_SECONDS:
+            # Only a backlog that has lasted for the whole window shows the handler's full pace.
+            is_saturated = 0 < turns < self._waiting
+            if is_saturated and self._needed_rate > rate and waiting / rate > WINDOW_SECONDS:
                 self.backlog = self._advise(waiting, waiting / rate, meters, options)
         self.measured_at, self._waiting, self._turns, self._busy_seconds = now, waiting, 0, 0.0
 

@@ -123,9 +123,9 @@ class Handler:
 
     def is_down(self, since: float) -> bool:
         """Return whether the handler has had only failing or hanging lookups from `since` on."""
-        is_hanging = any(each.is_hanging for each in self.running.values())
-        has_failed = is_hanging or self.failed_at > since
-        return self.is_failing and has_failed and self.answered_at < since
+        hanging = sum(each.is_hanging for each in self.running.values())
+        is_resting = self.is_failing and (hanging > 0 or self.failed_at > since)
+        return (is_resting or hanging > HANGING_MAX) and self.answered_at < since
 
 
 @dataclass(eq=False, slots=True)

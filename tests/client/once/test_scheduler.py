@@ -318,14 +318,16 @@ async def test_failing_handler_rests_and_resumes_within_a_minute(shop, trouble):
     assert shop.backlogs == [None]
 
 
-async def test_lookups_that_never_end_are_bounded(shop, monkeypatch):
+@pytest.mark.parametrize("period", [1, 2], ids=["all hang", "every other hangs"])
+async def test_lookups_that_never_end_are_bounded_and_reported(shop, monkeypatch, period):
     monkeypatch.setattr(passes, "RECOVER_SECONDS_MAX", 10 * HOUR)
     provider = shop.add()
-    provider.hangs = lambda _: True
-    await provider.send("lost", 20)
+    provider.hangs = lambda _: len(provider.asked) % period == 0
+    await provider.send("lost", 20 * period)
     shop.start(provider)
     await shop.cluster.advance(500)
     assert len(provider.running) == 1 + HANGING_MAX
+    assert [each.cause for each in shop.backlogs] == ["failing"]
 
 
 async def test_hanging_lookup_delays_the_next_key_of_its_handler_by_ten_seconds(shop):
@@ -381,6 +383,16 @@ async def test_backlog_report_names_the_option_that_would_keep_up(shop, seconds,
     await shop.cluster.advance(61)
     (backlog,) = shop.backlogs
     assert (backlog and (backlog.concurrency, backlog.rate)) == advice
+
+
+async def test_burst_at_the_end_of_a_window_is_no_backlog(shop):
+    provider = shop.add()
+    provider.seconds = 3
+    await provider.send("lost", 60)
+    await shop.cluster.advance(15)
+    shop.start(provider)
+    await shop.cluster.advance(61)
+    assert (0 < len(provider.booked) < 5, shop.backlogs) == (True, [None])
 
 
 async def test_lasting_overload_is_reported_before_the_backlog_is_large(shop):
