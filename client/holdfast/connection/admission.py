@@ -127,7 +127,7 @@ class Admission:
         """The room for callers that hold a lock. The waiters for that lock must not take the seat that its holder needs."""
         self.answered_at: float = -math.inf
         """The last time at which an admitted request got its answer."""
-        self._sweep_at = -math.inf
+        self._failing_since = self._failed_at = self._sweep_at = -math.inf
 
     def is_clear(self, keys: tuple[str, ...]) -> bool:
         """Return whether an acquire of `keys` would overtake no queued call. Safe from any thread."""
@@ -143,8 +143,12 @@ class Admission:
 
         `responded_at` includes renewals. If only they succeed, new work cannot start, but a waiter may still get its key.
         """
+        # One failing request may replace another, as a new session does a renewal.
+        if since > self._failed_at + QUEUED_FRACTION * self.timeout:
+            self._failing_since = since
+        self._failed_at = now
         silent_from = now - SILENCE_FRACTION * self.timeout
-        if max(since, self.answered_at) > silent_from or now < self._sweep_at:
+        if max(self._failing_since, self.answered_at) > silent_from or now < self._sweep_at:
             return
         self._sweep_at = now + SWEEP_FRACTION * self.timeout
         message = f"the request was not sent, because earlier ones get no answer (last: {cause})"

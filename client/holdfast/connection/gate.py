@@ -11,6 +11,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _arrivals: Final = itertools.count()
+hand_overs: Final = [0]
+"""The number of places that queued callers of this process have got. A virtual clock must not advance while it grows."""
 
 
 class Gate:
@@ -56,6 +58,7 @@ class Gate:
         while self.free > 0 and self._queue:
             if _is_awaited(turn := heapq.heappop(self._queue)[-1]):
                 self.free -= 1
+                hand_overs[0] += 1
                 turn.set_result(None)
 
     def fail(self, queued_before: float, build_error: Callable[[], Exception]) -> None:

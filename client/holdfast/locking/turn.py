@@ -125,8 +125,8 @@ class AcquireTurn:
         self.has_seat = await self._enter_until(seats, until)
         if self.has_seat:
             self._leave_place()
-        else:
-            await self._take_place(CONTINUING)
+        else:  # not ahead of other keys, whose places it would otherwise take at a slow store
+            await self._take_place(NEW)
 
     def note_answer(self, is_busy: bool) -> None:
         """Record that the store has answered. `is_busy` says that it has refused the keys as held, or granted them exclusively."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, Self, TypeVar
 from holdfast.blocking import Client
 from holdfast.blocking.callbacks import wrap_threaded_callback
 from holdfast.client import TIMEOUT_SECONDS, TTL_SECONDS, AsyncClient, Ports, settings_of
+from holdfast.connection.gate import hand_overs
 from holdfast.options import build_hooks
 from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.stores.memory.node import MemoryNode
@@ -34,6 +35,8 @@ ENDPOINTS: Final = "http://n1.test,http://n2.test,http://n3.test"
 """Three fake addresses of the same lock table, so that a client can fail over."""
 SETTLE_TURNS: Final = 100
 """The event loop iterations that let all ready tasks finish; ten times the client's longest chain."""
+SETTLE_ROUNDS_MAX: Final = 1_000
+"""How often those iterations are repeated while queued calls move on. Tasks that poll without a pause would never end."""
 START_WALL_MS: Final = 1_767_225_600_000
 """The history timestamp at which a simulation starts: 1 January 2026, 00:00 UTC."""
 RUN_SECONDS_MAX: Final = 3600.0
@@ -392,5 +395,10 @@ _HELD_KEYS_MAX: Final = 1_000_000
 
 
 async def _run_ready_tasks() -> None:
-    for _ in range(SETTLE_TURNS):
-        await asyncio.sleep(0)
+    """Let the ready tasks finish, and those that follow them out of a client's queues."""
+    for _ in range(SETTLE_ROUNDS_MAX):
+        before = hand_overs[0]
+        for _ in range(SETTLE_TURNS):
+            await asyncio.sleep(0)
+        if hand_overs[0] == before:
+            return

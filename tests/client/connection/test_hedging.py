@@ -11,6 +11,7 @@ import pytest
 import holdfast
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.requester import Requester
+from holdfast.connection.retry import REPEATS_BURST, REPEATS_PER_SECOND
 from holdfast.connection.transport import NoResponse, NotSent, Response
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import RenewBody, StatusBody
@@ -271,3 +272,41 @@ async def test_a_former_member_is_tried_when_all_members_are_silent():
     network.endpoints.switch_to("x://2")
     await network.run(network.renew())
     assert network.sent == ["x://2", "x://3", "x://1"]
+
+
+def release_many(network, count):
+    requests = (bodies.ReleaseBody(token, "a-session-of-the-test") for token in range(count))
+    give_up_at = network.clock.now() + 15
+    return [network.requester.send_and_retry(each, give_up_at=give_up_at) for each in requests]
+
+
+async def test_slow_cluster_gets_only_the_hedges_of_the_budget():
+    network = Network(a=2.0, b=2.0, c=2.0)
+    await network.run(*release_many(network, 400))
+    assert 400 < len(network.sent) <= 400 + REPEATS_BURST + 2.0 * REPEATS_PER_SECOND
+
+
+async def test_overloaded_cluster_gets_only_the_retries_of_the_budget_but_all_renewals():
+    network = Network(a=0.01, b=0.01, c=0.01)
+    network.codes = dict.fromkeys("abc", "overloaded")
+
+    async def renew_during_the_overload():
+        await network.clock.sleep_until(network.began + 2)
+        before = network.clock.now()
+        with pytest.raises(holdfast.Unreachable):
+            await network.requester.send_and_retry(
+                RENEWAL, give_up_at=before + 1, on_failure=failures.append
+            )
+
+    failures = []
+    refused = asyncio.gather(*release_many(network, 200), return_exceptions=True)
+    endings, _ = await network.run(refused, renew_during_the_overload())
+    assert {type(each) for each in endings} == {holdfast.Unreachable}
+    assert len(failures) >= 5
+    assert len(network.sent) - len(failures) <= 200 + REPEATS_BURST + 15 * REPEATS_PER_SECOND
+
+
+async def test_budget_does_not_delay_the_failover_of_many_requests():
+    network = Network(a=SILENT, b=0.01, c=0.01)
+    await network.run(*release_many(network, 400))
+    assert network.elapsed < 0.6
