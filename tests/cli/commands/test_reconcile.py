@@ -262,7 +262,7 @@ def test_store_error_that_is_not_retried_ends_the_command(
     async def fail(*_):
         raise error
 
-    monkeypatch.setattr(ClusterCalls, "_read_closed_page", fail)
+    monkeypatch.setattr(ClusterCalls, "_send_read_request", fail)
     project.write(SHOP)
     result = project.run(*options)
     assert (result.exit_code, result.stdout) == (exit_code, "")
