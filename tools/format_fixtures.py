@@ -44,6 +44,7 @@ from holdfast.table.formats.levels import (
     PAYMENTS_LEVEL,
     REDIS_KEYS_LEVEL,
     STORED_RECORDS_LEVEL,
+    TAKEOVER_AT_LIMIT_LEVEL,
 )
 from holdfast.table.limits.definitions import Limits, Quota
 from holdfast.table.limits.limit_rules import build_set_limits
@@ -263,6 +264,28 @@ def payment_operations(last_token: int) -> list[Operation]:
     ]
 
 
+def takeover_operations(last_token: int) -> list[Operation]:
+    """Return the operations of level 10: attempts on keys with a record, in a table that is beyond its limits."""
+    session = "k" * 32
+
+    def attempt(key: str) -> Acquire:
+        fields = Attempt(key, "digest", True, payment=True, reopen=True)
+        return Acquire((key,), session, terms=Terms(attempt=fields))
+
+    return [
+        OpenSession(session, 60_000, "worker-k"),
+        attempt("full/done"),
+        Complete(session, last_token + 1, '"ch_3"', DAY_MS),
+        attempt("full/unknown"),
+        Release(session, last_token + 2),
+        build_set_limits(Limits(in_doubt_max=1, done_bytes_max=4_096), 0),
+        attempt("full/done"),
+        attempt("full/unknown"),
+        attempt("full/new"),  # refused
+        build_set_limits(Limits(), 1),
+    ]
+
+
 def redis_operations() -> list[Operation]:
     """Return the operations of level 6, which leave every new kind of record in the state."""
     writes = (
@@ -284,12 +307,12 @@ def redis_operations() -> list[Operation]:
     ]
 
 
-def limit_operations() -> list[Operation]:
+def limit_operations(revision: int) -> list[Operation]:
     """Return the operations of level 7. They name every limit, so the state does not depend on later defaults."""
     quotas = (Quota(prefix="payments/", holds=1), Quota(owner="worker-a", sessions=9, waiters=5))
     return [
-        build_set_limits(Limits(done_max=1, unclean_max=7, quotas=quotas), 0),
-        build_set_limits(Limits(), 0),  # refused: its revision is outdated
+        build_set_limits(Limits(done_max=1, unclean_max=7, quotas=quotas), revision),
+        build_set_limits(Limits(), revision),  # refused: its revision is outdated
     ]
 
 
@@ -307,6 +330,11 @@ def entries(level: int) -> list[bytes]:
         numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
         sequence += len(numbered)
         made.append(encode_entry(_entry(level, 7, 25, numbered, 1_700_000_000_100)))
+    if level >= TAKEOVER_AT_LIMIT_LEVEL:
+        further = enumerate(takeover_operations(machine_after(made).last_token), sequence + 1)
+        numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
+        sequence += len(numbered)
+        made.append(encode_entry(_entry(level, 7, 25, numbered, 1_700_000_000_200)))
     if level >= ATTEMPTS_LEVEL:
         last_token, later = machine_after(made).last_token, []
         if level >= DOUBT_DETAILS_LEVEL:
@@ -315,7 +343,11 @@ def entries(level: int) -> list[bytes]:
         later += attempt_operations(last_token)
         later += redis_operations() if level >= REDIS_KEYS_LEVEL else []
         later += transfer_operations() if level >= DOUBT_DETAILS_LEVEL else []
-        later += limit_operations() if level >= STORED_RECORDS_LEVEL else []
+        later += (
+            limit_operations(machine_after(made).state.limits_revision)
+            if level >= STORED_RECORDS_LEVEL
+            else []
+        )
         further = enumerate(later, sequence + 1)
         numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
         made.append(encode_entry(_entry(level, 7, 25, numbered)))

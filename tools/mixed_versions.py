@@ -46,8 +46,8 @@ DAY_MS: Final = 86_400_000
 class Mixed(LocalCluster):
     """`older`: the nodes that run the programs of the other checkout."""
 
-    def __init__(self, directory: Path, checkout: Path) -> None:
-        super().__init__(directory, settings=SETTINGS)
+    def __init__(self, directory: Path, checkout: Path, settings: str = SETTINGS) -> None:
+        super().__init__(directory, settings=settings)
         self.older = set(self.names)
         self._path = f"{checkout}/client:{checkout}/coordinator"
 

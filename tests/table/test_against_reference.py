@@ -381,6 +381,8 @@ def walk_through_payments(seed: int, limits: Limits) -> Counter[str]:
             pair.restore_from_backup(keep_holds=rng.random() < 0.5)
         if number == seed % 4 * 10:
             pair.level = PAYMENTS_LEVEL
+        if number == 200:
+            pair.level = HIGHEST_LEVEL
         pair.outage_ms += 5_000 * (rng.random() < 0.05)
         key = rng.choice("ab")
         steps: tuple[Operation | Aimed, ...] = (

@@ -16,7 +16,7 @@ from mixed_versions import Mixed
 
 import holdfast
 from holdfast import Declined, Paid, Reversed
-from holdfast.table.formats.levels import PAYMENTS_LEVEL
+from holdfast.table.formats.levels import HIGHEST_LEVEL, PAYMENTS_LEVEL
 from holdfast_jepsen.raw_calls import raw_call
 from kit.archives import unpack
 from kit.requirements import cannot_run
@@ -250,7 +250,7 @@ async def test_payment_is_refused_during_a_rolling_upgrade_from_0_2_and_works_af
             await cluster.kill(name, Signals.SIGTERM)
             cluster.older.remove(name)
             await cluster.start(name)
-        await wait_for_level(PAYMENTS_LEVEL)
+        await wait_for_level(HIGHEST_LEVEL)
 
         shop = Shop(client)
         await client.import_records([moved], floor=0, operator="olga")
@@ -260,3 +260,34 @@ async def test_payment_is_refused_during_a_rolling_upgrade_from_0_2_and_works_af
         assert shop.booked == [(each, Paid(f"ch-{each}")) for each in ("early", "timeout", "moved")]
         holders = (await client.read_lock(grant.key)).holders
         assert [each.token for each in holders] == [grant.token]
+
+
+async def test_rolling_upgrade_from_0_3_lists_due_keys_throughout_and_then_settles_at_the_limit(
+    node_processes: None, checkout: Callable[[str], Path], tmp_path: Path
+) -> None:
+    """While an older node is left, every node refuses the reopening, so the replicas stay equal."""
+    cluster = Mixed(tmp_path, checkout("0.3.0"), "limits: {in_doubt_max: 2}")
+    async with cluster, holdfast.connect(cluster.endpoints, timeout=60.0) as client:
+        await until(lambda: f'"format_level": {PAYMENTS_LEVEL}' in cluster.log("n1"))
+        shop = Shop(client)
+        await shop.collect("paid", AMOUNT)
+        shop.provider |= {"paid": Reversed(), "slow": holdfast.Processing(0.001)}
+        await shop.collect("slow", AMOUNT)
+        await client.import_records([await record_elsewhere("lost")], floor=0, operator="olga")
+        for name in cluster.names:
+            with pytest.raises(holdfast.LimitReached, match=r"in_doubt_max|keys in doubt"):
+                await client.settle(shop.collect, "paid", AMOUNT)
+            for asked in ("n1", "n3"):
+                async with holdfast.connect(cluster.url(asked), timeout=60.0) as reader:
+                    for due, order in (("doubts", "lost"), ("checks", "slow")):
+                        page, _ = await reader._read_due_keys("payments/", due, None, 10)
+                        assert [each.key for each in page] == [f"payments/{order}"]
+            await cluster.kill(name, Signals.SIGTERM)
+            cluster.older.remove(name)
+            await cluster.start(name)
+        raised = f'"format_level": {HIGHEST_LEVEL}'
+        await until(lambda: all(raised in cluster.log(name) for name in cluster.names))
+        assert await client.settle(shop.collect, "paid", AMOUNT) == Reversed()
+        assert shop.booked == [("paid", Paid("ch-paid")), ("paid", Reversed())]
+        with pytest.raises(holdfast.LimitReached):
+            await shop.collect("new", AMOUNT)

@@ -19,7 +19,11 @@ from holdfast.table.entities import (
 )
 from holdfast.table.event_log import compute_block_hash
 from holdfast.table.formats import record_store
-from holdfast.table.formats.levels import DOUBT_DETAILS_LEVEL, PAYMENTS_LEVEL
+from holdfast.table.formats.levels import (
+    DOUBT_DETAILS_LEVEL,
+    PAYMENTS_LEVEL,
+    TAKEOVER_AT_LIMIT_LEVEL,
+)
 from holdfast.table.formats.record_store import RecordSummary
 from holdfast.table.limits import quotas
 from holdfast.table.limits.definitions import INCARNATION_TOKENS_MAX
@@ -492,6 +496,8 @@ def _check_event_log(state: State) -> None:
 def _check_limits(state: State) -> None:
     limits = state.limits
     usage = measure_usage(state) | measure_cache_usage(state)
+    if state.level >= TAKEOVER_AT_LIMIT_LEVEL:  # an attempt on an existing record may exceed it
+        del usage["done_bytes_max"]
     for name, used in usage.items():
         if name not in _UNCHECKED_LIMITS:
             _assert_invariant(used <= getattr(limits, name), name)

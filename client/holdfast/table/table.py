@@ -460,6 +460,8 @@ def check_options_allow_grant(state: State, keys: tuple[str, ...], terms: Terms)
     """Return why the terms of a request forbid its grant although its keys are open, or None."""
     if terms is DEFAULT_TERMS:
         return None
+    if terms.attempt is not None and attempts.is_exempt_from_limits(state, terms.attempt):
+        return None
     if refusal := _check_room_to_close_keys(state, keys, terms):
         return refusal
     if terms.attempt is not None:

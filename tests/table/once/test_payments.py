@@ -1,4 +1,4 @@
-"""The rules of format level 9 at limits, across outages, and in imports. The transcripts `a_payment_*` have the usual cases."""
+"""The rules of payments at limits, across outages, and in imports. The transcripts `a_payment_*` have the usual cases."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ import pytest
 
 from holdfast import wire
 from holdfast.portable import PortableDoubt, PortableRecord
-from holdfast.table.formats.levels import PAYMENTS_LEVEL
+from holdfast.table.formats.levels import PAYMENTS_LEVEL, TAKEOVER_AT_LIMIT_LEVEL
 from holdfast.table.invariants import check_invariants
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.machine import Machine
+from holdfast.table.once import attempts
 from holdfast.table.operations import (
     Acquire,
     Attempt,
@@ -32,7 +33,8 @@ HOUR_MS = 3_600_000
 class Table:
     """A lock table with one session, which is loaded from its snapshot before every operation."""
 
-    def __init__(self, **limits):
+    def __init__(self, level=PAYMENTS_LEVEL, **limits):
+        self.level = level
         self.limits = Limits(**limits)
         self.machine = Machine(self.limits)
         self.sequence, self.wall_ms = 0, 1_700_000_000_000
@@ -42,13 +44,13 @@ class Table:
         self.sequence += 1
         self.machine = Machine.restore(self.machine.snapshot(), self.limits)
         addressed = ((Origin("n1", 1, self.sequence), operation),)
-        outcomes = self.machine.apply(Entry(1, 0, addressed, self.wall_ms, PAYMENTS_LEVEL))
+        outcomes = self.machine.apply(Entry(1, 0, addressed, self.wall_ms, self.level))
         check_invariants(self.machine)
         return outcomes[-1][1]
 
-    def take(self, *, payment=True):
-        attempt = Attempt("k", "d", True, payment=payment, reopen=payment)
-        return self.do(Acquire(("k",), "s", terms=Terms(attempt=attempt)))
+    def take(self, key="k", *, payment=True):
+        attempt = Attempt(key, "d", True, payment=payment, reopen=payment)
+        return self.do(Acquire((key,), "s", terms=Terms(attempt=attempt)))
 
     def record(self, note):
         token = self.take().token
@@ -67,6 +69,29 @@ def test_reopening_fits_when_done_records_and_their_bytes_are_at_the_limit():
     table = Table(done_max=1, done_bytes_max=wire.RESULT_BYTES_MAX)
     table.do(Complete("s", table.take().token, "ch_1", 9_000))
     assert table.take().attempt.doubt_note == "ch_1"
+
+
+@pytest.mark.parametrize(
+    ("limit", "value", "kept_bytes"),
+    [("in_doubt_max", 1, 100), ("in_doubt_max", 100, 1), ("done_bytes_max", 8_191, 100)],
+)
+def test_keys_with_a_record_are_granted_at_a_limit_from_level_10_on(
+    monkeypatch, limit, value, kept_bytes
+):
+    monkeypatch.setattr(attempts, "KEPT_BYTES_PER_KEY", 0)
+    monkeypatch.setattr(attempts, "KEPT_BYTES_MIN", kept_bytes)
+    table = Table(**{limit: value})
+    table.do(Complete("s", table.take("done").token, "ch_1", 9_000))
+    table.record("paid")
+    table.take("running")
+    assert table.take("done").limit == limit
+    table.level = TAKEOVER_AT_LIMIT_LEVEL
+    reopened, recovered = table.take("done"), table.take()
+    assert (reopened.attempt.doubt_note, recovered.attempt.doubt_note) == ("ch_1", "paid")
+    table.do(Release("s", recovered.token))
+    table.do(Complete("s", reopened.token, "r" * wire.RESULT_BYTES_MAX, 9_000))
+    assert len(table.machine.closure("done").result) == wire.RESULT_BYTES_MAX
+    assert table.take("new").limit == limit
 
 
 def test_reopened_key_with_an_empty_result_does_not_read_as_one_without_an_outcome():

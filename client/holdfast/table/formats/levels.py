@@ -19,6 +19,7 @@ data of a level that it does not know.
            Redis values of up to 256 KiB
     9      attempts of payments: a doubt has a note and the time of its first grant, and a lookup can reopen a done key;
            the cluster has an id, and notices clients of another cluster (`succession.py`)
+    10     no limit on records refuses an attempt whose key already has a record (`attempts.py`)
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
@@ -40,7 +41,7 @@ if TYPE_CHECKING:
 LOWEST_LEVEL: Final = 1
 """The oldest format level that this version supports."""
 
-HIGHEST_LEVEL: Final = 9
+HIGHEST_LEVEL: Final = 10
 """The newest format level that this version supports."""
 
 LEVEL_MAX: Final = 100
@@ -72,6 +73,9 @@ PAYMENTS_LEVEL: Final = 9
 
 CLUSTER_ID_LEVEL: Final = 9
 """The format level from which a cluster has an id."""
+
+TAKEOVER_AT_LIMIT_LEVEL: Final = 10
+"""The format level from which an attempt may take over the record of its key at any limit on records."""
 
 OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.ForceReleaseWithin: 3,

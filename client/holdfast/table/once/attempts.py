@@ -2,6 +2,9 @@
 
 Invariant: from its grant on, an attempt occupies one of the `done_max` records, until it is completed, resolved or reported to
 have had no effect. While held, it also reserves the bytes of the largest result. So its `complete` never hits a limit.
+
+From format level 10 on, these limits refuse only new work. An attempt that takes over a record is how a full table drains, and
+how a finished payment learns of its reversal.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from msgspec.structs import replace
 
 from holdfast import wire
 from holdfast.table.entities import Closure, Hold
+from holdfast.table.formats.levels import TAKEOVER_AT_LIMIT_LEVEL
 from holdfast.table.once.closed_views import build_doubt_view, build_refusal_view
 from holdfast.table.once.doubts import claims_digest, measure_first_age, read_attempt_digest
 from holdfast.table.once.generations import find_generation
@@ -67,6 +71,12 @@ def check_holder_digest_matches(state: State, attempt: Attempt) -> Refused | Non
 def find_closure_to_take(state: State, attempt: Attempt) -> Closure | None:
     """Return the in-doubt or done record that granting `attempt` would replace, or None if the attempt's key is free."""
     return state.find_closure(attempt.key) if attempt.reopen else state.closures.get(attempt.key)
+
+
+def is_exempt_from_limits(state: State, attempt: Attempt) -> bool:
+    """Return whether `attempt` takes over the record of its key, and may therefore exceed the limits on records."""
+    is_allowed = state.level >= TAKEOVER_AT_LIMIT_LEVEL
+    return is_allowed and find_closure_to_take(state, attempt) is not None
 
 
 def check_room_for_attempt_result(state: State, attempt: Attempt) -> Refused | None:

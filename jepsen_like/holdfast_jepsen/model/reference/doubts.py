@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 LEVEL: Final = 8
 PAYMENTS_LEVEL: Final = 9
+TAKEOVER_AT_LIMIT_LEVEL: Final = 10
 REOPENED_MS: Final = 60_000
 """How long a reopened key is pending."""
 

@@ -306,6 +306,9 @@ class Table:
         It is refused if the record that it may leave behind would exceed a limit, or if it sets `require_clean` and a key's last
         hold ended uncleanly.
         """
+        is_takeover = request.terms.attempt and self.closure(request.keys[0]) is not None
+        if is_takeover and self.level >= doubts.TAKEOVER_AT_LIMIT_LEVEL:
+            return None
         may_close = request.terms.attempt or request.terms.on_unclean != "grant"
         is_recovery = any(c.key == request.keys[0] and c.by != "done" for c in self.closures)
         is_full = sum(c.by != "done" for c in self.closures) >= self.limits.in_doubt_max
