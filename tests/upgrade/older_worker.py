@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sys
 from typing import Any
 
@@ -25,7 +26,8 @@ async def miss(order: str, amount: int) -> Any:
 
 
 async def main(address: str, *orders: str) -> None:
-    assert not hasattr(holdfast, "Paid"), f"{holdfast.__file__} is not of an earlier release"
+    is_older = holdfast.__file__.startswith(os.environ["PYTHONPATH"])
+    assert is_older, f"{holdfast.__file__} is not of an earlier release"
     sent: list[str] = []
     returned: dict[str, list[object]] = {order: [] for order in orders}
     raised: dict[str, list[str]] = {order: [] for order in orders}
