@@ -9,6 +9,7 @@ import pytest
 from sqlalchemy import create_engine, event, insert, make_url, select, update
 
 import holdfast
+from holdfast.stores.base import overloaded_refusal
 from holdfast.stores.sql import obsolete_rows
 from holdfast.stores.sql.calls import listings
 from holdfast.stores.sql.dialects import get_dialect
@@ -141,6 +142,30 @@ def test_marking_leaves_a_row_that_an_attempt_has_taken_since_the_listing(engine
         connection.execute(update(records).values(token=2, recovering=1, session="s"))
         listings.update_marks(connection, listing)
         assert connection.scalars(select(records.c.recovering)).all() == [1, 1]
+
+
+@only_sqlite
+async def test_listing_marks_rows_of_earlier_releases_and_outlasts_a_failure_to_do_so(
+    url, engine, monkeypatch
+):
+    def refuse(*_):
+        raise overloaded_refusal("the database is busy")
+
+    def read_mark():
+        with engine.connect() as connection:
+            return connection.scalar(select(due_rows.MARK))
+
+    async def is_marked_by_a_listing():
+        assert await hf._read_due_keys("", "checks", None, 10) == ([], None)
+        return read_mark() == -LATER_MS
+
+    with engine.begin() as connection:
+        add_keys(connection, ["k"], LATER_MS, recovering=None)
+    async with holdfast.connect(url) as hf:
+        with monkeypatch.context() as patch:
+            patch.setattr(listings, "update_marks", refuse)
+            assert not await is_marked_by_a_listing()
+        await until(is_marked_by_a_listing)
 
 
 @on_postgres

@@ -93,12 +93,13 @@ def search(
     after: str,
     count: int,
     first: str = "",
+    rows: int | None = None,
 ) -> Found:
-    """Find up to `count` keys from `first` on that meet `condition`, in a bounded scan after `after`. Done records are skipped."""
+    """Find up to `count` keys that meet `condition`, among the next `rows` after `after` and from `first` on, except done ones."""
     ordered = select(key).order_by(key)
     if key is records.c.key:
         ordered = select_unsettled(select(key))
-    window, last = _read_window(connection, key, ordered, after, SEARCHED_ROWS, first)
+    window, last = _read_window(connection, key, ordered, after, rows or SEARCHED_ROWS, first)
     keys = list(connection.execute(window.where(condition).limit(count)).scalars())
     return Found(keys, keys[-1] if len(keys) == count else last)
 

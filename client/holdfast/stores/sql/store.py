@@ -61,6 +61,8 @@ Arguments = TypeVarTuple("Arguments")
 
 RENEWAL_THREADS_MAX: Final = 8
 """The most threads for renewals. Another one starts only while all are busy."""
+MARKING_WAIT_SECONDS: Final = 0.5
+"""How long a listing waits for its update of due marks. A slower update goes on alone, so that it cannot fail the listing."""
 CLOSE_SECONDS: Final = 2.0
 """How long closing the store waits for running transactions. Hung threads are left to die with the process."""
 
@@ -86,6 +88,7 @@ class SqlStore:
         self._pools_left = 3
         self._pools = threading.Lock()
         self._notify_closed: Callable[[], object] = lambda: None
+        self._marking: asyncio.Future[None] | None = None
         self._granted = GrantedHolds()
         self._attempts = RunningAttempts()
         self.direct_calls = DirectCalls(
@@ -200,16 +203,24 @@ class SqlStore:
         """List a page of closed keys, and its cursor. Also add the times and due marks that rows of earlier releases lack."""
         listing = await self._read_txn(listings.list_closed_keys, prefix, by, after, limit)
         ageless = [each for each in listing.closed if each.doubt and not each.doubt.age_ms]
-        try:
-            if undated := [each.key for each in ageless if not each.ended_wall_ms]:
+        if undated := [each.key for each in ageless if not each.ended_wall_ms]:
+            try:
                 await self._write_txn(obsolete_rows.date_doubts, undated)
-            if listing.unmarked or len(listing.ripe) >= listings.RIPE_ROWS_MIN:
-                await self._write_txn(listings.update_marks, listing)
-        except sweeping.FAILURES as error:
-            log.info("could not update the times and due marks of open keys: %s", error)
+            except sweeping.FAILURES as error:
+                log.info("could not date the doubts of earlier releases: %s", error)
+        if listing.unmarked or len(listing.ripe) >= listings.RIPE_ROWS_MIN:
+            if self._marking is None or self._marking.done():
+                self._marking = self._work.submit(partial(self._update_marks, listing))
+            await asyncio.wait([self._marking], timeout=MARKING_WAIT_SECONDS)
         if listing.lacks_index and by in get_args(Due):
             self._sweeper.start_index_build(self._database.add_due_index)
         return listing.closed, listing.following
+
+    def _update_marks(self, listing: listings.Listing) -> None:
+        try:
+            self._transact(listings.update_marks, listing)
+        except sweeping.FAILURES as error:
+            log.info("could not update the due marks of open keys: %s", error)
 
     async def read_session_ages(self, owner_prefix: str) -> dict[str, int]:
         """Map each owner name that starts with `owner_prefix` to the milliseconds since that owner last renewed a live session."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from sqlalchemy import and_, bindparam, update
+from sqlalchemy import and_, update
 
 from holdfast.stores.sql import obsolete_rows
 from holdfast.stores.sql.calls.reads import read_clock_ms
@@ -33,10 +33,8 @@ FURTHER_READS: Final = (500, 1_000)
 RIPE_ROWS_MIN: Final = 100
 """The number of ripe check times from which it pays to replace them. Fewer are usually looked up first."""
 
+_COLUMNS: Final = records.c.keys()
 _HAS_ENDED: Final = and_(records.c.expires_ms.is_(None), records.c.session.is_(None))
-_SET_MARK: Final = (
-    update(records).where(records.c.key == bindparam("a_key")).values(recovering=bindparam("mark"))
-)
 
 
 @dataclass(slots=True)
@@ -90,12 +88,15 @@ def _read_open_keys(
     if has_index and "checks" in groups:
         listing.ripe = due_rows.list_ripe_keys(connection, now_ms)
     condition = once_rows.IS_PENDING if is_pending else due_rows.build_due_condition(groups, now_ms)
-    for count in (wanted, *FURTHER_READS):
+    for number, count in enumerate((wanted, *FURTHER_READS)):
         keys, first = None, max(prefix, after)
         if has_index:  # with one more key, which may be the cursor's own
             keys = due_rows.list_candidates(connection, groups, listing.ripe, first, count + 1)
         if keys is None:
-            found = obsolete_rows.search(connection, records.c.key, condition, after, count, prefix)
+            rows = None if number else 2 * count  # where most keys match, a short scan suffices
+            found = obsolete_rows.search(
+                connection, records.c.key, condition, after, count, prefix, rows
+            )
         else:
             found = Found(keys, keys[-1] if len(keys) > count else None)
         keys = [each for each in found.keys if each > after and each.startswith(prefix)]
@@ -121,10 +122,14 @@ def update_marks(connection: Connection, listing: Listing) -> None:
     if listing.unmarked:
         is_unmarked = and_(_HAS_ENDED, records.c.result.isnot(None))
         keys = obsolete_rows.select_unlocked(connection, key, listing.unmarked, is_unmarked)
-        rows = once_rows.read_listed_rows(connection, keys)
-        closures = [once_codec.decode_record(each, is_held=False).closure for each in rows]
-        if marks := [{"a_key": c.key, "mark": once_codec.encode_mark(c)} for c in closures if c]:
-            connection.execute(_SET_MARK, marks)
+        marked = [
+            {name: getattr(row, name) for name in _COLUMNS}
+            | {"recovering": once_codec.encode_mark(closure)}
+            for row in once_rows.read_listed_rows(connection, keys)
+            if (closure := once_codec.decode_record(row, is_held=False).closure) is not None
+        ]
+        if marked:  # whole rows, because that takes one statement
+            dialect.write_many_records(connection, marked)
     if len(listing.ripe) >= RIPE_ROWS_MIN:
         # The addition keeps the planner from the index, in which it would read the whole backlog.
         is_ripe = (due_rows.MARK + 0).between(-read_clock_ms(connection), once_codec.CHECK_MARK)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from holdfast.table.once.open_keys import Group
 
-UNSORTED_ROWS_MAX: Final = 5_000
+UNSORTED_ROWS_MAX: Final = 2_500
 """The most rows that a search sorts by key: running lookups, and checks whose time has come but that lack the common mark."""
 
 MARK: Final = records.c.recovering
