@@ -53,6 +53,7 @@ class AcquireTurn:
         "_keys",
         "_lined",
         "_room",
+        "_started_at",
         "_waits",
         "has_seat",
         "wait_until",
@@ -73,6 +74,7 @@ class AcquireTurn:
         self._admission = admission
         self._clock = clock
         self._keys = keys
+        self._started_at = started_at
         self._waits = wait > 0.0
         self._is_holding = is_holding
         self._room = admission.holders_room if is_holding else admission.room
@@ -152,10 +154,9 @@ class AcquireTurn:
             # Not at once: the places then limit how many calls of a burst join a line in one turn of the event loop.
             asyncio.get_running_loop().call_soon(self._admission.places.leave)
             self._has_place = False
-        now = self._clock.now()
         try:
-            async with self._clock.timeout(until - now):
-                await gate.enter(0.0, now)
+            async with self._clock.timeout(until - self._clock.now()):
+                await gate.enter(0.0, self._started_at)
         except TimeoutError:
             return False
         return True
@@ -169,7 +170,7 @@ class AcquireTurn:
         self.wait_until = -math.inf
 
     async def _take_place(self, rank: float) -> None:
-        await self._admission.places.enter(rank, self._clock.now())
+        await self._admission.places.enter(rank, self._started_at)
         self._has_place = True
 
     def _leave_place(self) -> None:

@@ -1,0 +1,46 @@
+"""A client with more work than its store takes at a time finishes all of it, on every store."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import holdfast
+from holdfast.connection import admission
+
+CALLS = 60
+
+
+@pytest.fixture(autouse=True)
+def small_capacity(monkeypatch):
+    for name in ("TABLE_CAPACITY", "HTTP_CAPACITY", "STORE_CAPACITY"):
+        monkeypatch.setattr(admission, name, admission.Capacity(places=4, seats=10))
+
+
+def choose_key(key, number):
+    """Return one hot key for every fourth call, and a key of its own for each other call."""
+    return f"{key}/{number if number % 4 else 'hot'}"
+
+
+async def test_tasks_beyond_the_capacity_all_get_their_locks(clients, key):
+    hf = clients()
+
+    async def cycle(number):
+        async with hf.lock(choose_key(key, number), wait=60) as grant:
+            return grant.token
+
+    assert len(set(await asyncio.gather(*map(cycle, range(CALLS))))) == CALLS
+    assert hf._core.requester.admission.room.lines == {}
+
+
+def test_threads_beyond_the_capacity_all_get_their_locks(address, store, key):
+    with holdfast.connect_sync(address, stream=store != "plain") as hf:
+
+        def cycle(number):
+            with hf.lock(choose_key(key, number), wait=60) as grant:
+                return grant.token
+
+        with ThreadPoolExecutor(CALLS) as pool:
+            assert len(set(pool.map(cycle, range(CALLS)))) == CALLS
