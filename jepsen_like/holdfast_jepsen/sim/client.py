@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
@@ -44,6 +44,8 @@ if TYPE_CHECKING:
     from holdfast_jepsen.sim.net.tcp import TcpNetwork
     from holdfast_jepsen.sim.world import World
     from holdfast_jepsen.workload.parameters import WorkloadParameters
+
+C = TypeVar("C", bound=ClientRequestChecker)
 
 STREAM_CLIENT_SHARE = 0.75
 """The share of the clients on simulated sockets that use the stream. The others use plain HTTP."""
@@ -234,9 +236,9 @@ class SimClient(Client):
         self.uses_stream = self.options_rng.chance(STREAM_CLIENT_SHARE)
         gateway.on_new_client(self)
 
-    def check_requests(self, report: Callable[[str], None]) -> ClientRequestChecker:
+    def check_requests(self, report: Callable[[str], None], checker_class: type[C]) -> C:
         """Create and return a checker of this client's requests, which calls `report` with each violation."""
-        checker = ClientRequestChecker(self._clock.now, self._ran_since, self.timeout, report)
+        checker = checker_class(self._clock.now, self._ran_since, self.timeout, report)
         self._recorder.checker = checker
         return checker
 

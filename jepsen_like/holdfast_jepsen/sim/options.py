@@ -72,7 +72,7 @@ class RunOptions:
 
     scenario: str | None = None
     """The name of a scenario of `sim.reach`, or empty for none. With None the seed decides, unless other options select the run."""
-    thresholds: Mapping[str, int] = field(default_factory=dict)
+    thresholds: Mapping[str, object] = field(default_factory=dict)
     """Values for thresholds of `sim.sizes`, by name, that replace the drawn ones."""
     parameters: Callable[[WorkloadParameters, Rng], WorkloadParameters] = lambda drawn, rng: drawn
     """Transforms the workload parameters that were drawn from the seed, before they are scaled to the pace."""

@@ -13,6 +13,7 @@ import contextlib
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
+from holdfast.connection import admission, retry
 from holdfast.protocol.history import history_search
 from holdfast.sessions import session
 from holdfast.table import deadlines, event_log, history
@@ -86,6 +87,11 @@ SIZES: Final[tuple[tuple[tuple[ModuleType, ...], str, tuple[int, ...]], ...]] = 
     ((attempts,), "KEPT_BYTES_MIN", (SHIPPED,)),
     ((attempts,), "KEPT_BYTES_PER_KEY", (SHIPPED,)),
     ((follower,), "SKIPPED_BYTES_MAX", (SHIPPED,)),
+    # Small values delay a client's cancels and hedges, so only the scenario `overload` shrinks these four.
+    ((admission,), "TABLE_CAPACITY", (SHIPPED,)),
+    ((admission,), "WAITERS_PER_KEY_MAX", (SHIPPED,)),
+    ((retry,), "REPEATS_BURST", (SHIPPED,)),
+    ((retry,), "REPEATS_PER_SECOND", (SHIPPED,)),
 )
 """For each threshold: the modules that read it, its name, and the values to draw from (minimal, small and shipped)."""
 LIMIT_CHOICES: Final[dict[str, tuple[int, ...]]] = {
@@ -110,7 +116,7 @@ QUOTAS: Final = (
 )
 
 
-def draw(rng: Rng, given: Mapping[str, int]) -> tuple[int, ...]:
+def draw(rng: Rng, given: Mapping[str, object]) -> tuple[object, ...]:
     """Choose a random value for each size threshold in `SIZES`, except that values named in `given` take precedence."""
     if unknown := given.keys() - {name for _, name, _ in SIZES}:
         raise ValueError(f"there is no threshold {min(unknown)}; add it to SIZES")
@@ -133,7 +139,7 @@ def create_model_checker(limits: Limits, pace: int) -> ReferenceModelChecker:
 
 
 @contextlib.contextmanager
-def patch_thresholds(sizes: tuple[int, ...]) -> Iterator[None]:
+def patch_thresholds(sizes: tuple[object, ...]) -> Iterator[None]:
     """Patch the product's thresholds with `sizes`, given in the order of `SIZES`, for the duration of the context."""
     before = [
         (owner, name, getattr(owner, name), size)

@@ -283,6 +283,8 @@ class Client:
     @contextlib.contextmanager
     def _checking_outcome(self, context: str) -> Iterator[None]:
         error = None
+        if self._recorder.checker is not None:
+            self._recorder.checker.begin_lock_call(context)
         try:
             yield
         except BaseException as raised:

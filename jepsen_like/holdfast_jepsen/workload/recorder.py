@@ -63,6 +63,9 @@ class TryChecker(Protocol):
     def begin_try(self, endpoint: str, request: Request) -> Callable[[TryOutcome], None]:
         """Observe that a request is being sent to `endpoint`, and return the callback to call with its response or error."""
 
+    def begin_lock_call(self, context: str) -> None:
+        """Observe that the lock call labelled `context` has begun."""
+
     def end_lock_call(self, context: str, error: BaseException | None) -> None:
         """Observe that the lock call labelled `context` has ended, with `error` if it raised one."""
 

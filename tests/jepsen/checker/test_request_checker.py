@@ -153,11 +153,20 @@ def test_checker_flags_a_lease_that_lacks_a_clock_drift_margin_or_is_renewed_lat
 
 
 @pytest.mark.slow
-def test_simulation_with_hedged_requests_finds_no_violation_and_is_deterministic():
-    options = RunOptions(scenario="hedged-locks")
-    first, second = (run(0, run_options=options, fault_seconds=1.5) for _ in range(2))
+@pytest.mark.parametrize(
+    ("scenario", "fault_seconds", "situation"),
+    [
+        ("hedged-locks", 1.5, "an earlier try responds after its hedge was sent"),
+        ("overload", 2.1, "a finishing request overtakes queued acquires"),
+    ],
+)
+def test_client_scenario_finds_no_violation_and_is_deterministic(
+    scenario, fault_seconds, situation
+):
+    options = RunOptions(scenario=scenario)
+    first, second = (run(0, run_options=options, fault_seconds=fault_seconds) for _ in range(2))
     assert first.verdict == "valid", first.reasons
-    assert first.situations["an earlier try responds after its hedge was sent"]
+    assert first.situations[situation]
     assert first.trace_hash == second.trace_hash
 
 
@@ -169,6 +178,9 @@ def test_simulation_with_hedged_requests_finds_no_violation_and_is_deterministic
         ("unknown-is-refused", 4, "settled while its outcome was unknown"),
         ("direct-try-forgotten", 1, "stranded (repeat it with `python -m"),
         ("direct-lease-from-receipt", 1, "is trusted for"),
+        ("place-leaked", 3, "an idle client has"),
+        ("finishing-last", 1, "acquires overtook the release"),
+        ("admission-unbounded", 1, "requests are in flight"),
     ],
 )
 def test_simulation_detects_each_client_mutant_with_the_first_seed(

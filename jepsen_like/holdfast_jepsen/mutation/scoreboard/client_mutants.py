@@ -1,18 +1,26 @@
-"""Deliberate client bugs (mutants) in hedged requests, the detection of a replaced cluster, and the blocking client's connections.
+"""Client bugs (mutants) in hedging, admission, the detection of a replaced cluster, and the blocking client's connections.
 
-Each mutant names the simulator scenario in `sim/reach/clients.py` that must detect it.
+Each mutant names the simulator scenario in `sim/reach/` that must detect it.
 """
 
 from __future__ import annotations
 
+import math
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from holdfast.blocking import driver
+from holdfast.connection.admission import NEW, Admission
 from holdfast.connection.requester import FinalResponse, Requester
+from holdfast.locking import core
+from holdfast.locking.turn import AcquireTurn
+from holdfast.sessions import session
 from holdfast.sessions.known_cluster import KnownCluster
 from holdfast.sessions.pool import SessionPool
 from holdfast.sessions.request_ids import RequestIdAllocator
 from holdfast_jepsen.mutation.scoreboard.once_mutants import AttributeMutant
+from holdfast_jepsen.sim.checker.overload import CAPACITY
+from holdfast_jepsen.sim.reach.overload import OVERLOAD
 
 if TYPE_CHECKING:
     from holdfast.connection.open_tries import OpenTries
@@ -20,6 +28,7 @@ if TYPE_CHECKING:
     from holdfast.connection.transport import Response
 
 _decode_acquire = driver._decode_acquire
+_end_turn = AcquireTurn.end
 _send = SessionPool._send
 _exchange = driver.BlockingDriver._exchange
 
@@ -44,6 +53,11 @@ async def _send_and_forget_other_tries(pool: SessionPool, request: Any) -> Final
     return FinalResponse((await _send(pool, request)).response, may_have_acted=False)
 
 
+def _keep_place_of_last_try(turn: AcquireTurn) -> None:
+    turn._has_place &= turn.wait_until > -math.inf
+    _end_turn(turn)
+
+
 CLIENT_MUTANTS: Final = (
     AttributeMutant("hedge-refusal-is-final", "a refused hedge counts as definite while the first try is open",
            Requester, "_conclude", _conclude_without_open_tries, "hedged-locks"),
@@ -57,4 +71,12 @@ CLIENT_MUTANTS: Final = (
            KnownCluster, "learn", lambda *_: None, "hedged-payments"),
     AttributeMutant("session-at-two-clusters", "a client keeps a first session that another cluster may have opened too",
            SessionPool, "_send", _send_and_forget_other_tries, "hedged-payments"),
+    AttributeMutant("place-leaked", "an acquire whose wait has ended in a line keeps its place",
+           AcquireTurn, "end", _keep_place_of_last_try, OVERLOAD),
+    AttributeMutant("finishing-last", "releases and completions queue behind new acquires",
+           session, "FINISHING", NEW, OVERLOAD),
+    AttributeMutant("admission-unbounded", "every request gets a place at once",
+           core, "_choose_capacity", lambda _: replace(CAPACITY, places=10_000), OVERLOAD),
+    AttributeMutant("silence-ignored", "in an outage, each queued call waits for a place and then for its own timeout",
+           Admission, "note_silence", lambda *_: None, OVERLOAD),
 )  # fmt: skip

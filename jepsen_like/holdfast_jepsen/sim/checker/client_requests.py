@@ -99,6 +99,8 @@ class ClientRequestChecker:
     with which the process has configured the client library, in seconds.
     """
 
+    hedge_delay_max = HEDGE_DELAY
+
     def __init__(
         self,
         now: Callable[[], float],
@@ -165,6 +167,9 @@ class ClientRequestChecker:
                 self._check_hedge(call, sent)
             call.tries.append(sent)
         return lambda outcome: self._finish_try(request, call, sent, outcome)
+
+    def begin_lock_call(self, context: str) -> None:
+        """Do nothing, because this checker first looks at a lock call when it sends a request."""
 
     def end_lock_call(self, context: str, error: BaseException | None) -> None:
         """Check that the result of a lock call (`error`, or None for success) agrees with the responses to its requests."""
@@ -275,5 +280,9 @@ class ClientRequestChecker:
             self._report(f"{call} was hedged after only {delay:.3f} s")
         is_fast = self._slow_response_at < previous.sent_at - SLOW_RESPONSE_MEMORY
         is_due = len(call.tries) == 1 and not call.request.wait_ms and is_fast
-        if is_due and delay > HEDGE_DELAY + TOLERANCE and self._ran_since(previous.sent_at):
+        if (
+            is_due
+            and delay > self.hedge_delay_max + TOLERANCE
+            and self._ran_since(previous.sent_at)
+        ):
             self._report(f"{call} was not hedged for {delay:.2f} s")

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Final
 from holdfast.table.operations import Acquire, RenewSession
 from holdfast.table.outcomes import Refused
 from holdfast.wire import Code
+from holdfast_jepsen.sim.checker.client_requests import ClientRequestChecker
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from holdfast.table.operations import Operation
     from holdfast_jepsen.rng import Rng
-    from holdfast_jepsen.sim.checker.client_requests import ClientRequestChecker
     from holdfast_jepsen.sim.client import SimClient
     from holdfast_jepsen.sim.cluster import Cluster
     from holdfast_jepsen.sim.node.server import Server
@@ -42,6 +42,17 @@ HEDGE_REFUSALS: Final = (None, None, Code.LIMIT_REACHED, Code.LIMIT_REACHED, Cod
 """The possible refusals for all retries of an acquire that had a fault. None means that the retries are served."""
 
 
+def intercept_admission(server: Server, decide: Callable[[str, Operation], Refused | None]) -> None:
+    """Call `decide` with the node's name and each operation that reaches `server`. The node sends any refusal that it returns."""
+    base = server.settings.node_class
+
+    def admit_or_refuse(node: Any, operation: Operation, tenant: str) -> Refused | None:
+        return decide(server.name, operation) or base._admit_or_refuse(node, operation, tenant)
+
+    node_class = type(base.__name__, (base,), {"_admit_or_refuse": admit_or_refuse})
+    server.settings = replace(server.settings, node_class=node_class)
+
+
 class RequestNemesis:
     """Delays, loses and refuses the requests and responses of a cluster's clients, and gives each client a `ClientRequestChecker`.
 
@@ -55,7 +66,7 @@ class RequestNemesis:
         self._hedge_refusals: dict[tuple[str, object], Code | None] = {}
         self._cuts: Counter[tuple[str, str]] = Counter()
         for server in cluster.servers:
-            self._intercept_admission(server)
+            intercept_admission(server, self._admit_or_refuse)
         cluster.gateway.on_new_client = self._add_checker
         self._is_over = False
         self._heal_cluster = cluster.heal
@@ -67,18 +78,8 @@ class RequestNemesis:
 
     def _add_checker(self, client: SimClient) -> None:
         self._checkers[client.name] = client.check_requests(
-            self._cluster.invariants.report_violation
+            self._cluster.invariants.report_violation, ClientRequestChecker
         )
-
-    def _intercept_admission(self, server: Server) -> None:
-        nemesis, base = self, server.settings.node_class
-
-        def admit_or_refuse(node: Any, operation: Operation, tenant: str) -> Refused | None:
-            refusal = nemesis._admit_or_refuse(server.name, operation)
-            return refusal or base._admit_or_refuse(node, operation, tenant)
-
-        node_class = type(base.__name__, (base,), {"_admit_or_refuse": admit_or_refuse})
-        server.settings = replace(server.settings, node_class=node_class)
 
     def _admit_or_refuse(self, node: str, operation: Operation) -> Refused | None:
         session = getattr(operation, "session", None) or ""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.sim.reach import clients, payments, raft, repair, storage, table
+from holdfast_jepsen.sim.reach import clients, overload, payments, raft, repair, storage, table
 
 if TYPE_CHECKING:
     from holdfast_jepsen.sim.options import RunOptions
@@ -22,6 +22,7 @@ PROBES: Final[tuple[Probe, ...]] = (
     *table.PROBES,
     *clients.PROBES,
     *payments.PROBES,
+    *overload.PROBES,
 )
 SCENARIOS: Final[dict[str, RunOptions]] = (
     table.SCENARIOS
@@ -30,7 +31,9 @@ SCENARIOS: Final[dict[str, RunOptions]] = (
     | storage.SCENARIOS
     | repair.SCENARIOS
     | payments.SCENARIOS
+    | overload.SCENARIOS
 )
+"""Add a new scenario at the end, so that the others keep their seeds."""
 _PLACES: Final = (*range(0, SEEDS_PER_ROUND, 2), *range(SEEDS_PER_ROUND - 1, 0, -2))
 _SCENARIOS_BY_PLACE: Final[dict[int, str]] = dict(zip(_PLACES, SCENARIOS, strict=False))
 

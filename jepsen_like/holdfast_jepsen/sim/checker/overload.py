@@ -1,0 +1,165 @@
+"""Checks a client that gets far more calls than its admission lets through: more work may make it slower, but never wrong.
+
+* Capacity: the requests in flight fit the places, and the waiting acquires fit the seats and the lines.
+* Order: new acquires do not overtake a release. `ClientRequestChecker` sees to it that no renewal is late.
+* While all nodes are healthy, calls keep ending, none fails, no lock is lost, and a key that nobody else wants is granted.
+* While no node runs, a queued call ends in about one timeout. A call that has ended sends no acquire.
+* An idle client has all its places, seats and lines back.
+
+Times are seconds on the client's clock.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from typing import TYPE_CHECKING, Any, Final
+
+from holdfast import errors
+from holdfast.connection.admission import Admission, Capacity
+from holdfast_jepsen.sim.checker.client_requests import ClientRequestChecker
+from holdfast_jepsen.workload.recorder import ACQUIRE, RELEASE
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from holdfast.protocol.requests import Request
+    from holdfast_jepsen.workload.recorder import TryOutcome
+
+CAPACITY: Final = Capacity(places=4, seats=3, holders_per_key=1)
+WAITERS_PER_KEY: Final = 2
+OWN_PREFIX: Final = "own/"
+"""The prefix of the keys that only one call wants."""
+POLL_SECONDS: Final = 0.02
+"""The interval between two calls of `poll`. It is below the tolerance for a cancel."""
+RECOVERY_SECONDS: Final = 2.0
+"""The time after a fault in which the nodes elect a leader, and a client finds it."""
+QUEUED_TIMEOUTS_MAX: Final = 2.0
+"""The longest time in a queue during an outage, in timeouts. Some request must first begin, and then remain unanswered."""
+FAILURES: Final = (errors.Unreachable, errors.UnknownOutcome, errors.SessionLost, errors.LockLost)
+
+
+class OverloadChecker(ClientRequestChecker):
+    """Observes a client process that has one library client with the capacity `CAPACITY`. Call `poll` every `POLL_SECONDS`."""
+
+    hedge_delay_max = math.inf  # a hedge may have to wait for the budget
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._calls: dict[str, float] = {}
+        """When each running lock call began, by context."""
+        self._unsent: dict[str, float] = {}
+        """The same, for the calls that have sent no acquire."""
+        self._open_tries: dict[object, Any] = {}
+        self._overtakers: dict[int, set[int]] = {}
+        """For the token of each release that is due and not sent: the request ids of the acquires that went first."""
+        self._progressed_at = self._running_at = self._disturbed_at = self._now()
+
+    def begin_lock_call(self, context: str) -> None:
+        """Record that a lock call has begun."""
+        if not self._calls:
+            self._progressed_at = self._now()
+        self._calls[context] = self._unsent[context] = self._now()
+
+    def expect_release(self, token: int) -> None:
+        """Record that the body of the lock `token` has ended."""
+        self._overtakers[token] = set()
+
+    def begin_try(self, endpoint: str, request: Request) -> Callable[[TryOutcome], None]:
+        """Also check that the request is in turn, and count it as in flight until its outcome."""
+        if type(request) is RELEASE:
+            self._overtakers.pop(request.token, None)
+        elif type(request) is ACQUIRE:
+            self._check_turn(request)
+        finish = super().begin_try(endpoint, request)
+        self._open_tries[finish] = request
+
+        def finish_try(outcome: TryOutcome) -> None:
+            del self._open_tries[finish]
+            finish(outcome)
+
+        return finish_try
+
+    def end_lock_call(self, context: str, error: BaseException | None) -> None:
+        """Also check that the call has not failed on a healthy cluster."""
+        super().end_lock_call(context, error)
+        self._progressed_at = self._now()
+        self._unsent.pop(context, None)
+        for token in [each for each in self._overtakers if self._contexts[each] == context]:
+            del self._overtakers[token]
+        is_healthy = self._calls.pop(context) > self._disturbed_at + RECOVERY_SECONDS
+        is_forced = isinstance(error, errors.LockLost) and error.code is errors.LossCode.FORCED
+        is_denied = isinstance(error, errors.NotAcquired) and error.keys[0].startswith(OWN_PREFIX)
+        if is_healthy and not is_forced and (is_denied or isinstance(error, FAILURES)):
+            self._report(f"call {context} failed on a healthy cluster: {error!r}")
+
+    def poll(self, *, is_healthy: bool, is_down: bool) -> None:
+        """Check the requests in flight and the running calls. `is_healthy` and `is_down` are true if they apply to all nodes."""
+        now = self._now()
+        self._disturbed_at = self._disturbed_at if is_healthy else now
+        self._running_at = self._running_at if is_down else now
+        if self._admission.places.free <= 0:
+            self._abandoned_at = dict.fromkeys(self._abandoned_at, now)  # a cancel needs a place
+        self._check_capacity()
+        idle = now - max(self._progressed_at, self._disturbed_at + RECOVERY_SECONDS)
+        if self._calls and idle > self._timeout:
+            self._report(f"none of {len(self._calls)} calls has ended for {idle:.1f} s")
+        overdue_before = now - QUEUED_TIMEOUTS_MAX * self._timeout
+        unsent = sum(each < overdue_before for each in self._unsent.values())
+        # A call with a place or a seat has left the queue, and has its own timeout to open a session.
+        if self._running_at < overdue_before and unsent > CAPACITY.places + self._count_seated():
+            self._report(
+                f"{unsent} calls are still unsent after {now - self._running_at:.1f} s of an outage"
+            )
+
+    def check_idle(self) -> None:
+        """Check that nothing is taken, except for the places of background releases and cancels. All calls must have ended."""
+        admission, library = self._admission, self._libraries[0]
+        cleanups = sum(len(each._cleaning) for each in library._core.sessions._open)
+        if not 0 <= admission.capacity.places - admission.places.free <= cleanups:
+            self._report(f"an idle client has {admission.places.free} free places")
+        for room in (admission.room, admission.holders_room):
+            if room.lines or room.seats.free != CAPACITY.seats:
+                self._report(
+                    f"an idle client has {room.seats.free} free seats, and lines {[*room.lines]}"
+                )
+
+    @property
+    def _admission(self) -> Admission:
+        return self._libraries[0]._requester.admission
+
+    def _count_seated(self) -> int:
+        admission = self._admission
+        return 2 * CAPACITY.seats - admission.room.seats.free - admission.holders_room.seats.free
+
+    def _check_turn(self, request: Any) -> None:
+        if (context := self._find_context(request)) not in self._calls:
+            self._report(f"acquire {request.request_id} was sent after its call had ended")
+        self._unsent.pop(context, None)
+        if request.wait_ms or request.request_id in self._acquires.get(request.session, ()):
+            return
+        for token, overtakers in self._overtakers.items():
+            overtakers.add(request.request_id)
+            if len(overtakers) > CAPACITY.places:  # so many may have had their places already
+                self._report(f"{len(overtakers)} acquires overtook the release of token {token}")
+
+    def _check_capacity(self) -> None:
+        """Count the requests of the running calls. The tries of one request count once, because a call sends one at a time."""
+        by_call = {self._find_context(each): each for each in self._open_tries.values()}
+        requests = [each for context, each in by_call.items() if context in self._calls]
+        waiting: list[Any] = [each for each in requests if type(each) is ACQUIRE and each.wait_ms]
+        seated = min(self._count_seated(), 2 * CAPACITY.seats)
+        if len(requests) > CAPACITY.places + seated or len(waiting) > seated:
+            self._report(
+                f"{len(requests)} requests are in flight, and {len(waiting)} wait in {seated} seats"
+            )
+        for key, count in Counter(
+            key for each in waiting for key in each.keys or [each.key]
+        ).items():
+            if count > WAITERS_PER_KEY + CAPACITY.holders_per_key:
+                self._report(f"{count} acquires of one client wait for {key} at the cluster")
+
+    def _find_context(self, request: Any) -> str:
+        if type(request) is ACQUIRE:
+            return (request.context or "").partition(" ")[0]
+        return self._contexts.get(getattr(request, "token", 0), "")

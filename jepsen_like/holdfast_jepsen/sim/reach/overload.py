@@ -1,0 +1,92 @@
+"""Coverage counters for the rare situations of a client's admission, and the simulator preset that overloads clients."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from holdfast.connection.admission import FINISHING, NEW
+from holdfast.connection.gate import Gate
+from holdfast.connection.retry import RepeatBudget
+from holdfast.locking.turn import AcquireTurn
+from holdfast_jepsen.nemesis.schedule import Fault
+from holdfast_jepsen.sim.checker.overload import CAPACITY, WAITERS_PER_KEY
+from holdfast_jepsen.sim.node.server import NodeSettings
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.probes import Probe
+from holdfast_jepsen.sim.sizes import SHIPPED, SIZES
+from holdfast_jepsen.sim.workload.bursts import BurstWorkload
+from holdfast_jepsen.units import MILLISECOND, SECOND
+from holdfast_jepsen.workload.once import PAYMENT
+
+if TYPE_CHECKING:
+    from holdfast_jepsen.rng import Rng
+    from holdfast_jepsen.sim.cluster import Cluster
+
+OVERLOAD: Final = "overload"
+OVERLOADED_CLIENTS: Final = 2
+TIMEOUT: Final = 1_500 * MILLISECOND
+CLUSTER_FAULTS: Final = (
+    *(
+        Fault(at * MILLISECOND, "pause-leader", 150 * MILLISECOND, 0)
+        for at in range(4_000, 7_000, 151)
+    ),
+    Fault(9 * SECOND, "kill-leader", SECOND, 0),
+    Fault(11 * SECOND, "kill-all", 4 * SECOND, 0),
+    Fault(18 * SECOND, "pause-all", 4 * SECOND, 0),
+)
+"""A leader so slow that a burst outlasts `TIMEOUT`, a failover, an outage that refuses connections, and a silent one."""
+
+
+def _start_bursts(cluster: Cluster, rng: Rng) -> None:
+    for _ in range(OVERLOADED_CLIENTS):
+        BurstWorkload(cluster, rng).start()
+
+
+def _list_queued(gate: Gate) -> list[tuple[float, float]]:
+    """Return the rank and the time of arrival of each caller in the queue of `gate`."""
+    return [(rank, queued_at) for rank, _, queued_at, turn in gate._queue if not turn.done()]
+
+
+# fmt: off
+PROBES: Final[tuple[Probe, ...]] = (
+    Probe("an acquire queues for a place", Gate, "enter", before=lambda gate, rank, _: rank == NEW and gate.free <= 0),
+    Probe("a finishing request overtakes queued acquires", Gate, "enter",
+          before=lambda gate, rank, _: rank == FINISHING and any(each == NEW for each, _ in _list_queued(gate))),
+    Probe("a wait ends in the line of a busy key", AcquireTurn, "_prepare_last_try",
+          before=lambda _, line, queued_at: line.busy_at >= queued_at),
+    Probe("a wait ends in a line without news of its key", AcquireTurn, "_prepare_last_try",
+          before=lambda _, line, queued_at: line.busy_at < queued_at),
+    Probe("an acquire without a seat asks again", AcquireTurn, "_take_place",
+          before=lambda turn, _: len(turn._lined) == len(turn._keys)),
+    Probe("queued calls fail because the store is silent", Gate, "fail",
+          before=lambda gate, before, _: any(queued_at < before < math.inf for _, queued_at in _list_queued(gate))),
+    Probe("the budget denies a hedge", RepeatBudget, "try_spend",
+          after=lambda is_allowed, *_, is_hedge: is_hedge and not is_allowed),
+    Probe("the budget denies a retry", RepeatBudget, "try_spend",
+          after=lambda is_allowed, *_, is_hedge: not is_hedge and not is_allowed),
+)
+# fmt: on
+
+SCENARIOS: Final[dict[str, RunOptions]] = {
+    OVERLOAD: RunOptions(
+        pace=1,
+        size=3,
+        plan=CLUSTER_FAULTS,
+        workload=PAYMENT,
+        parameters=lambda drawn, rng: replace(drawn, clients=1, attempts=1, timeout_ns=TIMEOUT),
+        # No limit of the nodes may refuse or delay a call, because the checker would blame the client.
+        settings=lambda drawn: NodeSettings(engine_class=drawn.engine_class),
+        thresholds={name: SHIPPED for _, name, _ in SIZES}
+        | {
+            "TABLE_CAPACITY": CAPACITY,
+            "WAITERS_PER_KEY_MAX": WAITERS_PER_KEY,
+            "REPEATS_BURST": 2,
+            "REPEATS_PER_SECOND": 4,
+        },
+        model_checked_share=0.0,
+        older_backup_share=0.0,
+        on_start=_start_bursts,
+    ),
+}
