@@ -345,6 +345,7 @@ class AsyncClient(ClusterCalls):
 
             @wraps(function)
             async def run(*args: P.args, **kwargs: P.kwargs) -> Any:
+                await self._current_core().acquirer.wait_while_crowded()
                 flow = call_locked(keys_for, options, Call(function, args, kwargs))
                 return await run_flow(flow, self)
 

@@ -125,9 +125,10 @@ class Acquirer:
         if self._requester.admission.places.free > 0:
             return
         self._check_open()
+        if self._holds.is_holding(asyncio.current_task()):
+            return  # it may re-enter its lock, which needs no place
         places = self._requester.admission.places
-        rank = rank_acquire(is_holding=self._holds.is_holding(asyncio.current_task()))
-        await places.enter(rank, self._clock.now())
+        await places.enter(rank_acquire(is_holding=False), self._clock.now())
         # The caller's acquire takes this place before the task is suspended again. If it does not, the next call gets it.
         places.free += 1
         asyncio.get_running_loop().call_soon(places.admit)

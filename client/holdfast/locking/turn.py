@@ -6,7 +6,8 @@
 * The wait begins with the first place, so the length of a batch costs no call its lock. Time in a line counts against it.
 * An acquire never has a place while it waits for a holder, a line or a seat.
 * Lines are entered in the order of their keys, so that acquires of several keys cannot block each other here.
-* If all seats are taken, an acquire asks again from time to time, because its key may become free first.
+* If all seats are taken, an acquire asks again from time to time, because its key may become free first. It does so
+  only if a place is free, unless its caller holds a lock or its wait ends.
 * A wait that ends in a line is refused without a request only if the store has shown meanwhile that the key was busy.
 """
 
@@ -121,14 +122,15 @@ class AcquireTurn:
 
     async def take_seat(self) -> None:
         """Exchange the place for a seat, because the key is busy. If none becomes free soon, take a place to ask again."""
-        seats = self._room.seats
-        pause = max(POLL_SECONDS_MIN, len(seats) / POLLS_PER_SECOND)
-        until = min(self.wait_until, self._clock.now() + pause)
-        self.has_seat = await self._enter_until(seats, until)
-        if self.has_seat:
-            self._leave_place()
-        else:  # not ahead of other keys, whose places it would otherwise take at a slow store
-            await self._take_place(NEW)
+        seats, clock = self._room.seats, self._clock
+        while not self.has_seat:
+            ask_at = clock.now() + max(POLL_SECONDS_MIN, len(seats) / POLLS_PER_SECOND)
+            self.has_seat = await self._enter_until(seats, min(ask_at, self.wait_until))
+            is_urgent = self._is_holding or ask_at >= self.wait_until
+            if not self.has_seat and (is_urgent or self._admission.places.free > 0):
+                await self._take_place(CONTINUING)
+                return
+        self._leave_place()
 
     def note_answer(self, is_busy: bool) -> None:
         """Record that the store has answered. `is_busy` says that it has refused the keys as held, or granted them exclusively."""

@@ -33,23 +33,24 @@ class GrantedHolds:
     """A thread-safe record of the locks that a client believes it holds, by session."""
 
     def __init__(self) -> None:
-        self._sessions: dict[str, dict[int, Granted]] = {}
+        self._sessions: dict[str, dict[int, tuple[int, Granted]]] = {}
+        """The request id and the grant of each hold, by session and token."""
 
     def add(self, session: str, request_id: int, granted: Granted) -> None:
         """Start tracking a granted lock."""
-        self._sessions.setdefault(session, {})[request_id] = granted
+        self._sessions.setdefault(session, {})[granted.token] = request_id, granted
         if len(self._sessions) > SESSIONS_MAX:
             self.forget_session(next(iter(self._sessions.copy())))
 
     def forget_token(self, session: str, token: int) -> None:
         """Stop tracking a hold. Call this before sending its release."""
-        for request_id, held in self._copy_holds(session).items():
-            if held.token == token:
-                self.forget_request(session, request_id)
+        self._sessions.get(session, {}).pop(token, None)
 
     def forget_request(self, session: str, request_id: int) -> None:
         """Stop tracking the hold of a request. Call this before sending its cancellation."""
-        self._sessions.get(session, {}).pop(request_id, None)
+        for token, (granted_to, _) in self._copy_holds(session).items():
+            if granted_to == request_id:
+                self.forget_token(session, token)
 
     def forget_session(self, session: str) -> None:
         """Stop tracking all holds of a session that is about to close or has ended."""
@@ -57,9 +58,9 @@ class GrantedHolds:
 
     def keys_by_token(self, session: str) -> dict[int, tuple[str, ...]]:
         """Return the keys of each tracked hold of a session, by token."""
-        return {each.token: each.keys for each in self._copy_holds(session).values()}
+        return {token: each.keys for token, (_, each) in self._copy_holds(session).items()}
 
-    def _copy_holds(self, session: str) -> dict[int, Granted]:
+    def _copy_holds(self, session: str) -> dict[int, tuple[int, Granted]]:
         return self._sessions.get(session, {}).copy()
 
     def filter_unreleased_tokens(self, session: str, missing: Iterable[int]) -> set[int]:

@@ -264,6 +264,24 @@ async def test_waiters_for_many_keys_take_no_place_and_one_without_a_seat_gets_i
     assert errors(await shop.run(waiters)) == {}
 
 
+async def test_holder_without_a_seat_gets_its_key_ahead_of_a_batch(shop):
+    async def hold_and_wait():
+        async with shop.hf.lock("outer"):
+            return await shop.cycle("inner", wait=60)
+
+    shop.admission.holders_room.seats.free -= CAPACITY.seats
+    await shop.other.acquire_lock("inner")
+    (holder,) = await shop.start([hold_and_wait()])
+    await shop.cluster.advance(1)
+    batch = await shop.start(shop.cycle(f"k{number}") for number in range(200))
+    await shop.cluster.advance(1)
+    await shop.other.release_lock("inner")
+    assert errors(await shop.run([holder])) == {}
+    assert sum(each.done() for each in batch) < 100
+    await shop.run(batch)
+    shop.admission.holders_room.seats.free += CAPACITY.seats
+
+
 async def test_deadlock_is_detected_although_other_waiters_fill_both_lines(shop):
     async def cross(first, second):
         async with shop.hf.lock(first):
