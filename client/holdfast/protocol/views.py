@@ -71,7 +71,7 @@ class CheckpointView(msgspec.Struct, frozen=True):
     value: wire.Value
 
 
-class ClosedKeyView(msgspec.Struct, frozen=True):
+class ClosedKeyView(msgspec.Struct, frozen=True, gc=False):
     """A key that cannot be acquired because it is done, in doubt, pending or delayed, and the holder that left it so."""
 
     key: wire.Key

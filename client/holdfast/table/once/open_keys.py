@@ -35,7 +35,7 @@ KEYS_PER_STEP: Final = 500
 """The keys that one step sorts in, which takes about two milliseconds."""
 
 BACKLOG_SLACK: Final = 10_000
-"""How far the index's notes and timers may exceed three for each closed key. Beyond that, a new index is cheaper."""
+"""Keeps a small index from being dropped for a few changes."""
 
 
 def classify_open_key(closure: Closure, now_ms: int) -> Group | None:
@@ -55,7 +55,10 @@ class OpenKeyIndex:
     __slots__ = ("_changed", "_groups", "_timers", "_unsorted")
 
     def __init__(self, state: State) -> None:
-        self._unsorted = [*state.closures, *state.recoveries]  # a set would take too long to build
+        self._unsorted = [
+            *state.recoveries,
+            *reversed(state.closures),
+        ]  # a set would take too long to build
         self._changed: set[str] = set()
         self._groups = {each: SortedKeys() for each in ("pending", "doubts", "checks")}
         self._timers: list[
@@ -65,27 +68,31 @@ class OpenKeyIndex:
     def note_change(self, state: State, key: str) -> None:
         """Note that the record of `key` has changed. If the notes pile up, as on a node that nobody asks, drop the index."""
         self._changed.add(key)
-        if len(self._changed) + len(self._timers) > 3 * len(state.closures) + BACKLOG_SLACK:
+        # Sorting in a changed key takes about four times as long as adding a key to a new index.
+        if 4 * len(self._changed) + len(self._timers) > 3 * len(state.closures) + BACKLOG_SLACK:
             state.open_keys = None
 
     def update(self, state: State) -> bool:
         """Sort in some of the keys that have changed or become due, and return whether the index is current."""
-        timers = self._timers
+        unsorted, timers = self._unsorted, self._timers
         for _ in range(KEYS_PER_STEP):
-            if changed := self._unsorted or self._changed:
-                key = changed.pop()
+            if unsorted or self._changed:
+                key = unsorted.pop() if unsorted else self._take_out(self._changed.pop())
                 if (check_at_ms := self._sort_in(state, key)) is not None:
                     heappush(timers, (check_at_ms, key))
             elif timers and timers[0][0] <= state.cluster_time_ms:
-                self._sort_in(state, heappop(timers)[1])
+                self._sort_in(state, self._take_out(heappop(timers)[1]))
             else:
                 return True
         return False
 
-    def _sort_in(self, state: State, key: str) -> int | None:
-        """Move `key` to its present group, if it has one. Return its check time if that is still to come."""
+    def _take_out(self, key: str) -> str:
         for keys in self._groups.values():
             keys.discard(key)
+        return key
+
+    def _sort_in(self, state: State, key: str) -> int | None:
+        """Add `key` to its present group, if it has one. Return its check time if that is still to come."""
         closure = state.recoveries.get(key) or state.closures.get(key)
         if closure is None or (group := classify_open_key(closure, state.cluster_time_ms)) is None:
             return None

@@ -239,6 +239,8 @@ class LockHandlers:
 
         scan = _scan_readable_keys(closed_key_filter(read.by), readable, read.after, read.limit)
         found = await context.scan_in_slices(scan, consistency, page)
+        if all(each.ended_wall_ms is not msgspec.UNSET for each in found.closed):
+            return build_response(request, found)  # the history has nothing to add
         search = ClosedKeysSearch(found.closed, self._hold_ends)
         await run_history_search(context, search)
         return build_response(request, search.complete_page(found))
@@ -248,5 +250,7 @@ def _scan_readable_keys(
     kind: KeyFilter, readable: ReadableKeys, after: str | None, limit: int
 ) -> KeyPageScan:
     """Start a scan for one page of keys. The page and its cursor contain only keys that the caller may read."""
+    if readable.identity.can_access_all_keys(Right.READ):
+        return KeyPageScan(kind, readable.prefixes, after, limit)
     permitted = kind._replace(has=lambda state, key: readable.permits(key) and kind.has(state, key))
     return KeyPageScan(permitted, readable.prefixes, after, limit)
