@@ -183,6 +183,10 @@ async def test_older_worker_reads_only_a_booked_payment_as_success_and_changes_n
         assert successes == {"paid": {"ch-paid"}}
         assert all(older["raised"][order] for order in orders if order != "paid")
 
+        due, _ = await client._read_due_keys("payments/", "doubts", None, 100)
+        unbooked = {f"payments/{each}" for each in orders if "unbooked" in each}
+        assert {each.key for each in due} >= {*unbooked, "payments/crashed"}
+
         shop.provider, shop.sent, shop.booked = {}, [], []
         outcomes = {order: await shop.collect(order, AMOUNT) for order in orders}
         assert outcomes["reopened"] == Paid("ch-reopened")
@@ -206,6 +210,8 @@ async def test_payment_neither_sends_nor_books_a_key_that_an_older_once_has_fini
     assert older["sent"] == ["old", "timeout"]
     async with holdfast.connect(address, timeout=60.0) as client:
         shop = Shop(client)
+        due, _ = await client._read_due_keys("payments/", "doubts", None, 100)
+        assert [each.key for each in due] == ["payments/timeout"]
         shop.provider = {"old": Paid("ch-old"), "timeout": Paid("ch-timeout")}
         assert await shop.collect("old", AMOUNT) == Paid("once-old")
         assert await client.settle(shop.collect, "old", AMOUNT) == Paid("once-old")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from holdfast.once.heartbeat import COMMON_PREFIX, compile_templates, select_heartbeats
@@ -14,9 +15,14 @@ if TYPE_CHECKING:
 
 
 class ReconcilerScan:
-    """An incremental scan that finds the reconcilers (workers that resolve in-doubt keys), and the keys that none handles."""
+    """An incremental scan that finds the reconcilers (workers that resolve in-doubt keys), and the keys that none handles.
 
-    def __init__(self, state: State) -> None:
+    `counts` keeps the last count of those keys for the next scan, which reuses it if no key and no template has changed.
+    """
+
+    def __init__(self, state: State, counts: dict[object, int]) -> None:
+        self._counts = counts
+        self._version = state.event_log.last_revision, state.last_token, len(state.closures)
         self._sessions = list(state.sessions.values())
         self._closures = [*state.closures.values(), *state.recoveries.values()]
         self._now_ms = state.cluster_time_ms
@@ -38,19 +44,30 @@ class ReconcilerScan:
         if self._heartbeats is None:
             self._heartbeats = select_heartbeats(self._ages_ms)
             self._is_covered = compile_templates(self._heartbeats).fullmatch
+        basis = self._version, frozenset(each.template for each in self._heartbeats)
+        if basis in self._counts:
+            return ReconcilerSummary(self._heartbeats, self._counts[basis])
         self._uncovered += sum(
             each.by == "in_doubt" and each.digest is not None and not self._is_covered(each.key)
             for each in self._closures[-count:]
         )
         del self._closures[-count:]
-        return None if self._closures else ReconcilerSummary(self._heartbeats, self._uncovered)
+        if self._closures:
+            return None
+        self._counts.clear()
+        self._counts[basis] = self._uncovered
+        return ReconcilerSummary(self._heartbeats, self._uncovered)
 
 
 class ReconcilerMonitor(SummaryMonitor[ReconcilerSummary]):
     """The monitor that scans a node's lock table for reconcilers' heartbeats, and caches the result."""
 
+    @cached_property
+    def _counts(self) -> dict[object, int]:
+        return {}
+
     def _count_records(self, state: State) -> int:
         return super()._count_records(state) + len(state.sessions)
 
     def _create_scan(self, state: State) -> ReconcilerScan:
-        return ReconcilerScan(state)
+        return ReconcilerScan(state, self._counts)
