@@ -11,7 +11,7 @@ import {
   readEnvironmentToken,
   type TlsOptions,
 } from "./connection/credentials.js";
-import { onAbort, type Signals, TIMER_MS_MAX } from "./connection/gate.js";
+import { type Signals, TIMER_MS_MAX, untilAborted } from "./connection/gate.js";
 import { type KnownCluster, recallCluster } from "./connection/known.js";
 import { Hold, Session } from "./connection/session.js";
 import { Transport } from "./connection/transport.js";
@@ -41,8 +41,14 @@ import {
   type PaymentFunction,
   type PaymentOptions,
 } from "./payments/payment.js";
-import { createHeartbeatWriter } from "./reconcile/heartbeat.js";
-import { reconcile, type ReconciledKey, type ReconcileOptions } from "./reconcile/pass.js";
+import {
+  checkSettings,
+  type KeepReconcilingOptions,
+  type ReconciledKey,
+  type ReconcileOptions,
+  type Settings,
+} from "./reconcile/lookup.js";
+import { Scheduler } from "./reconcile/scheduler.js";
 import type { TemplateOf } from "./template.js";
 import { copyPlainData, isPlainObject } from "./values.js";
 import { DAY_MS } from "./wire.js";
@@ -242,18 +248,22 @@ export class Client {
     functions: OnceFunction<never, unknown> | readonly OnceFunction<never, unknown>[],
     options: ReconcileOptions = {},
   ): Promise<ReconciledKey[]> {
+    return this.#track(() => this.#reconcile(functions, checkSettings(options), options.signal));
+  }
+
+  /**
+   * Look up the keys of `once` functions and payments as they fall due, until `signal` aborts or the client is closed.
+   *
+   * An error of the cluster gives a warning and a pause. Any number of reconcilers may run at once.
+   */
+  keepReconciling(
+    functions: OnceFunction<never, unknown> | readonly OnceFunction<never, unknown>[],
+    options: KeepReconcilingOptions = {},
+  ): Promise<void> {
     return this.#track(async () => {
-      this.#closed.signal.throwIfAborted();
-      const definitions = toList(functions).map((each) => this.#findRecoverable(each));
-      const templates = definitions.map((each) => each.key);
-      const writeHeartbeats = createHeartbeatWriter(this.#transport, templates);
-      const acquire: Core["acquire"] = async (call) => {
-        await writeHeartbeats();
-        return this.#core.acquire(call);
-      };
-      const keys = await reconcile({ ...this.#core, acquire }, [...new Set(definitions)], options);
-      await writeHeartbeats();
-      return keys;
+      const settings = checkSettings(options, ", everyMs");
+      const everyMs = checkRange("everyMs", options.everyMs ?? 10_000, 1, DAY_MS);
+      await this.#reconcile(functions, settings, options.signal, everyMs);
     });
   }
 
@@ -314,6 +324,17 @@ export class Client {
     const start = () =>
       OnceCall.prepare(this.#core, definition, given, options, snapshot)[step]() as Promise<T>;
     return snapshot ? admission.pace([options.signal, this.#closed.signal], start) : start();
+  }
+
+  #reconcile(functions: object, settings: Settings, signal?: AbortSignal, everyMs?: number) {
+    this.#closed.signal.throwIfAborted();
+    const definitions = [...new Set(toList(functions).map((each) => this.#findRecoverable(each)))];
+    if (definitions.length === 0)
+      throw new TypeError("reconcile needs at least one function of once or payment");
+    return new Scheduler(this.#core, definitions, settings, everyMs).run([
+      signal,
+      this.#closed.signal,
+    ]);
   }
 
   #findRecoverable(once: object): Definition {
@@ -446,12 +467,5 @@ function parseEndpoints(given: string | readonly string[] | undefined): URL[] {
     throw new TypeError(
       `endpoint ${index + 1} must be a node's URL without a password, such as http://127.0.0.1:7601`,
     );
-  });
-}
-
-/** Stop waiting for work that other callers share. */
-function untilAborted<T>(work: Promise<T>, signal: AbortSignal | undefined): Promise<T> {
-  return new Promise((resolve, reject) => {
-    work.then(resolve, reject).finally(onAbort([signal], reject));
   });
 }

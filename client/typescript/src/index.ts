@@ -32,5 +32,10 @@ export type {
   Reversed,
 } from "./payments/outcomes.js";
 export type { PaymentFunction, PaymentOptions } from "./payments/payment.js";
-export type { KeyOutcome, ReconciledKey, ReconcileOptions } from "./reconcile/pass.js";
+export type {
+  KeepReconcilingOptions,
+  KeyOutcome,
+  ReconciledKey,
+  ReconcileOptions,
+} from "./reconcile/lookup.js";
 export { Decimal, Duration, Float, IsoTime } from "./values.js";

@@ -5,6 +5,7 @@
 // result or that there was no effect. So no failure here can cause a second run.
 
 import { inspect } from "node:util";
+import { untilAborted } from "./connection/gate.js";
 import type { Hold } from "./connection/session.js";
 import type { Transport } from "./connection/transport.js";
 import { computeDigest } from "./digest.js";
@@ -274,6 +275,8 @@ export class OnceCall {
   isDeclined = false;
   /** Whether a mismatch may mean that the key was started without a payload, as by `holdfast once`. */
   #mayTryEmptyDigest = false;
+  /** Ends the wait for `recover` or `find`, which cannot be cancelled. */
+  patience: AbortSignal | undefined;
   hold!: Hold;
   protected attempt!: Attempt;
   protected errorName: string | undefined;
@@ -408,7 +411,10 @@ export class OnceCall {
     this.outcome = "failed";
     let found: unknown;
     try {
-      found = await this.definition.options.recover?.(this.args, this.attempt);
+      found = await untilAborted(
+        this.definition.options.recover?.(this.args, this.attempt),
+        this.patience,
+      );
     } catch (error) {
       throw await this.#recordError(error, false);
     }

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
+import { EventEmitter, once } from "node:events";
 import { after, test } from "node:test";
 import * as holdfast from "../dist/index.mjs";
 import { post, watchWarnings } from "./kit.mjs";
@@ -377,4 +378,29 @@ test("a concurrent pass settles more keys than one page lists", async () => {
   await Promise.allSettled(ids.map((id) => call({ id })));
   assert.equal(await reconcile({ ...NOW, concurrency: 8 }), ids.map(() => "settled").join());
   assert.equal(await reconcile(), "");
+});
+
+test("keepReconciling settles doubts and checks as they fall due, until its signal or close", async () => {
+  const due = new Pending("later", { checkAfterMs: 0 });
+  const { call } = script([timeout(), "first", due, "second"]);
+  const [stopping, reports] = [new AbortController(), new EventEmitter()];
+  const onProgress = ({ outcome }) => reports.emit(outcome);
+  const running = hf.keepReconciling(call, {
+    ...NOW,
+    everyMs: 20,
+    onProgress,
+    signal: stopping.signal,
+  });
+  for (const id of ["1", "2"])
+    await Promise.all([once(reports, "settled"), assert.rejects(call({ id }))]);
+  stopping.abort();
+  assert.deepEqual(
+    [await running, await call({ id: "1" }), await call({ id: "2" })],
+    [undefined, "first", "second"],
+  );
+  const client = connect();
+  const endless = client.keepReconciling(
+    client.once("none/{id}", assert.fail, { recover: assert.fail }),
+  );
+  assert.deepEqual([await client.close(), await endless], [true, undefined]);
 });

@@ -77,3 +77,13 @@ export function onAbort(signals: Signals, listener: Listener): () => void {
     }
   };
 }
+
+/** Stop waiting for work that goes on. */
+export function untilAborted<T>(work: T | Promise<T>, signal: AbortSignal | undefined): Promise<T> {
+  return new Promise((resolve, reject) => {
+    if (signal?.aborted) reject(signal.reason);
+    Promise.resolve(work)
+      .then(resolve, reject)
+      .finally(onAbort([signal], reject));
+  });
+}

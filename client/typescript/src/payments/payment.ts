@@ -8,6 +8,7 @@
 
 import { inspect, isDeepStrictEqual } from "node:util";
 import { now } from "../connection/clock.js";
+import { untilAborted } from "../connection/gate.js";
 import { InDoubt, Pending, Refused, UnknownOutcome, Unsuitable, warn } from "../errors.js";
 import type { Attempt } from "../grant.js";
 import {
@@ -21,7 +22,7 @@ import {
   type OnceFunction,
 } from "../once.js";
 import { checkNames, checkRange } from "../options.js";
-import type { Verdict } from "../reconcile/pass.js";
+import type { Verdict } from "../reconcile/lookup.js";
 import { describesLostResponse } from "../undecided.js";
 import { DAY_MS, HOUR_MS, type OnceAttempt } from "../wire.js";
 import { checkOutcome, type Decision, type Outcome, type Processing } from "./outcomes.js";
@@ -227,7 +228,7 @@ export class PaymentCall extends OnceCall {
     }
     this.hold.throwIfLost();
     const found = await this.#callUser(async () => {
-      const given = await find(this.args, this.attempt);
+      const given = await untilAborted(find(this.args, this.attempt), this.patience);
       const otherwise = "or null if the provider has no trace of the payment";
       return given === null ? undefined : this.#check(given, "find", otherwise);
     });
@@ -285,9 +286,10 @@ export class PaymentCall extends OnceCall {
     const isSuspect = describesLostResponse(sent.reason);
     if (found && (found.status !== "declined" || isSuspect)) return found;
     if (!isSuspect) return sent;
-    throw new UnknownOutcome(
+    // This is the handler's failure, so it does not stop a reconciler as an error of the cluster would.
+    throw (this.userError = new UnknownOutcome(
       `the handler has declined '${this.key}' for ${inspect(sent.reason)}, after which money may have moved; catch only the provider's definite refusal, and let other errors pass`,
-    );
+    ));
   }
 
   async #callUser<T>(call: () => T): Promise<Awaited<T>> {

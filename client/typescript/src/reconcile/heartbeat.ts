@@ -2,6 +2,7 @@
 //
 // A heartbeat is a session without locks, whose owner names the template. Its age is the used part of its lease, by the
 // cluster's clock. The date only names the session, so that all reconcilers of a template share one each day.
+// While a handler falls behind, a second session with a short lease reports its backlog in the same way.
 
 import { createHash } from "node:crypto";
 import { now } from "../connection/clock.js";
@@ -14,20 +15,27 @@ const OWNER_BYTES_MAX = 256;
 /** A restore may end a session early, and the id of an ended session is refused. */
 const SESSION_IDS_MAX = 4;
 const REPEAT_MS = 30_000;
+const BACKLOG_TTL_MS = 2 * REPEAT_MS;
 
 const failingTransports = new WeakSet<Transport>();
 
-/** Return a function that writes the heartbeats of one pass if they are due. It warns once of a failure, and does not throw it. */
+/** Return a function that writes the heartbeats of one reconciler if they are due. It warns once of a failure, and does not throw it. */
 export function createHeartbeatWriter(
   transport: Transport,
-  templates: Template[],
+  handlers: { definition: { key: Template }; backlog?: string }[],
 ): () => Promise<void> {
   let dueAt = 0;
   return async () => {
     if (now() < dueAt) return;
     dueAt = now() + REPEAT_MS;
     try {
-      for (const owner of new Set(templates.map(buildOwner))) await renewOrOpen(transport, owner);
+      for (const { definition, backlog } of handlers) {
+        const owner = buildOwner(definition.key);
+        await renewOrOpen(transport, owner, DAY_MS);
+        const id = createHash("sha256").update(owner).digest("hex").slice(0, 16);
+        if (backlog)
+          await renewOrOpen(transport, `holdfast backlog: ${id} ${backlog}`, BACKLOG_TTL_MS);
+      }
       failingTransports.delete(transport);
     } catch (error) {
       if (!(error instanceof HoldfastError)) throw error;
@@ -46,14 +54,14 @@ function buildOwner(template: Template): string {
   return `${owner.toString("utf8", 0, OWNER_BYTES_MAX - 2).replace(/[{\uFFFD]$/, "")}{}`;
 }
 
-async function renewOrOpen(transport: Transport, owner: string): Promise<void> {
+async function renewOrOpen(transport: Transport, owner: string, ttlMs: number): Promise<void> {
   let problem: Problem | undefined;
   for (let number = 0; number < SESSION_IDS_MAX; number++) {
-    const name = `${owner} ${DAY_MS} ${Math.floor(Date.now() / DAY_MS)} ${number}`;
+    const name = `${owner} ${ttlMs} ${Math.floor(Date.now() / ttlMs)} ${number}`;
     const session = createHash("sha256").update(name).digest("hex");
     ({ problem } = await transport.post("sessions/renew", () => ({ session })));
     if (isSessionGone(problem))
-      ({ problem } = await transport.post("sessions", () => ({ session, ttl_ms: DAY_MS, owner })));
+      ({ problem } = await transport.post("sessions", () => ({ session, ttl_ms: ttlMs, owner })));
     if (!isSessionGone(problem)) break;
   }
   if (problem) throw errorFromProblem(problem, "its session was refused");

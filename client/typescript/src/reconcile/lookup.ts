@@ -1,11 +1,9 @@
-// One pass of `reconcile`: which keys it looks up, and what it does with the answers.
+// The options of a reconciler, its lists of keys, and what it does with the lookup of one key.
 //
 // Invariant: a list only nominates a key; whether it is reopened or run again is decided under its lock, from the age in
 // the grant.
 
-import { setTimeout as sleep } from "node:timers/promises";
 import { inspect } from "node:util";
-import { now } from "../connection/clock.js";
 import {
   AlreadyDone,
   ClientClosed,
@@ -28,8 +26,7 @@ import { ArgumentUnavailable, restoreCalls, type RestoredCall } from "./restorin
 /** After a lookup without a result, a key rests for this fraction of its age, and at most five times `olderThanMs`. */
 const BACKOFF_FRACTION = 0.1;
 const BACKOFF_FACTOR_MAX = 5;
-/** The time between lookups while they fail. */
-const FAILING_INTERVAL_MS = 50;
+const PAGE_KEYS = 500;
 /** Several workers of one pass may meet at a customer's key. */
 const CONCURRENT_WAIT_MS = 5_000;
 
@@ -44,10 +41,17 @@ export interface ReconcileOptions {
   rerunWithinMs?: number;
   /** The most lookups a second. The default is 500. */
   rate?: number;
+  /** The lookups at a time. The default is 1. One that is slow or hangs stops counting, so that it holds up no other key. */
   concurrency?: number;
+  /** Gets each key's report. For `keepReconciling`, `total` is `Infinity`. */
   onProgress?: (report: ReconciledKey, done: number, total: number) => void;
-  /** Ends the pass after its current keys. */
+  /** Ends the reconciler after its current keys. */
   signal?: AbortSignal;
+}
+
+export interface KeepReconcilingOptions extends ReconcileOptions {
+  /** The time between two polls for due keys. The default is 10,000. */
+  everyMs?: number;
 }
 
 /** The first four outcomes end the doubt. The others say why the key is still open. */
@@ -72,60 +76,20 @@ export interface ReconciledKey {
   detail: string;
 }
 
+/** An unknown or unbooked outcome, or a routine check of a pending key. */
+export type Kind = "doubts" | "checks";
 /** @internal */
 export type Verdict = [outcome: KeyOutcome, detail?: string];
-type Settings = Required<Omit<ReconcileOptions, "onProgress" | "signal">>;
+/** @internal */
+export type Settings = Required<Omit<ReconcileOptions, "onProgress" | "signal">> &
+  Pick<ReconcileOptions, "onProgress">;
 
 /** @internal */
-export async function reconcile(
-  core: Core,
-  definitions: Definition[],
-  options: ReconcileOptions,
-): Promise<ReconciledKey[]> {
-  const settings = checkSettings(options);
-  if (definitions.length === 0)
-    throw new TypeError("reconcile needs at least one function of once or payment");
-  const listed = await listOpenKeys(core, definitions, options.signal);
-  const total = listed.length;
-  const reports: ReconciledKey[] = [];
-  const runWorker = async () => {
-    let nextLookupAt = 0;
-    try {
-      for (let closed = listed.pop(); closed; closed = listed.pop()) {
-        options.signal?.throwIfAborted();
-        let verdict = findReasonToWait(closed.doubt as Doubt, settings.olderThanMs);
-        if (!verdict) {
-          if (nextLookupAt > now())
-            await sleep(Math.max(1, nextLookupAt - now()), undefined, { signal: options.signal });
-          const startedAt = now();
-          verdict = await lookUpKey(core, definitions, closed, settings);
-          const intervalMs = Math.max(
-            1000 / settings.rate,
-            verdict[0] === "failed" ? FAILING_INTERVAL_MS : 0,
-          );
-          nextLookupAt = startedAt + intervalMs * settings.concurrency;
-        }
-        const report = { key: closed.key, outcome: verdict[0], detail: verdict[1] ?? "" };
-        reports.push(report);
-        options.onProgress?.(report, reports.length, total);
-      }
-    } finally {
-      listed.length = 0;
-    }
-  };
-  for (const ending of await Promise.allSettled(
-    Array.from({ length: settings.concurrency }, runWorker),
-  )) {
-    if (ending.status === "rejected") throw ending.reason;
-  }
-  return reports.toSorted((a, b) => (a.key < b.key ? -1 : 1));
-}
-
-function checkSettings(options: ReconcileOptions): Settings {
+export function checkSettings(options: ReconcileOptions, furtherNames = ""): Settings {
   checkNames(
     "reconcile",
     options,
-    "olderThanMs, reopenAfterMs, rerun, rerunWithinMs, rate, concurrency, onProgress, signal",
+    `olderThanMs, reopenAfterMs, rerun, rerunWithinMs, rate, concurrency, onProgress, signal${furtherNames}`,
   );
   const {
     olderThanMs = 60_000,
@@ -146,43 +110,69 @@ function checkSettings(options: ReconcileOptions): Settings {
     concurrency: checkRange("concurrency", concurrency, 1, 256),
     rerun,
     rate,
+    onProgress: options.onProgress,
   };
 }
 
-/** Return the open keys of the functions, last first. Pending keys are listed first, so that none is missed as it falls due. */
-async function listOpenKeys(
+/** @internal Yield the pages of a list of open keys. A list by `due` can have keys that are not due. */
+export async function* listPages(
   core: Core,
-  definitions: Definition[],
-  signal?: AbortSignal,
-): Promise<ClosedKey[]> {
-  const found = new Map<string, ClosedKey>();
-  for (const prefix of new Set(definitions.map((each) => each.key.prefix))) {
-    for (const by of ["pending", "in_doubt"]) {
-      let after: string | null = null;
-      do {
-        const body: object = { prefix, by, after };
-        const { data, problem } = await core.transport.post<ClosedPage>("closed/read", () => body, {
-          signals: [signal],
-        });
-        if (problem?.field === "by" || data?.closed.some((each) => !each.doubt)) {
-          throw new Unsuitable(
-            "reconcile needs format level 8, and a node runs an older version; upgrade all nodes",
-          );
-        }
-        if (problem) throw errorFromProblem(problem, `the keys below '${prefix}' cannot be listed`);
-        for (const each of data.closed) found.set(each.key, each);
-        after = data.next;
-      } while (after !== null);
+  filter: { prefix: string; by?: string; due?: Kind },
+  signal: AbortSignal,
+): AsyncGenerator<ClosedKey[]> {
+  const query = { ...filter, limit: PAGE_KEYS as number | undefined };
+  for (let after: string | null | undefined; after !== null;) {
+    const body: object = { ...query, after };
+    const { data, problem } = await core.transport.post<ClosedPage>("closed/read", () => body, {
+      signals: [signal],
+    });
+    if (problem?.field === "by" || data?.closed.some((each) => !each.doubt)) {
+      throw new Unsuitable(
+        "reconcile needs format level 8, and a node runs an older version; upgrade all nodes",
+      );
     }
+    if (
+      problem?.code === "bad_request" &&
+      (query.due || (query.limit && problem.field === "limit"))
+    ) {
+      // The node limits its pages to fewer keys, or it is too old for `due`, and lists the due keys as in doubt.
+      if (query.limit && problem.field === "limit") query.limit = undefined;
+      else [query.due, query.by, after] = [undefined, "in_doubt", undefined];
+      continue;
+    }
+    if (problem)
+      throw errorFromProblem(problem, `the keys below '${query.prefix}' cannot be listed`);
+    yield data.closed;
+    after = data.next;
   }
-  const own = [...found.values()].filter((closed) =>
-    definitions.some((each) => isKeyOf(each, closed)),
-  );
-  return own.toSorted((a, b) => (a.key < b.key ? 1 : -1));
 }
 
-/** A value with a slash belongs to a longer template, unless the kept arguments give the key. */
-function isKeyOf(definition: Definition, closed: ClosedKey): boolean {
+/** @internal */
+export function findKind({ doubt }: ClosedKey): Kind {
+  return doubt?.check_after_ms === null || doubt?.note ? "doubts" : "checks";
+}
+
+/** @internal Return whether a key has had a lookup since its last attempt, and that lookup has decided nothing. */
+export function isRepeated({ doubt }: ClosedKey): boolean {
+  const { age_ms, later_age_ms, check_after_ms, later_error } = doubt as Doubt;
+  const isProcessing = check_after_ms !== null && later_error === Pending.name;
+  return (later_age_ms ?? Infinity) < age_ms && !isProcessing;
+}
+
+/** @internal */
+export function countFirstLookups(keys: ClosedKey[]): number {
+  return keys.filter((each) => !isRepeated(each)).length;
+}
+
+/** @internal Order keys without a lookup first, and then those whose last lookup is oldest. */
+export function compareTurns(a: ClosedKey, b: ClosedKey): number {
+  const measureRest = (it: ClosedKey) =>
+    isRepeated(it) ? (it.doubt?.later_age_ms ?? 0) : Number.MAX_SAFE_INTEGER;
+  return measureRest(b) - measureRest(a);
+}
+
+/** @internal A value with a slash belongs to a longer template, unless the kept arguments give the key. */
+export function isKeyOf(definition: Definition, closed: ClosedKey): boolean {
   const values = definition.key.split(closed.key);
   if (!values?.some((each) => each.includes("/"))) return values !== undefined;
   try {
@@ -194,7 +184,9 @@ function isKeyOf(definition: Definition, closed: ClosedKey): boolean {
   }
 }
 
-function findReasonToWait(doubt: Doubt, olderThanMs: number): Verdict | undefined {
+/** @internal */
+export function findReasonToWait(closed: ClosedKey, olderThanMs: number): Verdict | undefined {
+  const doubt = closed.doubt as Doubt;
   if (doubt.recovering) return ["busy", "another call is recovering it"];
   if (doubt.check_after_ms) return ["pending", `due in ${doubt.check_after_ms} ms`];
   if (doubt.age_ms < olderThanMs) return ["young", `its last attempt ended ${doubt.age_ms} ms ago`];
@@ -204,11 +196,13 @@ function findReasonToWait(doubt: Doubt, olderThanMs: number): Verdict | undefine
   return ["backoff", `it was looked up ${doubt.later_age_ms} ms ago`];
 }
 
-async function lookUpKey(
+/** @internal Look a key up. Once `patience` aborts, `find` or `recover` is no longer awaited. */
+export async function lookUpKey(
   core: Core,
   definitions: Definition[],
   closed: ClosedKey,
   settings: Settings,
+  patience: AbortSignal,
 ): Promise<Verdict> {
   const waitMs = settings.concurrency === 1 ? 0 : CONCURRENT_WAIT_MS;
   const remedy = "deliver the message again, or resolve the key";
@@ -223,6 +217,7 @@ async function lookUpKey(
   }
   for (const restored of calls) {
     const { call } = restored;
+    call.patience = patience;
     try {
       await call.takeKey();
     } catch (error) {
