@@ -413,7 +413,7 @@ export class Client {
         if ((await untilAborted(opening, call.signal)).remainingMs() === 0) replaced++;
         continue;
       }
-      const outcome = await session.acquire({ ...terms, keys, attempt, signals });
+      const outcome = await session.acquire({ keys, attempt, signals }, terms);
       if (outcome instanceof Hold) return { hold: outcome };
       if (!outcome) replaced++;
       else if (outcome.code !== "wait_timeout" || now() >= terms.waitUntil)

@@ -323,7 +323,7 @@ export class OnceCall {
       verify: verify === true,
     };
     const call = definition.createCall(core, args, request, {
-      ...options,
+      signal: options.signal,
       snapshot: compared,
       waitMs: checkRange("waitMs", options.waitMs ?? waitMs, 0),
     });

@@ -39,7 +39,7 @@ const FOREIGN_CLUSTER: wire.Problem = {
     "this process has used another cluster at this address, whose records this one lacks, so finished work could happen again. Do not restart this worker: the nodes are too old to refuse the next one. Check the endpoints, and start the nodes on their earlier data; if that is lost, use `holdfast restore`. To go on without those records, run `holdfast verification start`",
 };
 
-export interface AcquireRequest extends AskTerms {
+export interface AcquireRequest {
   keys: readonly string[];
   attempt?: wire.OnceAttempt;
   signals: Signals;
@@ -120,8 +120,10 @@ export class Session {
   }
 
   /** Send an admitted acquire. Return a valid hold or a refusal, or undefined if it must be repeated on another session. */
-  async acquire(request: AcquireRequest): Promise<Hold | wire.Problem | undefined> {
-    const { keys, waitUntil, queuedAt, isBusy, attempt, signals } = request;
+  async acquire(
+    { keys, attempt, signals }: AcquireRequest,
+    { waitUntil, queuedAt, isBusy }: AskTerms,
+  ): Promise<Hold | wire.Problem | undefined> {
     if (attempt && this.#isForeign) {
       await this.retire(); // the next call checks again
       return FOREIGN_CLUSTER;
@@ -130,7 +132,7 @@ export class Session {
     const identity = { session: this.id, request_id: id };
     const body = () => {
       const waitMs = Math.ceil(Math.min(Math.max(waitUntil - now(), 0), wire.WAIT_MS_MAX));
-      return { ...identity, keys, attempt, settled: this.#settled(), wait_ms: waitMs };
+      return { keys, attempt, settled: this.#settled(), wait_ms: waitMs, ...identity };
     };
     this.#unsettled.add(id);
     let response: Response<wire.Grant>;
@@ -157,7 +159,7 @@ export class Session {
       await this.closeIfIdle();
       return wire.isHoldGone(problem) ? undefined : problem;
     }
-    const hold = new Hold(this, { ...data, keys: [...keys] });
+    const hold = new Hold(this, Object.assign(data, { keys: [...keys] }));
     this.#holds.set(data.token, hold);
     if (this.remainingMs() > 0) return hold;
     await hold.release("unused", undefined, true);
@@ -173,7 +175,7 @@ export class Session {
   ): Promise<Response<unknown> | undefined> {
     const send = async (options: PostOptions) => {
       const response = await this.transport
-        .post(path, () => body, { ...options, rank: RANK.finishing })
+        .post(path, () => body, { rank: RANK.finishing, ...options })
         .catch(() => undefined);
       // Below format level 8, a release cannot name its error.
       if (response?.problem?.code === "conflict") body = { ...body, error: undefined };

@@ -99,25 +99,35 @@ export class Transport {
     this.#refreshAgents();
   }
 
-  /** Wait for a place, send a request, and tell the admission whether the cluster responds. Without a body it is a GET. */
-  async post<T>(
+  /** Wait for a place, and send a request. Without a body it is a GET. */
+  post<T>(
     path: string,
     body: () => object | undefined,
     options: PostOptions = {},
   ): Promise<Response<T>> {
     const { rank = RANK.read, signals = [], isBackground } = options;
-    if (!options.isAdmitted) {
-      return this.admission.admit(path, { rank, signals, isBackground }, (queuedAt) =>
-        this.post(path, body, { ...options, isAdmitted: true, queuedAt }),
-      );
-    }
+    const send = (queuedAt = now()) => this.#postAdmitted<T>(path, body, queuedAt, options);
+    if (options.isAdmitted) return send(options.queuedAt);
+    return this.admission.admit(path, { rank, signals, isBackground }, send);
+  }
+
+  /** Send a request, and tell the admission whether the cluster responds. */
+  async #postAdmitted<T>(
+    path: string,
+    body: () => object | undefined,
+    queuedAt: number,
+    options: PostOptions,
+  ): Promise<Response<T>> {
     const sentAt = now();
-    const { timeoutMs = this.timeoutMs, waitUntil = 0, queuedAt = sentAt } = options;
+    const { timeoutMs = this.timeoutMs, waitUntil = 0 } = options;
     const isRenewal = timeoutMs === Infinity;
-    const start = Math.max(this.admission.findStart(queuedAt), waitUntil);
-    const giveUpAt = Math.max(start + timeoutMs, sentAt + Math.min(timeoutMs, SILENCE_MS));
+    // Other requests may show meanwhile that an outage had begun before this one was sent.
+    const findDeadline = () => {
+      const start = Math.max(Math.min(this.admission.findStart(queuedAt), sentAt), waitUntil);
+      return Math.max(start + timeoutMs, sentAt + Math.min(timeoutMs, SILENCE_MS));
+    };
     try {
-      const response = await this.#tryNodes<T>(path, body, giveUpAt, options);
+      const response = await this.#tryNodes<T>(path, body, findDeadline, options);
       if (!isRenewal) this.admission.noteResponse();
       return response;
     } catch (error) {
@@ -132,7 +142,7 @@ export class Transport {
   async #tryNodes<T>(
     path: string,
     body: () => object | undefined,
-    giveUpAt: number,
+    findDeadline: () => number,
     options: PostOptions,
   ): Promise<Response<T>> {
     const { signals = [], isBackground = false } = options;
@@ -179,6 +189,7 @@ export class Transport {
           nextTryAt = now() + (problem?.retry_after_ms ?? 0) + backoff * Math.random();
         }
         for (const signal of signals) signal?.throwIfAborted();
+        const giveUpAt = findDeadline();
         const isWrongAddress = failures >= count && !this.#hasResponded && !isUncertain();
         if (latest && (now() >= giveUpAt || isWrongAddress)) {
           throw buildFailure(path, isUncertain(), cause);
@@ -276,10 +287,9 @@ export class Transport {
   ): Exchange {
     const url = this.#endpoints[node] as URL;
     this.#refreshAgents();
-    const request = (isTls(url) ? https : http).request(url, {
-      ...this.#buildOptions(url, path, body ? "POST" : "GET"),
-      agent: this.#agents[node],
-    });
+    const options: http.RequestOptions = this.#buildOptions(url, path, body ? "POST" : "GET");
+    options.agent = this.#agents[node];
+    const request = (isTls(url) ? https : http).request(url, options);
     const exchange = { node, sentAt: now(), request, isSent: false };
     request.on("error", (error) => end({ error }));
     request.on("socket", (socket) => {

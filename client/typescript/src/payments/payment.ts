@@ -135,7 +135,7 @@ export class PaymentCall extends OnceCall {
     request: OnceAttempt,
     options: CallOptions,
   ) {
-    super(core, definition, args, { ...request, verify: true, payment: true }, options);
+    super(core, definition, args, Object.assign(request, { verify: true, payment: true }), options);
   }
 
   /** Return the stored outcome, or else get one from `find` or by sending the payment. */

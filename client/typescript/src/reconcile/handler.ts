@@ -9,6 +9,8 @@ const FAILURES_TOLERATED = 5;
 /** The rest doubles between these. A poll and two rests fit into a minute. */
 const REST_MS_MIN = 100;
 const REST_MS_MAX = 20_000;
+/** The lookups of one handler beyond `concurrency`. */
+export const HANGING_MAX = 16;
 /** The part of a queue that a probe skips, because neighbouring keys often fail for the same reason. */
 const PROBE_SKIP_FRACTION = 0.38;
 /** The ended lookups that are remembered in order to skip outdated entries. It exceeds the length of all queues. */
@@ -118,8 +120,9 @@ export class Handler {
     [this.backlog, this.#need] = [undefined, { rate: 0, lookupMs: 0 }];
     const windowMs = at - last.startedAt;
     if (!(windowMs > 0)) return;
-    const hasFailure = last.hasFailure || [...this.running.values()].some((it) => it.isHanging);
-    if (this.isFailing && hasFailure && !last.hasAnswer) {
+    const hanging = [...this.running.values()].filter((each) => each.isHanging).length;
+    const isResting = this.isFailing && (hanging > 0 || last.hasFailure);
+    if ((isResting || hanging > HANGING_MAX) && !last.hasAnswer) {
       this.backlog = `failing ${waiting} 0 0 0 0`;
       return;
     }
@@ -131,7 +134,9 @@ export class Handler {
     const needed =
       Math.min(...this.#arrivalRates) + doubts / DOUBTS_DRAIN_MS + checks / CHECKS_DRAIN_MS;
     this.#need = { rate: Math.max(served, needed), lookupMs: last.busyMs / (last.turns || 1) };
-    if (!served || needed <= served || waiting / served <= WINDOW_MS) return;
+    // Only a backlog that has lasted for the whole window shows the handler's full pace.
+    const isSaturated = last.turns > 0 && last.turns < last.waiting;
+    if (!isSaturated || needed <= served || waiting / served <= WINDOW_MS) return;
     const advise = (option: number, weigh: (lookupMs: number) => number) => {
       const sum = all.reduce((total, it) => total + it.#need.rate * weigh(it.#need.lookupMs), 0);
       return Math.ceil(HEADROOM * sum) > option ? Math.ceil(HEADROOM * sum) : 0;

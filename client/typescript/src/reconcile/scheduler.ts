@@ -13,7 +13,7 @@ import { onAbort, type Signals } from "../connection/gate.js";
 import { ClientClosed, HoldfastError, warn } from "../errors.js";
 import type { Core, Definition } from "../once.js";
 import type { ClosedKey } from "../wire.js";
-import { Handler, type QueuedKey, WINDOW_MS } from "./handler.js";
+import { Handler, HANGING_MAX, type QueuedKey, WINDOW_MS } from "./handler.js";
 import { createHeartbeatWriter } from "./heartbeat.js";
 import type { Kind } from "./lookup.js";
 import * as lookup from "./lookup.js";
@@ -27,8 +27,6 @@ const PROBE_YIELD_MS = 1_000;
 const HANG_FACTOR = 3;
 const HANG_MS_MIN = 10_000;
 const HANG_MS_MAX = 30_000;
-/** The lookups of one handler beyond `concurrency`. */
-const HANGING_MAX = 16;
 /** The time after which the result of `find` or `recover` is no longer awaited. */
 const ABANDON_MS = 300_000;
 /** The failures in a row after which a single pass gives a handler up. The rests before them take six seconds. */
