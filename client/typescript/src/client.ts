@@ -11,7 +11,12 @@ import {
   readEnvironmentToken,
   type TlsOptions,
 } from "./connection/credentials.js";
-import { type Signals, TIMER_MS_MAX, untilAborted } from "./connection/gate.js";
+import {
+  createLastingController,
+  type Signals,
+  TIMER_MS_MAX,
+  untilAborted,
+} from "./connection/gate.js";
 import { type KnownCluster, recallCluster } from "./connection/known.js";
 import { Hold, Session } from "./connection/session.js";
 import { Transport } from "./connection/transport.js";
@@ -91,7 +96,7 @@ export class Client {
   readonly #owner: string;
   readonly #core: Core;
   readonly #recallCluster: () => KnownCluster;
-  readonly #closed = new AbortController();
+  readonly #closed = createLastingController();
   readonly #running = new Set<Promise<unknown>>();
   readonly #keyed = new KeyedLocks();
   readonly #definitions = new WeakMap<object, Definition>();

@@ -87,3 +87,10 @@ export function untilAborted<T>(work: T | Promise<T>, signal: AbortSignal | unde
       .finally(onAbort([signal], reject));
   });
 }
+
+/** Return a controller whose signal is cheap to listen to for each request, because its one event listener stays. */
+export function createLastingController(): AbortController {
+  const controller = new AbortController();
+  onAbort([controller.signal], () => {});
+  return controller;
+}

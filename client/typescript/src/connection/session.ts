@@ -9,7 +9,7 @@ import { errorFromProblem, HoldfastError, LockLost, UnknownOutcome } from "../er
 import * as wire from "../wire.js";
 import { type AskTerms, RANK } from "./admission.js";
 import { now } from "./clock.js";
-import type { Signals } from "./gate.js";
+import { createLastingController, type Signals } from "./gate.js";
 import type { KnownCluster } from "./known.js";
 import { armStandby, collectStandbyRenewals, disarmStandby } from "./standby.js";
 import {
@@ -47,7 +47,7 @@ export interface AcquireRequest {
 
 export class Session {
   readonly id = randomBytes(16).toString("hex");
-  readonly #ended = new AbortController();
+  readonly #ended = createLastingController();
   readonly #holds = new Map<number, Hold>();
   /** The request ids that may still be sent or cancelled, in ascending order. */
   readonly #unsettled = new Set<number>();
