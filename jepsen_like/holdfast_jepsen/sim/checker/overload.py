@@ -2,7 +2,7 @@
 
 * Capacity: the requests in flight fit the places, and the waiting acquires fit the seats and the lines.
 * Order: new acquires do not overtake a release. `ClientRequestChecker` sees to it that no renewal is late.
-* While all nodes are healthy, calls keep ending, none fails, no lock is lost, and a key that nobody else wants is granted.
+* While all nodes are healthy, calls never stall, none fails, no lock is lost, and a key that nobody else wants is granted.
 * While no node runs, a queued call ends in about one timeout. A call that has ended sends no acquire.
 * An idle client has all its places, seats and lines back.
 
@@ -100,10 +100,14 @@ class OverloadChecker(ClientRequestChecker):
         self._running_at = self._running_at if is_down else now
         if self._admission.places.free <= 0:
             self._abandoned_at = dict.fromkeys(self._abandoned_at, now)  # a cancel needs a place
-        self._check_capacity()
+        if requests := self._list_in_flight():
+            self._progressed_at = now
+            self._check_capacity(requests)
         idle = now - max(self._progressed_at, self._disturbed_at + RECOVERY_SECONDS)
         if self._calls and idle > self._timeout:
-            self._report(f"none of {len(self._calls)} calls has ended for {idle:.1f} s")
+            self._report(
+                f"none of {len(self._calls)} calls has ended or had a request in flight for {idle:.1f} s"
+            )
         overdue_before = now - QUEUED_TIMEOUTS_MAX * self._timeout
         unsent = sum(each < overdue_before for each in self._unsent.values())
         # A call with a place or a seat has left the queue, and has its own timeout to open a session.
@@ -143,10 +147,17 @@ class OverloadChecker(ClientRequestChecker):
             if len(overtakers) > CAPACITY.places:  # so many may have had their places already
                 self._report(f"{len(overtakers)} acquires overtook the release of token {token}")
 
-    def _check_capacity(self) -> None:
-        """Count the requests of the running calls. The tries of one request count once, because a call sends one at a time."""
+    def _list_in_flight(self) -> list[Any]:
+        """Return one open request for each running call that has any. The last requests of an ended session need no place."""
+        sessions = {each.id for each in self._libraries[0]._core.sessions._open}
         by_call = {self._find_context(each): each for each in self._open_tries.values()}
-        requests = [each for context, each in by_call.items() if context in self._calls]
+        return [
+            each
+            for context, each in by_call.items()
+            if context in self._calls and each.session in sessions
+        ]
+
+    def _check_capacity(self, requests: list[Any]) -> None:
         waiting: list[Any] = [each for each in requests if type(each) is ACQUIRE and each.wait_ms]
         seated = min(self._count_seated(), 2 * CAPACITY.seats)
         if len(requests) > CAPACITY.places + seated or len(waiting) > seated:
