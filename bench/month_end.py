@@ -5,7 +5,8 @@
 
 1. Idle: the CPU time of reconciler and store with nothing due, beside a tenth of the processing debits and beside all of them.
 2. Month end: the bank has settled further debits, which are due for a check, and all card payments start at once. One of two
-   providers is down for a while, the other loses some responses, and the leader is killed. No message is delivered again.
+   providers is down for a while, the other loses some responses, and the leader is killed. Payments that could not even be
+   looked up are delivered again after the outage. All others are left to the reconciler.
 3. Rates: batches in one `asyncio.gather`, with and without a semaphore.
 
 The run fails if it misses a target: the books disagree, a lock is lost, a doubt at the healthy provider waits a minute after it
@@ -25,7 +26,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Final
 
-from drivers.shop import Shop
+from drivers.shop import LookupTimeout, Shop
 from measuring import FOLDER, answer, parser, read_peak_mib, say, tree_cpu_seconds
 from msgspec.structs import replace
 from peers import postgres_server
@@ -34,7 +35,7 @@ import holdfast
 from holdfast_coordinator.local_cluster import LocalCluster
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 RECONCILER_CONCURRENCY: Final = 64
 IMPORT_RECORDS: Final = 200
@@ -88,6 +89,7 @@ class MonthEnd:
         self._shop = Shop(self._client, folder / "books.db")
         self._names = (f"p{number}" for number in itertools.count())
         self._endings: Counter[str] = Counter()
+        self._unsent: list[str] = []
 
     async def run(self) -> dict[str, Any]:
         """Run the three parts, and return their figures."""
@@ -182,11 +184,13 @@ class MonthEnd:
         await asyncio.sleep(seconds)
         return (tree_cpu_seconds(pids) - before) * 1000 / seconds
 
-    async def _pay(self, call: Awaitable[object]) -> None:
+    async def _pay(self, handler: Callable[[str], Awaitable[object]], name: str) -> None:
         try:
-            ending = await call
+            ending = await handler(name)
         except (holdfast.HoldfastError, TimeoutError) as error:
             ending = error
+        if isinstance(ending, LookupTimeout):
+            self._unsent.append(name)
         self._endings[type(ending).__name__] += 1
 
     async def _close_month(self) -> dict[str, Any]:
@@ -204,9 +208,10 @@ class MonthEnd:
             faults.create_task(self._kill_leader())
             faults.create_task(self._lose_responses(due_at))
             await asyncio.gather(
-                *(self._pay(next(handlers)(next(self._names))) for _ in range(size.payments))
+                *(self._pay(next(handlers), next(self._names)) for _ in range(size.payments))
             )
             batch_seconds = perf_counter() - began
+        await asyncio.gather(*(self._pay(shop.failing, name) for name in self._unsent))
         wanted = 2 * size.payments + len(due_at)
         while (
             booked := shop.count("SELECT 1 FROM bookings")
@@ -273,7 +278,7 @@ class MonthEnd:
 
         async def work() -> None:
             for name in names:
-                await self._pay(self._shop.healthy(name))
+                await self._pay(self._shop.healthy, name)
 
         began = perf_counter()
         await asyncio.gather(*(work() for _ in range(limit or count)))
@@ -306,7 +311,7 @@ def find_failures(result: dict[str, Any]) -> list[str]:
     """Return a sentence for each target that a run has missed."""
     counts = ("locks_lost", "charged_twice", "disagreements", "unbooked", "failed_calls")
     failures = [f"{name} is {result[name]:,}" for name in counts if result[name]]
-    if others := result["endings"].keys() - {"Paid", "TimeoutError"}:
+    if others := result["endings"].keys() - {"Paid", "TimeoutError", "LookupTimeout"}:
         failures.append(f"payments of the month end ended with {', '.join(sorted(others))}")
     if (delay := result["doubt_delay_seconds"]) >= DELAY_SECONDS_MAX:
         failures.append(f"a doubt waited {delay:.0f} s after it was due")
@@ -331,6 +336,7 @@ def format_column(result: dict[str, Any]) -> dict[str, str]:
         },
         "month end: the batch, s": f"{result['batch_seconds']:.0f}",
         "month end: payments left to the reconciler": f"{result['endings'].get('TimeoutError', 0):,}",
+        "month end: payments delivered again": f"{result['endings'].get('LookupTimeout', 0):,}",
         "month end: until all is booked, s": f"{result['drain_seconds']:.0f}",
         "longest delay of a doubt at the healthy provider, s": f"{result['doubt_delay_seconds']:.1f}",
         "locks lost, charged twice, wrong in the books": "{locks_lost}, {charged_twice}, {disagreements}".format(

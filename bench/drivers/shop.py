@@ -31,6 +31,10 @@ CREATE TABLE IF NOT EXISTS outages (provider TEXT PRIMARY KEY);
 """
 
 
+class LookupTimeout(TimeoutError):
+    """A lookup has timed out. A first call then leaves no record, so its message must be delivered again."""
+
+
 class Shop:
     """The payment handlers on one client. A payment whose name begins with `lost` is charged, but its response is lost."""
 
@@ -61,7 +65,7 @@ class Shop:
         @client.payment(provider + "/{payment}", find=find, book=self._book, resend_for=3600)
         async def collect(payment: str) -> holdfast.Outcome:
             self.books.execute("INSERT INTO charges VALUES (?)", (payment,))
-            await self._await_response(provider, CHARGE_SECONDS)
+            await self._await_response(provider, CHARGE_SECONDS, TimeoutError)
             if payment.startswith("lost"):
                 raise TimeoutError("the response was lost")
             return holdfast.Paid(payment)
@@ -69,15 +73,15 @@ class Shop:
         return collect
 
     async def _find(self, provider: str, payment: str) -> holdfast.Outcome | None:
-        await self._await_response(provider, FIND_SECONDS)
+        await self._await_response(provider, FIND_SECONDS, LookupTimeout)
         charge = self.books.execute("SELECT 1 FROM charges WHERE payment = ?", (payment,))
         return holdfast.Paid(payment) if charge.fetchall() else None
 
-    async def _await_response(self, provider: str, seconds: float) -> None:
+    async def _await_response(self, provider: str, seconds: float, error: type[Exception]) -> None:
         await asyncio.sleep(seconds)
         if self.books.execute("SELECT 1 FROM outages WHERE provider = ?", (provider,)).fetchall():
             await asyncio.sleep(PROVIDER_TIMEOUT_SECONDS)
-            raise TimeoutError(f"{provider} does not answer")
+            raise error(f"{provider} does not answer")
 
     async def _book(self, payment: str, outcome: holdfast.Outcome) -> None:
         row = (payment, isinstance(outcome, holdfast.Paid), time.perf_counter())
