@@ -68,12 +68,14 @@ STORE_CAPACITY: Final = Capacity(places=32, seats=256)
 class KeyLine(Gate):
     """The waiters of one client for one key. Those that have a place in the line may talk to the store."""
 
-    __slots__ = ("busy_at",)
+    __slots__ = ("busy_at", "moved_at")
 
     def __init__(self, places: int) -> None:
         super().__init__(places)
         self.busy_at: float = -math.inf
         """The last time at which the store showed that the key was not free."""
+        self.moved_at: float = -math.inf
+        """The last time at which a waiter got the key, or a seat for which it had queued."""
 
 
 class WaitingRoom:

@@ -194,11 +194,9 @@ class Acquirer:
         if blocking is not None:
             started_at, context, session, begun, first = blocking
         context = context or self.check_request(keys, options, holder)
-        wait, own_ttl = 0.0, None
-        if options is not DEFAULTS:
-            wait, own_ttl = options.wait_seconds, options.session_ttl(self._settings.ttl)
+        own_ttl = None if options is DEFAULTS else options.session_ttl(self._settings.ttl)
         admission, is_holding = self._requester.admission, self._holds.is_holding(holder)
-        turn = AcquireTurn(admission, self._clock, keys, started_at, wait, is_holding)
+        turn = AcquireTurn(admission, self._clock, keys, started_at, options, is_holding)
         try:
             if not turn.try_enter(first is not None):
                 if begun is not None:  # its thread had no connection, and has sent nothing
@@ -226,7 +224,7 @@ class Acquirer:
                             request = tracing.recorder.trace_wait(request, keys)
                         response = await request
                     if isinstance(response, GrantResponse):
-                        turn.note_answer(options.mode == "exclusive")
+                        turn.note_answer(options.mode == "exclusive", True)
                         self.create_grant(hold, response, options)
                         if session.accept_grant(hold, user) and not self._sessions.is_closed:
                             is_granted = (

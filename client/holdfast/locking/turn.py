@@ -4,6 +4,8 @@
                                                    or else asks without waiting --> held --> a seat
 
 * The wait begins with the first place, so the length of a batch costs no call its lock. Time in a line counts against it.
+* The default wait of `once` and `payment` is *patient*: it lasts while the lines move or all seats are taken, and begins again
+  at the store. Otherwise a batch with several payments for each customer would fail as soon as it took longer than that wait.
 * An acquire never has a place while it waits for a holder, a line or a seat.
 * Lines are entered in the order of their keys, so that acquires of several keys cannot block each other here.
 * If all seats are taken, an acquire asks again from time to time, because its key may become free first. It does so
@@ -19,11 +21,13 @@ from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.admission import CONTINUING, NEW
 from holdfast.grant import hold_of, running_grant
+from holdfast.options import DEFAULTS, AttemptOptions
 from holdfast.results.refusals import build_wait_timeout
 
 if TYPE_CHECKING:
     from holdfast.connection.admission import Admission, KeyLine
     from holdfast.connection.gate import Gate
+    from holdfast.options import LockOptions
     from holdfast.runtime.clock import Clock
 
 POLLS_PER_SECOND: Final = 50
@@ -51,11 +55,12 @@ class AcquireTurn:
         "_clock",
         "_has_place",
         "_is_holding",
+        "_is_patient",
         "_keys",
         "_lined",
         "_room",
         "_started_at",
-        "_waits",
+        "_wait",
         "has_seat",
         "wait_until",
     )
@@ -66,9 +71,11 @@ class AcquireTurn:
         clock: Clock,
         keys: tuple[str, ...],
         started_at: float,
-        wait: float,
+        options: LockOptions,
         is_holding: bool,
     ) -> None:
+        self._wait = wait = 0.0 if options is DEFAULTS else options.wait_seconds
+        self._is_patient = type(options) is AttemptOptions and options.has_default_wait
         self.wait_until: float = started_at + wait
         self.has_seat: bool = False
         """Whether the acquire may wait at the store. Otherwise it asks without waiting."""
@@ -76,7 +83,6 @@ class AcquireTurn:
         self._clock = clock
         self._keys = keys
         self._started_at = started_at
-        self._waits = wait > 0.0
         self._is_holding = is_holding
         self._room = admission.holders_room if is_holding else admission.room
         self._has_place = False
@@ -85,7 +91,7 @@ class AcquireTurn:
     def try_enter(self, is_sent: bool) -> bool:
         """Do the work of `enter` and return True, if no queue is in the way or a calling thread has already sent the request."""
         admission, room = self._admission, self._room
-        if not self._waits:
+        if not self._wait:
             self._has_place = is_sent or admission.places.free > 0
             admission.places.free -= self._has_place
             return self._has_place
@@ -104,40 +110,60 @@ class AcquireTurn:
         queued_at = self._clock.now()
         await self._take_place(rank_acquire(is_holding=self._is_holding))
         self.wait_until += self._clock.now() - queued_at
-        if not self._waits:
+        if not self._wait:
             return
-        room = self._room
         for key in sorted(set(self._keys)):
-            line, queued_at = room.find_line(key), self._clock.now()
+            if not await self._enter_line(key):
+                return
+        if self._room.has_spare_seat or not self._has_place:
+            await self.take_seat()
+
+    async def _enter_line(self, key: str) -> bool:
+        """Enter the line of `key`. Return False if the wait ends first, and the acquire must make a last try."""
+        room, queued_at = self._room, self._clock.now()
+        while True:
+            line = room.find_line(key)
             try:
-                has_entered = await self._enter_until(line, self.wait_until)
+                if await self._enter_until(line, self.wait_until):
+                    self._lined += (key,)
+                    return True
             finally:
                 room.drop_if_empty(key, line)
-            if not has_entered:
+            if self._is_patient:
+                moves = [each.moved_at for each in (line, *room.list_lines(self._keys))]
+                moved_at = max(moves) if room.seats.free > 0 else self._clock.now()
+                self.wait_until = moved_at + self._wait
+            if not self._is_patient or self.wait_until <= self._clock.now():
                 await self._prepare_last_try(line, queued_at)
-                return
-            self._lined += (key,)
-        if room.has_spare_seat or not self._has_place:
-            await self.take_seat()
+                return False
 
     async def take_seat(self) -> None:
         """Exchange the place for a seat, because the key is busy. If none becomes free soon, take a place to ask again."""
         seats, clock = self._room.seats, self._clock
-        while not self.has_seat:
+        until, must_queue = math.inf if self._is_patient else self.wait_until, seats.free <= 0
+        while True:
             ask_at = clock.now() + max(POLL_SECONDS_MIN, len(seats) / POLLS_PER_SECOND)
-            self.has_seat = await self._enter_until(seats, min(ask_at, self.wait_until))
-            is_urgent = self._is_holding or ask_at >= self.wait_until
-            if not self.has_seat and (is_urgent or self._admission.places.free > 0):
+            self.has_seat = await self._enter_until(seats, min(ask_at, until))
+            if self.has_seat:
+                self._leave_place()
+                break
+            if self._is_holding or ask_at >= until or self._admission.places.free > 0:
                 await self._take_place(CONTINUING)
-                return
-        self._leave_place()
+                break
+        if self._is_patient:
+            self.wait_until = clock.now() + self._wait
+        if must_queue and self.has_seat:
+            for line in self._room.list_lines(self._keys):
+                line.moved_at = clock.now()
 
-    def note_answer(self, is_busy: bool) -> None:
+    def note_answer(self, is_busy: bool, is_granted: bool = False) -> None:
         """Record that the store has answered. `is_busy` says that it has refused the keys as held, or granted them exclusively."""
         now = self._admission.answered_at = self._clock.now()
         if is_busy and self._room.lines:
             for line in self._room.list_lines(self._keys):
                 line.busy_at = now
+                if is_granted:
+                    line.moved_at = now
 
     def end(self) -> None:
         """Free all that the acquire has taken."""
@@ -158,7 +184,7 @@ class AcquireTurn:
             self._has_place = False
         try:
             async with self._clock.timeout(until - self._clock.now()):
-                await gate.enter(0.0, self._started_at)
+                await gate.enter(self._started_at, self._started_at)
         except TimeoutError:
             return False
         return True

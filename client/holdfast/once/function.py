@@ -164,7 +164,7 @@ class OnceFunction:
         values = option_values(lock_options(options, wrap_callback))
         values.append(self._recover is not None)
         self._options_for: Callable[..., AttemptOptions] = functools.partial(
-            AttemptOptions, *values
+            AttemptOptions, *values, has_default_wait="wait" not in keywords
         )
         if is_coroutine_or_generator(function) and not inspect.iscoroutinefunction(function):
             raise TypeError(

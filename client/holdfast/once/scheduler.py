@@ -31,6 +31,8 @@ from holdfast.once.reconcile import KeyLookup, find_reason_to_wait, is_repeated,
 from holdfast.once.restoring import ArgumentsUnavailable, restore_calls
 from holdfast.results.parsing import parse_closed_key
 from holdfast.results.reconciliation import ReconciledKey, Reconciliation
+from holdfast.runtime.boot_clock import boot_seconds
+from holdfast.runtime.warning_summary import WarningSummary
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -69,6 +71,10 @@ ENDED_KEYS_MAX: Final = 2_000
 """The ended turns that a handler remembers in order to skip outdated entries. It exceeds the length of all its queues."""
 LATE_START_SECONDS_MAX: Final = 0.01
 """The lateness of a timer that the next starts make up for, so that a high `rate` is reached."""
+
+HANG_MESSAGE: Final = (
+    "the lookup of %r has not ended after %.0f s; give the calls to the provider a timeout"
+)
 
 _NEUTRAL_OUTCOMES: Final = frozenset({"busy", "changed", "no_arguments"})
 """The outcomes that say nothing about the provider."""
@@ -195,11 +201,17 @@ class Scheduler:
         self._next_start_at = -math.inf
         self._doubt_turns = self._total = 0
         self._logged_errors: set[type] = set()
+        self._warnings = WarningSummary(boot_seconds)
 
     @property
     def has_keys(self) -> bool:
         """Whether a key waits for its turn."""
         return any(sweep.queue for each in self._handlers for sweep in each.keys.sweeps)
+
+    @property
+    def running(self) -> list[Turn]:
+        """The turns that have started and not ended."""
+        return [turn for each in self._handlers for turn in each.running.values()]
 
     @property
     def is_finished(self) -> bool:
@@ -298,11 +310,12 @@ class Scheduler:
 
     def start_turn(self, now: float) -> Turn | None:
         """Return the turn that the driver must run now and pass to `end_turn`, or None."""
-        running = [turn for each in self._handlers for turn in each.running.values()]
+        running = self.running
         for turn in running:
             if now >= turn.hangs_at and not turn.is_hanging:
                 turn.is_hanging = True
                 turn.handler.count_failure(turn, now)
+                self._warnings.warn(HANG_MESSAGE, turn.closed.key, now - turn.started_at)
         is_full = sum(now < each.yields_at for each in running) >= self.options.concurrency
         if is_full or now < self._next_start_at:
             return None

@@ -120,6 +120,36 @@ async def test_payments_of_one_customer_far_apart_in_a_batch_all_succeed(shop):
     assert sorted(booked) == list(range(300))
 
 
+@pytest.mark.parametrize("customers", [1, 3, 16])
+async def test_default_wait_of_once_outlasts_a_moving_line_but_a_chosen_wait_does_not(
+    shop, customers
+):
+    async def work(number, customer):
+        await shop.cluster.sleep(3)
+        return number
+
+    shop.latency = 0.25
+    patient = shop.hf.once("a/{number}", lock="c/{customer}")(work)
+    limited = shop.hf.once("b/{number}", lock="c/{customer}", wait=30)(work)
+    calls = [(number, number * customers // 48) for number in range(48)]
+    assert await shop.run(patient(*each) for each in calls) == list(range(48))
+    if customers == 1:
+        endings = asyncio.gather(*(limited(*each) for each in calls), return_exceptions=True)
+        assert set(map(type, await shop.cluster.run(endings))) == {int, holdfast.NotAcquired}
+
+
+async def test_default_wait_of_once_ends_behind_a_holder_that_never_releases(shop):
+    @shop.hf.once("a/{number}", lock="customer")
+    async def work(number):
+        return number
+
+    await shop.other.acquire_lock("customer")
+    began = shop.cluster.now()
+    endings = asyncio.gather(*map(work, range(100)), return_exceptions=True)
+    assert set(map(type, await shop.cluster.run(endings))) == {holdfast.NotAcquired}
+    assert 30 <= shop.cluster.now() - began < 65
+
+
 async def test_queued_payment_is_not_prepared_before_its_turn(shop):
     rendered = []
 

@@ -22,7 +22,9 @@ def test_scan_reuses_its_count_until_a_key_or_a_template_changes(monkeypatch):
 
     def count_with_steps():
         scan = ReconcilerScan(machine.state, counts)
-        return next((found.uncovered_keys, steps) for steps in range(1, 9) if (found := scan.step()))
+        return next(
+            (found.uncovered_keys, steps) for steps in range(1, 9) if (found := scan.step())
+        )
 
     doubt = PortableDoubt("expired")
     records = tuple(PortableRecord(key, "d", doubt=doubt) for key in ("a/1", "b/1", "b/2"))

@@ -166,7 +166,17 @@ class _Reconciler:
         if self._signal is not None:
             raise SystemExit(128 + number)
         self._signal, self._scheduler.is_stopped = number, True
-        self._loop.call_soon_threadsafe(self._driver.wake.set)
+        self._loop.call_soon_threadsafe(self._begin_stop)
+
+    def _begin_stop(self) -> None:
+        """Wake the driver. Print what is known now, because a lookup that hangs may keep the process until it is killed."""
+        self._driver.wake.set()
+        if count := len(self._scheduler.running):
+            if self._scheduler.every is not None:
+                self._print_reports()
+            print_notice(
+                f"stopping after the running lookups ({count}); a second signal stops at once"
+            )
 
     def run(self) -> int:
         """Reconcile until the single pass ends, a stop signal comes or a store refuses. Return the command's exit code."""
@@ -203,8 +213,12 @@ class _Reconciler:
         if scheduler.every is None or scheduler.is_stopped:
             return
         if self._driver.is_idle or now >= self._printed_at + scheduler.every:
-            keys, scheduler.reports, self._printed_at = scheduler.reports, [], now
-            self._reporter.print_pass(keys, is_complete=not scheduler.has_paused_client)
+            self._print_reports()
+
+    def _print_reports(self) -> None:
+        scheduler = self._scheduler
+        keys, scheduler.reports, self._printed_at = scheduler.reports, [], self._clock.now()
+        self._reporter.print_pass(keys, is_complete=not scheduler.has_paused_client)
 
     def _link_client(self, client: Any) -> ClientLink:
         if _is_async(client):
