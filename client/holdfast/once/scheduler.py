@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec import UNSET
 
-from holdfast.errors import Unsuitable
+from holdfast.errors import LockLost, Unsuitable
 from holdfast.locking.cluster_calls import UPGRADE_MESSAGE
 from holdfast.once.backlog import WINDOW_SECONDS, LoadMeter
 from holdfast.once.due_keys import DueKeys, QueuedKey, rank_repeated_last
@@ -386,7 +386,8 @@ class Scheduler:
         elif report is not None and report.outcome == "failed":
             if not turn.is_hanging:
                 handler.count_failure(turn, now)
-            if type(turn.error) not in self._logged_errors:
+            is_cut_short = self.is_stopped and isinstance(turn.error, LockLost)
+            if not (is_cut_short or type(turn.error) in self._logged_errors):
                 self._logged_errors.add(type(turn.error))
                 log.warning("reconcile has left a key in doubt", exc_info=turn.error)
         elif report is not None and report.outcome not in _NEUTRAL_OUTCOMES:

@@ -392,9 +392,18 @@ export class Client {
 
   async #acquire(call: AcquireCall): Promise<Hold> {
     const subject = `'${call.keys.join("', '")}'`;
+    // Payments compete for their `lock` keys, which follow the payment's own key.
+    const line = (call.attempt && call.keys.length > 1 ? call.keys.slice(1) : call.keys).join("\n");
     const signals = [call.signal, this.#closed.signal];
     const { hold, problem } = await this.#transport.admission.acquire(
-      { subject, waitMs: call.waitMs, signals, rank: call.rank },
+      {
+        subject,
+        line,
+        waitMs: call.waitMs,
+        isPatient: call.hasDefaultWait,
+        signals,
+        rank: call.rank,
+      },
       (terms) => this.#ask(call, subject, signals, terms),
     );
     if (problem) throw errorFromProblem(problem, subject);

@@ -120,12 +120,13 @@ export type OnceFunction<Args, Result> = (args: Args, options?: CallOptions) => 
 export type Arguments = Record<string, unknown>;
 
 /** @internal The keys come from `snapshot`, like the digest. */
-export type PreparedOptions = CallOptions & { snapshot?: Arguments };
+export type PreparedOptions = CallOptions & { snapshot?: Arguments; hasDefaultWait?: boolean };
 
 /** @internal */
 export interface AcquireCall {
   keys: readonly string[];
   waitMs: number;
+  hasDefaultWait?: boolean;
   signal?: AbortSignal;
   rank?: number;
   attempt?: OnceAttempt;
@@ -310,7 +311,7 @@ export class OnceCall {
       throw new TypeError(
         `'${definition.key.text}' takes a plain object of named arguments, not ${describeType(given)}`,
       );
-    const { recover, verify, waitMs = 30_000 } = definition.options;
+    const { recover, verify, waitMs } = definition.options;
     definition.checkPayload(snapshot ?? given);
     const args = definition.addDefaults(given);
     const compared = snapshot ? definition.addDefaults(snapshot) : args;
@@ -325,7 +326,8 @@ export class OnceCall {
     const call = definition.createCall(core, args, request, {
       signal: options.signal,
       snapshot: compared,
-      waitMs: checkRange("waitMs", options.waitMs ?? waitMs, 0),
+      waitMs: checkRange("waitMs", options.waitMs ?? waitMs ?? 30_000, 0),
+      hasDefaultWait: (options.waitMs ?? waitMs) === undefined,
     });
     call.#mayTryEmptyDigest = definition.hasRequiredArgument(args);
     return call;
@@ -377,6 +379,7 @@ export class OnceCall {
       this.hold = await this.core.acquire({
         keys: this.#keys,
         waitMs: options.waitMs ?? 0,
+        hasDefaultWait: options.hasDefaultWait,
         signal: options.signal,
         attempt: { ...request },
       });

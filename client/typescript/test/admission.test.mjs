@@ -3,6 +3,8 @@
 import assert from "node:assert/strict";
 import { getEventListeners, once } from "node:events";
 import { test } from "node:test";
+import { setImmediate as nextTurn } from "node:timers/promises";
+import { Admission } from "../dist/connection/admission.js";
 import { Gate } from "../dist/connection/gate.js";
 import { warn } from "../dist/errors.js";
 import { connect } from "../dist/index.mjs";
@@ -10,6 +12,7 @@ import { watchWarnings } from "./kit.mjs";
 import { HEALTHY, problem, SILENT, startNode } from "./nodes.mjs";
 
 const [PLACES, SLOTS, TURNS] = [128, 512, 8];
+const HELD = { problem: { code: "held" } };
 const grant = HEALTHY["locks/acquire"];
 const range = (length, map) => Array.from({ length }, (_, index) => map(index));
 const nameEnding = (call) => call.then(String, (error) => error.name);
@@ -170,3 +173,28 @@ test("repeated warnings are summarized", (t) => {
   assert.equal(lines.length, 12);
   assert.match(lines.at(-1), /1000 such warnings/);
 });
+
+for (const [isPatient, isMoving, granted] of [
+  [true, true, 12],
+  [false, true, 10],
+  [true, false, 0],
+]) {
+  test(`waiters outlast their wait in a queue only if it moves (${isMoving}) and they are patient (${isPatient})`, async (t) => {
+    t.mock.timers.enable({ apis: ["setTimeout"] });
+    const clock = t.mock.method(performance, "now", () => 0);
+    const [admission, asking] = [new Admission(15_000), []];
+    const ask = ({ waitUntil }) =>
+      new Promise((answer) => (waitUntil ? asking.push(answer) : answer(HELD)));
+    const terms = { subject: "k", line: "k", waitMs: 30_000, isPatient, signals: [] };
+    const calls = range(12, () => admission.acquire(terms, ask));
+    for (let step = 1; step <= 14; step++) {
+      await nextTurn();
+      clock.mock.mockImplementation(() => step * 11_000);
+      t.mock.timers.tick(11_000);
+      await nextTurn();
+      if (isMoving || step > 2) asking.shift()?.(isMoving ? { hold: step } : HELD);
+    }
+    assert.equal((await Promise.all(calls)).filter((each) => each.hold).length, granted);
+    assert.equal(asking.length, 0);
+  });
+}

@@ -162,6 +162,26 @@ def test_signal_lets_the_running_lookup_finish_and_starts_no_other(project, opti
     assert "1 settled, 0 reopened, 0 pending, 0 in doubt; the pass is incomplete" in result.stdout
 
 
+STOP_AND_AWAIT_NOTICE = """
+import threading
+from holdfast.cli.commands import reconcile
+told, print_notice = threading.Event(), reconcile.print_notice
+def stop_and_await_notice():
+    reconcile.print_notice = lambda text: (print_notice(text), told.set())
+    try:
+        signal.raise_signal(signal.SIGTERM)
+        return told.wait(60) and 5
+    finally:
+        reconcile.print_notice = print_notice
+answers = dict.fromkeys('123', stop_and_await_notice)
+"""
+
+
+def test_signal_during_a_lookup_says_what_the_command_waits_for(project):
+    project.write(SHOP, STOP_AND_AWAIT_NOTICE)
+    assert "stopping after the running lookups (1); a second signal" in project.run().stderr
+
+
 def test_second_signal_interrupts_the_lookup(project):
     project.write(
         SHOP, "answers = dict.fromkeys('123', lambda: [signal.raise_signal(2) for _ in 'ab'])"

@@ -330,7 +330,7 @@ async def test_lookups_that_never_end_are_bounded_and_reported(shop, monkeypatch
     assert [each.cause for each in shop.backlogs] == ["failing"]
 
 
-async def test_hanging_lookup_delays_the_next_key_of_its_handler_by_ten_seconds(shop):
+async def test_hanging_lookup_delays_the_next_key_of_its_handler_by_ten_seconds(shop, caplog):
     provider = shop.add()
     provider.hangs = lambda _: len(provider.asked) == 1
     await provider.send("lost", 3)
@@ -338,6 +338,7 @@ async def test_hanging_lookup_delays_the_next_key_of_its_handler_by_ten_seconds(
     shop.start(provider)
     await shop.cluster.advance(11)
     assert (len(provider.booked), len(provider.running)) == (2, 1)
+    assert sum("has not ended after 10 s" in each for each in caplog.messages) == 1
 
 
 @pytest.mark.parametrize(("poisoned", "delay_max"), [(5, 10.1), (10, 50)])

@@ -218,7 +218,8 @@ class _Reconciler:
     def _print_reports(self) -> None:
         scheduler = self._scheduler
         keys, scheduler.reports, self._printed_at = scheduler.reports, [], self._clock.now()
-        self._reporter.print_pass(keys, is_complete=not scheduler.has_paused_client)
+        is_complete = not (scheduler.has_paused_client or scheduler.is_stopped)
+        self._reporter.print_pass(keys, is_complete=is_complete)
 
     def _link_client(self, client: Any) -> ClientLink:
         if _is_async(client):

@@ -44,11 +44,27 @@ export interface AskTerms {
   isBusy?: boolean;
 }
 
+export interface AcquireTerms {
+  subject: string;
+  /** Names the keys for which calls compete, and with that their queue. */
+  line: string;
+  waitMs: number;
+  /** Whether the wait lasts while the client's queues move, and begins again at the cluster. */
+  isPatient?: boolean;
+  signals: Signals;
+  rank?: number;
+}
+
+class Turns extends Gate {
+  /** When a call last got the keys, or a slot for which it had queued. */
+  movedAt = -Infinity;
+}
+
 export class Admission {
   readonly #places = new Gate(PLACES);
   readonly #backgroundPlaces = new Gate(BACKGROUND_PLACES);
   readonly #slots = new Gate(WAITING_SLOTS);
-  readonly #turns = new Map<string, Gate>();
+  readonly #turns = new Map<string, Turns>();
   readonly #depth = new AsyncLocalStorage<{ depth: number }>();
   #followedCount = 0;
   /** When the call that `pace` is starting has queued, until its acquire takes over the place. */
@@ -107,11 +123,14 @@ export class Admission {
   }
 
   /** Admit an acquire, and `ask` until it is granted, is refused for good, or has waited for `waitMs`. */
-  async acquire<T>(
-    request: { subject: string; waitMs: number; signals: Signals; rank?: number },
-    ask: Ask<T>,
-  ): ReturnType<Ask<T>> {
-    const { subject, waitMs, signals } = request;
+  async acquire<T>(request: AcquireTerms, send: Ask<T>): ReturnType<Ask<T>> {
+    const { subject, line, waitMs, isPatient, signals } = request;
+    const ask: Ask<T> = async (terms) => {
+      const outcome = await send(terms);
+      const turns = outcome.hold && this.#turns.get(line);
+      if (turns) turns.movedAt = now();
+      return outcome;
+    };
     const [hasPlace, queuedAt] = [this.#pacedSince !== undefined, this.#pacedSince ?? now()];
     this.#pacedSince = undefined;
     const enter = async (rank: number) => {
@@ -123,14 +142,20 @@ export class Admission {
     else await enter(request.rank ?? RANK.new);
     if (waitMs === 0) return askOnce();
 
-    const waitUntil = now() + waitMs;
-    const turns = this.#turns.get(subject) ?? new Gate(TURNS_PER_KEY);
-    this.#turns.set(subject, turns);
+    let waitUntil = now() + waitMs;
+    const turns = this.#turns.get(line) ?? new Turns(TURNS_PER_KEY);
+    this.#turns.set(line, turns);
     let hasTurn = false;
     try {
       const mustQueue = turns.isFull;
       if (mustQueue) this.#places.leave();
       hasTurn = await turns.enter(0, mustQueue ? signals : [], waitUntil);
+      while (!hasTurn) {
+        waitUntil = (this.#slots.isFull ? now() : turns.movedAt) + waitMs;
+        if (!isPatient || now() >= waitUntil) break;
+        hasTurn = await turns.enter(0, signals, waitUntil);
+      }
+      if (isPatient) waitUntil = Infinity;
       if (mustQueue) await enter(RANK.continuing);
       for (;;) {
         // A waiting acquire looks like a slow one. So only the first few wait without evidence that their keys are held.
@@ -142,7 +167,10 @@ export class Admission {
             return { problem: { ...outcome.problem, code: "wait_timeout" } };
         } else this.#places.leave();
         const pollAt = now() + Math.max(10, this.#slots.load - WAITING_SLOTS) * POLL_INTERVAL_MS;
+        const isSlotFree = !this.#slots.isFull;
         if (await this.#slots.enter(0, signals, Math.min(waitUntil, pollAt))) {
+          if (!isSlotFree) turns.movedAt = now();
+          if (isPatient) waitUntil = now() + waitMs;
           this.#leaveIfDown(this.#slots, subject, queuedAt);
           return await ask({ waitUntil, queuedAt, isBusy }).finally(() => this.#slots.leave());
         }
@@ -150,7 +178,7 @@ export class Admission {
       }
     } finally {
       if (hasTurn) turns.leave();
-      if (turns.load === 0 && this.#turns.get(subject) === turns) this.#turns.delete(subject);
+      if (turns.load === 0 && this.#turns.get(line) === turns) this.#turns.delete(line);
     }
   }
 
