@@ -166,6 +166,8 @@ class AttemptOptions(LockOptions):
     """The options of one call of a `once` function."""
 
     recover: bool = False
+    has_default_wait: bool = False
+    """Whether the application has not chosen `wait`. It then limits the wait for a holder, but not the length of a batch."""
     digest: str = ""
     arguments: str | None = None
     lookup: bool = False
@@ -173,8 +175,6 @@ class AttemptOptions(LockOptions):
     verify: bool = False
     payment: bool = False
     reopen: bool = False
-    has_default_wait: bool = False
-    """Whether the application has not chosen `wait`. It then limits the wait for a holder, but not the length of a batch."""
     is_rebuilt: bool = False
     """Whether `reconcile` has reconstructed the call's arguments, which are then accepted only if their own digest matches."""
     enters_kept_hold: bool = False

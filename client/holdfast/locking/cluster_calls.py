@@ -46,6 +46,7 @@ from holdfast.results.parsing import (
     parse_periods,
     parse_record_page,
 )
+from holdfast.results.reconciliation import UPGRADE_MESSAGE
 from holdfast.results.records import HistoryGap, to_unix_ms
 from holdfast.results.reports import parse_node_report
 from holdfast.results.transfer import ImportResult
@@ -76,10 +77,6 @@ T = TypeVar("T")
 
 HISTORY_PAGE_SIZE: Final = 500
 """The number of history records fetched in one request; well below a megabyte."""
-
-UPGRADE_MESSAGE: Final = (
-    "reconcile needs format level 8, and a node runs an older version; upgrade all nodes"
-)
 
 
 @guard_unawaited_calls

@@ -162,9 +162,9 @@ class OnceFunction:
         self._verify = _check_verify(options.pop("verify", False), has_recover=self.has_recover)
         self._warned_periods: deque[int] = deque(maxlen=_WARNED_PERIODS_MAX)
         values = option_values(lock_options(options, wrap_callback))
-        values.append(self._recover is not None)
+        values += [self._recover is not None, "wait" not in keywords]
         self._options_for: Callable[..., AttemptOptions] = functools.partial(
-            AttemptOptions, *values, has_default_wait="wait" not in keywords
+            AttemptOptions, *values
         )
         if is_coroutine_or_generator(function) and not inspect.iscoroutinefunction(function):
             raise TypeError(

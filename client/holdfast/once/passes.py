@@ -15,13 +15,13 @@ from msgspec.structs import replace
 
 from holdfast import errors
 from holdfast.locking import flows
-from holdfast.locking.cluster_calls import UPGRADE_MESSAGE
 from holdfast.once.due_keys import PAGE_KEYS
 from holdfast.once.heartbeat import HeartbeatWriter
 from holdfast.once.scheduler import HANGING_MAX
 from holdfast.protocol.bodies import ListClosedKeysBody
 from holdfast.protocol.decoding import decode_response
 from holdfast.protocol.views import ClosedKeyView, ClosedPage
+from holdfast.results.reconciliation import UPGRADE_MESSAGE
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.wire import LIST_LIMIT_MAX
 

@@ -24,13 +24,12 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from msgspec import UNSET
 
 from holdfast.errors import LockLost, Unsuitable
-from holdfast.locking.cluster_calls import UPGRADE_MESSAGE
 from holdfast.once.backlog import WINDOW_SECONDS, LoadMeter
 from holdfast.once.due_keys import DueKeys, QueuedKey, rank_repeated_last
 from holdfast.once.reconcile import KeyLookup, find_reason_to_wait, is_repeated, report_pending
 from holdfast.once.restoring import ArgumentsUnavailable, restore_calls
 from holdfast.results.parsing import parse_closed_key
-from holdfast.results.reconciliation import ReconciledKey, Reconciliation
+from holdfast.results.reconciliation import UPGRADE_MESSAGE, ReconciledKey, Reconciliation
 from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.warning_summary import WarningSummary
 from holdfast.wire import MS_PER_SECOND

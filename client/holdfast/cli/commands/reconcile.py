@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 import holdfast
-from holdfast.blocking.flows import run_flow
 from holdfast.cli import exit_codes
 from holdfast.cli.arguments import SecondsRange
 from holdfast.cli.errors import print_error_and_get_exit_code
@@ -242,6 +241,8 @@ class _Reconciler:
         await run_turn_in_task(turn, self._clock)
 
     def _run_blocking_turn(self, turn: Turn) -> None:
+        from holdfast.blocking.flows import run_flow  # `--help` must not load the network libraries
+
         if self._django is not None and self._start_cleanup():
             self._django.close_old_connections()
         run_turn_in_thread(turn, run_flow)

@@ -9,17 +9,16 @@ names, and in no other.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from heapq import heappop, heappush, merge
 from itertools import takewhile
 from operator import methodcaller
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Final, Literal, Protocol
 
 from holdfast.table.containers.sorted_keys import SortedKeys
 
 if TYPE_CHECKING:
     from holdfast.table.entities import Closure
-    from holdfast.table.state import State
 
 Group = Literal["pending", "doubts", "checks"]
 
@@ -38,6 +37,21 @@ BACKLOG_SLACK: Final = 10_000
 """Keeps a small index from being dropped for a few changes."""
 
 
+class IndexedState(Protocol):
+    """The part of the lock table's `State` that the index uses."""
+
+    cluster_time_ms: int
+    open_keys: OpenKeyIndex | None
+
+    @property
+    def closures(self) -> Mapping[str, Closure]:
+        """The closed keys that are in memory."""
+
+    @property
+    def recoveries(self) -> Mapping[str, Closure]:
+        """The doubts that running attempts have taken over."""
+
+
 def classify_open_key(closure: Closure, now_ms: int) -> Group | None:
     """Return whether an open key can wait (`pending`) or which kind of lookup it needs now. Return None for any other key."""
     if closure.by != "in_doubt":
@@ -54,25 +68,23 @@ class OpenKeyIndex:
 
     __slots__ = ("_changed", "_groups", "_timers", "_unsorted")
 
-    def __init__(self, state: State) -> None:
-        self._unsorted = [
-            *state.recoveries,
-            *reversed(state.closures),
-        ]  # a set would take too long to build
+    def __init__(self, state: IndexedState) -> None:
+        # A list, because a set would take too long to build.
+        self._unsorted = [*state.recoveries, *state.closures]
+        self._unsorted.reverse()
         self._changed: set[str] = set()
         self._groups = {each: SortedKeys() for each in ("pending", "doubts", "checks")}
-        self._timers: list[
-            tuple[int, str]
-        ] = []  # a heap of check times; an outdated one is dropped when it is due
+        self._timers: list[tuple[int, str]] = []
+        """A heap of check times. An outdated one is dropped when it is due."""
 
-    def note_change(self, state: State, key: str) -> None:
+    def note_change(self, state: IndexedState, key: str) -> None:
         """Note that the record of `key` has changed. If the notes pile up, as on a node that nobody asks, drop the index."""
         self._changed.add(key)
         # Sorting in a changed key takes about four times as long as adding a key to a new index.
         if 4 * len(self._changed) + len(self._timers) > 3 * len(state.closures) + BACKLOG_SLACK:
             state.open_keys = None
 
-    def update(self, state: State) -> bool:
+    def update(self, state: IndexedState) -> bool:
         """Sort in some of the keys that have changed or become due, and return whether the index is current."""
         unsorted, timers = self._unsorted, self._timers
         for _ in range(KEYS_PER_STEP):
@@ -91,7 +103,7 @@ class OpenKeyIndex:
             keys.discard(key)
         return key
 
-    def _sort_in(self, state: State, key: str) -> int | None:
+    def _sort_in(self, state: IndexedState, key: str) -> int | None:
         """Add `key` to its present group, if it has one. Return its check time if that is still to come."""
         closure = state.recoveries.get(key) or state.closures.get(key)
         if closure is None or (group := classify_open_key(closure, state.cluster_time_ms)) is None:
