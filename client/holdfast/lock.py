@@ -113,7 +113,8 @@ class Lock(SingleUserLock, Generic[G]):
             raise RuntimeError("a lock is entered in a task")
         self._task = task
         try:
-            await core.acquirer.wait_while_crowded()
+            if core.requester.admission.places.free <= 0:
+                await core.acquirer.wait_while_crowded()
             hold = self._hold = await core.acquirer.acquire(
                 self._keys, self._options, task, self, self._cancel_task_on_lock_loss
             )

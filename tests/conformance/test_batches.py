@@ -32,7 +32,8 @@ async def test_tasks_beyond_the_capacity_all_get_their_locks(clients, key):
             return grant.token
 
     assert len(set(await asyncio.gather(*map(cycle, range(CALLS))))) == CALLS
-    assert hf._core.requester.admission.room.lines == {}
+    room = hf._core.requester.admission.room
+    assert room.lines == room.short_lines == {}
 
 
 def test_threads_beyond_the_capacity_all_get_their_locks(address, store, key):

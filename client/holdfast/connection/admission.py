@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from holdfast.connection.gate import Gate
+from holdfast.connection.hedging import HEDGED_TRY_SECONDS
 from holdfast.errors import ClientClosed, Unreachable
 
 if TYPE_CHECKING:
@@ -84,6 +85,9 @@ class WaitingRoom:
     def __init__(self, capacity: Capacity, per_key: int) -> None:
         self.seats: Final = Gate(capacity.seats)
         self.lines: Final[dict[str, KeyLine]] = {}
+        """The lines that have been full since they were last empty."""
+        self.short_lines: Final[dict[str, int]] = {}
+        """The length of each other line. Nearly every key has one waiter, for which a `KeyLine` would cost too much."""
         self._per_key = per_key
         self._reserved_seats = capacity.seats - capacity.places // 2
 
@@ -95,14 +99,21 @@ class WaitingRoom:
         """
         return self.seats.free > self._reserved_seats
 
-    def find_line(self, key: str) -> KeyLine:
-        """Return the line of `key`, and create it if necessary. The caller must enter it."""
-        if (line := self.lines.get(key)) is None:
-            line = self.lines[key] = KeyLine(self._per_key)
-        return line
+    def join_line(self, key: str) -> None:
+        """Take a place in the line of `key`, even if none is free."""
+        if key in self.lines:
+            self.lines[key].free -= 1
+        elif (length := self.short_lines.pop(key, 0) + 1) < self._per_key:
+            self.short_lines[key] = length
+        else:
+            self.lines[key] = KeyLine(0)
 
     def leave_line(self, key: str) -> None:
         """Free a place in the line of `key`."""
+        if length := self.short_lines.pop(key, 0):
+            if length > 1:
+                self.short_lines[key] = length - 1
+            return
         line = self.lines[key]
         line.leave()
         self.drop_if_empty(key, line)
@@ -113,7 +124,7 @@ class WaitingRoom:
             del self.lines[key]
 
     def list_lines(self, keys: tuple[str, ...]) -> list[KeyLine]:
-        """Return the existing lines of `keys`."""
+        """Return those lines of `keys` that have been full."""
         return [line for key in keys if (line := self.lines.get(key)) is not None]
 
 
@@ -123,6 +134,7 @@ class Admission:
     def __init__(self, capacity: Capacity = TABLE_CAPACITY, timeout: float = math.inf) -> None:
         self.capacity: Final = capacity
         self.timeout: Final = timeout
+        self.try_seconds: Final = min(HEDGED_TRY_SECONDS, timeout)
         self.places: Final = Gate(capacity.places)
         self.room: Final = WaitingRoom(capacity, WAITERS_PER_KEY_MAX)
         self.holders_room: Final = WaitingRoom(capacity, capacity.holders_per_key)
@@ -135,10 +147,10 @@ class Admission:
         """Return whether an acquire of `keys` would overtake no queued call. Safe from any thread."""
         if self.places.free <= 0:
             return False
-        for room in (self.room, self.holders_room):
-            if room.lines and any(line.free <= 0 for line in room.list_lines(keys)):
-                return False
-        return True
+        if not (self.room.lines or self.holders_room.lines):
+            return True
+        lines = self.room.list_lines(keys) + self.holders_room.list_lines(keys)
+        return all(line.free > 0 for line in lines)
 
     def note_silence(self, since: float, now: float, responded_at: float, cause: str) -> None:
         """Fail the queued calls if the store is down, given a request that has had no definite answer `since` a time.

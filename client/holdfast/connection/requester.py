@@ -127,24 +127,23 @@ class Requester:
 
         `entry` is the same request for the fast path. A request with a `first` try does not queue, because it may have acted.
         """
-        admission, now = self.admission, self.clock.now
+        admission = self.admission
         places = admission.places
         if places.free > 0 or first is not None:
             places.free -= 1
         else:
-            await places.enter(rank, now())
+            await places.enter(rank, self.clock.now())
         try:
             if first is None and entry is not None:
-                seconds = min(HEDGED_TRY_SECONDS, admission.timeout)
-                first = cast("FirstTry | None", await self.try_fast_path(entry, seconds))
+                first = await self.try_fast_path(entry, admission.try_seconds)  # type: ignore[assignment]  # only an acquire gets a grant
             response = ACKNOWLEDGED
             if first is not ACKNOWLEDGED:
-                give_up_at = now() + admission.timeout
+                give_up_at = self.clock.now() + admission.timeout
                 sending = self.send_and_retry(
                     request, give_up_at=give_up_at, ended=ended, first=first
                 )
                 response = (await sending).response
-            admission.answered_at = now()
+            admission.answered_at = self.clock.now()
             return response
         finally:
             places.leave()

@@ -91,16 +91,21 @@ class AcquireTurn:
     def try_enter(self, is_sent: bool) -> bool:
         """Do the work of `enter` and return True, if no queue is in the way or a calling thread has already sent the request."""
         admission, room = self._admission, self._room
-        if not self._wait:
-            self._has_place = is_sent or admission.places.free > 0
-            admission.places.free -= self._has_place
-            return self._has_place
-        if is_sent or (room.has_spare_seat and admission.is_clear(self._keys)):
+        if not (
+            is_sent or (admission.is_clear(self._keys) if self._wait else admission.places.free > 0)
+        ):
+            return False
+        if self._wait:
             for key in self._keys:
-                room.find_line(key).free -= 1
+                room.join_line(key)
+            self._lined = self._keys
+            self.has_seat = is_sent or room.has_spare_seat
+        if self.has_seat:
             room.seats.free -= 1
-            self._lined, self.has_seat = self._keys, True
-        return self.has_seat
+        else:
+            admission.places.free -= 1
+            self._has_place = True
+        return True
 
     async def enter(self) -> None:
         """Wait until the acquire may send its first request.
@@ -121,12 +126,10 @@ class AcquireTurn:
     async def _enter_line(self, key: str) -> bool:
         """Enter the line of `key`. Return False if the wait ends first, and the acquire must make a last try."""
         room, queued_at = self._room, self._clock.now()
-        while True:
-            line = room.find_line(key)
+        while (line := room.lines.get(key)) is not None:
             try:
                 if await self._enter_until(line, self.wait_until):
-                    self._lined += (key,)
-                    return True
+                    break
             finally:
                 room.drop_if_empty(key, line)
             if self._is_patient:
@@ -136,6 +139,10 @@ class AcquireTurn:
             if not self._is_patient or self.wait_until <= self._clock.now():
                 await self._prepare_last_try(line, queued_at)
                 return False
+        else:
+            room.join_line(key)
+        self._lined += (key,)
+        return True
 
     async def take_seat(self) -> None:
         """Exchange the place for a seat, because the key is busy. If none becomes free soon, take a place to ask again."""
@@ -145,7 +152,9 @@ class AcquireTurn:
             ask_at = clock.now() + max(POLL_SECONDS_MIN, len(seats) / POLLS_PER_SECOND)
             self.has_seat = await self._enter_until(seats, min(ask_at, until))
             if self.has_seat:
-                self._leave_place()
+                if self._has_place:
+                    self._has_place = False
+                    self._admission.places.leave()
                 break
             if self._is_holding or ask_at >= until or self._admission.places.free > 0:
                 await self._take_place(CONTINUING)
@@ -167,7 +176,8 @@ class AcquireTurn:
 
     def end(self) -> None:
         """Free all that the acquire has taken."""
-        self._leave_place()
+        if self._has_place:
+            self._admission.places.leave()
         for key in self._lined:
             self._room.leave_line(key)
         if self.has_seat:
@@ -200,8 +210,3 @@ class AcquireTurn:
     async def _take_place(self, rank: float) -> None:
         await self._admission.places.enter(rank, self._started_at)
         self._has_place = True
-
-    def _leave_place(self) -> None:
-        if self._has_place:
-            self._has_place = False
-            self._admission.places.leave()

@@ -23,7 +23,6 @@ import msgspec
 from holdfast import wire
 from holdfast.connection.admission import FINISHING
 from holdfast.connection.error_responses import error_from_response
-from holdfast.connection.hedging import HEDGED_TRY_SECONDS
 from holdfast.connection.requester import (
     NOT_ACQUIRED_CODES,
     SESSION_GONE_CODES,
@@ -111,7 +110,7 @@ class Session:
         self._cleaning: set[ClientHold] = set()
         """The ended holds whose release or cancel is being retried in the background."""
         self._keeper = LeaseKeeper(self, requester, lease, on_renewed)
-        self._try_seconds = min(HEDGED_TRY_SECONDS, request_timeout)
+        self._try_seconds = requester.admission.try_seconds
         self.is_open: bool = True
         """Whether the session accepts new acquires while its lease lasts."""
         self.is_foreign: bool = False
@@ -400,9 +399,15 @@ class Session:
 
     async def send_release(self, hold: ClientHold, first: FirstTry | None = None) -> bool:
         """Send a release, and return whether it was acknowledged. `first` is set if a blocking client already tried it once."""
-        requester, request = self._requester, cleanup.build_release(hold)
-        is_plain = type(request) is bodies.ReleaseBody and hold.outcome is None
-        entry = release_entry(self.id, hold.token) if is_plain else None
+        requester, entry = self._requester, None
+        request: Request
+        if hold.outcome is None and hold.kept is None:
+            request, entry = (
+                bodies.ReleaseBody(hold.token, self.id),
+                release_entry(self.id, hold.token),
+            )
+        else:
+            request = cleanup.build_release(hold)
         try:
             response = await requester.send_in_turn(
                 request, FINISHING, entry=entry, ended=self.ended, first=first

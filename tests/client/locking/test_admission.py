@@ -69,7 +69,7 @@ class Shop:
         admission = self.admission
         assert (admission.places.free, len(admission.places)) == (CAPACITY.places, 0)
         for room in (admission.room, admission.holders_room):
-            assert (room.seats.free, room.lines) == (CAPACITY.seats, {})
+            assert (room.seats.free, room.lines, room.short_lines) == (CAPACITY.seats, {}, {})
 
 
 @pytest.fixture

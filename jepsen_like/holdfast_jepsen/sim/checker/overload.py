@@ -123,9 +123,9 @@ class OverloadChecker(ClientRequestChecker):
         if not 0 <= admission.capacity.places - admission.places.free <= cleanups:
             self._report(f"an idle client has {admission.places.free} free places")
         for room in (admission.room, admission.holders_room):
-            if room.lines or room.seats.free != CAPACITY.seats:
+            if room.lines or room.short_lines or room.seats.free != CAPACITY.seats:
                 self._report(
-                    f"an idle client has {room.seats.free} free seats, and lines {[*room.lines]}"
+                    f"an idle client has {room.seats.free} free seats, and lines {[*room.lines, *room.short_lines]}"
                 )
 
     @property
