@@ -4,9 +4,9 @@
     python bench/month_end.py --stores cluster --quick
 
 1. Idle: the CPU time of reconciler and store with nothing due, beside a tenth of the processing debits and beside all of them.
-2. Month end: the bank has settled further debits, which are due for a check, and all card payments start at once. One of two
-   providers is down for a while, the other loses some responses, and the leader is killed. Payments that could not even be
-   looked up are delivered again after the outage. All others are left to the reconciler.
+2. Month end: the bank has settled further debits, which are due for a check, and all card payments start at once. The leader is
+   killed. One of two providers stops answering charges halfway, and then lookups too. The other loses some responses. No message is
+   delivered again.
 3. Rates: batches in one `asyncio.gather`, with and without a semaphore.
 
 The run fails if it misses a target: the books disagree, a lock is lost, a doubt at the healthy provider waits a minute after it
@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import statistics
 import sys
 import tempfile
 from collections import Counter
@@ -26,7 +27,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Final
 
-from drivers.shop import LookupTimeout, Shop
+from drivers.shop import Shop
 from measuring import FOLDER, answer, parser, read_peak_mib, say, tree_cpu_seconds
 from msgspec.structs import replace
 from peers import postgres_server
@@ -62,7 +63,7 @@ class Size:
     payments: int = 20_000
     large_batch: int = 100_000
     semaphores: Sequence[int] = (256, 1024, 4096)
-    idle: float = 60.0
+    idle: float = 40.0
     outage: float = 30.0
     older_than: float = 60.0
     every: float = 10.0
@@ -89,7 +90,6 @@ class MonthEnd:
         self._shop = Shop(self._client, folder / "books.db")
         self._names = (f"p{number}" for number in itertools.count())
         self._endings: Counter[str] = Counter()
-        self._unsent: list[str] = []
 
     async def run(self) -> dict[str, Any]:
         """Run the three parts, and return their figures."""
@@ -189,8 +189,6 @@ class MonthEnd:
             ending = await handler(name)
         except (holdfast.HoldfastError, TimeoutError) as error:
             ending = error
-        if isinstance(ending, LookupTimeout):
-            self._unsent.append(name)
         self._endings[type(ending).__name__] += 1
 
     async def _close_month(self) -> dict[str, Any]:
@@ -211,7 +209,6 @@ class MonthEnd:
                 *(self._pay(next(handlers), next(self._names)) for _ in range(size.payments))
             )
             batch_seconds = perf_counter() - began
-        await asyncio.gather(*(self._pay(shop.failing, name) for name in self._unsent))
         wanted = 2 * size.payments + len(due_at)
         while (
             booked := shop.count("SELECT 1 FROM bookings")
@@ -235,7 +232,9 @@ class MonthEnd:
 
     async def _take_provider_down(self) -> None:
         await self._await_share_of_batch(0.5)
-        self._shop.books.execute("INSERT INTO outages VALUES ('failing')")
+        self._shop.books.execute("INSERT INTO outages VALUES ('failing charges')")
+        await self._await_share_of_batch(1.0)
+        self._shop.books.execute("INSERT INTO outages VALUES ('failing lookups')")
         await asyncio.sleep(self._size.outage + self._size.older_than)
         self._shop.books.execute("DELETE FROM outages")
 
@@ -259,16 +258,22 @@ class MonthEnd:
                     await asyncio.sleep(1.1 * self._size.every)
 
     async def _measure_rates(self) -> dict[str, Any]:
-        size = self._size
+        """Return, for each size of a batch, its rate without a semaphore and with the best one.
+
+        A cluster's rate swings twofold with its snapshots, and is lower in a long batch. So it gets a second round in the opposite
+        order, and a large batch with the best semaphore too.
+        """
+        size, limits = self._size, [None, *self._size.semaphores]
         self._endings.clear()
-        unbounded = {size.payments: await self._measure_rate(size.payments, None)}
-        bounded = {
-            limit: await self._measure_rate(size.payments, limit) for limit in size.semaphores
-        }
-        unbounded[size.large_batch] = await self._measure_rate(size.large_batch, None)
+        rates: dict[int | None, list[float]] = {each: [] for each in limits}
+        for limit in limits + limits[::-1] if self._cluster else limits:
+            rates[limit].append(await self._measure_rate(size.payments, limit))
+        mean = {limit: statistics.harmonic_mean(each) for limit, each in rates.items()}
+        best = max(size.semaphores, key=mean.__getitem__)
+        large = await self._measure_rate(size.large_batch, None)
+        bounded = await self._measure_rate(size.large_batch, best) if self._cluster else mean[best]
         return {
-            "unbounded": unbounded,
-            "semaphores": bounded,
+            "rates": {size.payments: (mean[None], mean[best]), size.large_batch: (large, bounded)},
             "failed_calls": self._endings.total() - self._endings["Paid"],
         }
 
@@ -311,32 +316,29 @@ def find_failures(result: dict[str, Any]) -> list[str]:
     """Return a sentence for each target that a run has missed."""
     counts = ("locks_lost", "charged_twice", "disagreements", "unbooked", "failed_calls")
     failures = [f"{name} is {result[name]:,}" for name in counts if result[name]]
-    if others := result["endings"].keys() - {"Paid", "TimeoutError", "LookupTimeout"}:
+    if others := result["endings"].keys() - {"Paid", "TimeoutError"}:
         failures.append(f"payments of the month end ended with {', '.join(sorted(others))}")
     if (delay := result["doubt_delay_seconds"]) >= DELAY_SECONDS_MAX:
         failures.append(f"a doubt waited {delay:.0f} s after it was due")
     few, many = result["idle_cpu_ms"]
     if many > IDLE_RATIO_MAX * few:
         failures.append(f"the idle CPU time rose from {few:.1f} to {many:.1f} ms a second")
-    best = max(result["semaphores"].values())
     return failures + [
         f"{count:,} payments at once had {rate / best:.2f} of the best semaphore's rate"
-        for count, rate in result["unbounded"].items()
+        for count, (rate, best) in result["rates"].items()
         if rate < RATE_RATIO_MIN * best
     ]
 
 
 def format_column(result: dict[str, Any]) -> dict[str, str]:
-    best, (few, many) = max(result["semaphores"].values()), result["idle_cpu_ms"]
+    few, many = result["idle_cpu_ms"]
     return {
-        "payments a second, best semaphore": f"{best:,.0f}",
         **{
-            f"{count:,} at once, to that rate": f"{rate / best:.2f}"
-            for count, rate in result["unbounded"].items()
+            f"{count:,} at once: payments a second, and to the best semaphore": f"{rate:,.0f}, {rate / best:.2f}"
+            for count, (rate, best) in result["rates"].items()
         },
         "month end: the batch, s": f"{result['batch_seconds']:.0f}",
         "month end: payments left to the reconciler": f"{result['endings'].get('TimeoutError', 0):,}",
-        "month end: payments delivered again": f"{result['endings'].get('LookupTimeout', 0):,}",
         "month end: until all is booked, s": f"{result['drain_seconds']:.0f}",
         "longest delay of a doubt at the healthy provider, s": f"{result['doubt_delay_seconds']:.1f}",
         "locks lost, charged twice, wrong in the books": "{locks_lost}, {charged_twice}, {disagreements}".format(

@@ -27,12 +27,8 @@ PRAGMA synchronous = OFF;
 CREATE TABLE IF NOT EXISTS charges (payment TEXT);
 CREATE INDEX IF NOT EXISTS charges_payment ON charges (payment);
 CREATE TABLE IF NOT EXISTS bookings (payment TEXT PRIMARY KEY, is_paid INTEGER, at REAL);
-CREATE TABLE IF NOT EXISTS outages (provider TEXT PRIMARY KEY);
+CREATE TABLE IF NOT EXISTS outages (service TEXT PRIMARY KEY);
 """
-
-
-class LookupTimeout(TimeoutError):
-    """A lookup has timed out. A first call then leaves no record, so its message must be delivered again."""
 
 
 class Shop:
@@ -65,7 +61,7 @@ class Shop:
         @client.payment(provider + "/{payment}", find=find, book=self._book, resend_for=3600)
         async def collect(payment: str) -> holdfast.Outcome:
             self.books.execute("INSERT INTO charges VALUES (?)", (payment,))
-            await self._await_response(provider, CHARGE_SECONDS, TimeoutError)
+            await self._await_response(f"{provider} charges", CHARGE_SECONDS)
             if payment.startswith("lost"):
                 raise TimeoutError("the response was lost")
             return holdfast.Paid(payment)
@@ -73,15 +69,15 @@ class Shop:
         return collect
 
     async def _find(self, provider: str, payment: str) -> holdfast.Outcome | None:
-        await self._await_response(provider, FIND_SECONDS, LookupTimeout)
+        await self._await_response(f"{provider} lookups", FIND_SECONDS)
         charge = self.books.execute("SELECT 1 FROM charges WHERE payment = ?", (payment,))
         return holdfast.Paid(payment) if charge.fetchall() else None
 
-    async def _await_response(self, provider: str, seconds: float, error: type[Exception]) -> None:
+    async def _await_response(self, service: str, seconds: float) -> None:
         await asyncio.sleep(seconds)
-        if self.books.execute("SELECT 1 FROM outages WHERE provider = ?", (provider,)).fetchall():
+        if self.books.execute("SELECT 1 FROM outages WHERE service = ?", (service,)).fetchall():
             await asyncio.sleep(PROVIDER_TIMEOUT_SECONDS)
-            raise error(f"{provider} does not answer")
+            raise TimeoutError(f"no response to {service}")
 
     async def _book(self, payment: str, outcome: holdfast.Outcome) -> None:
         row = (payment, isinstance(outcome, holdfast.Paid), time.perf_counter())
