@@ -11,6 +11,7 @@ import aiohttp
 import pytest
 
 import holdfast
+from holdfast.connection import admission
 from holdfast.runtime.boot_clock import boot_seconds
 from kit.cluster import ClusterFactory
 from kit.waiting import until
@@ -52,11 +53,14 @@ async def vain_wait_seconds(client: holdfast.AsyncClient, key: str) -> float:
 
 
 async def test_tenant_flooding_acquires_does_not_starve_other_tenant(
-    new_cluster: ClusterFactory,
+    new_cluster: ClusterFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`many` sends 2,000 acquires to a node that can commit nothing, until it is full and refuses some. It takes an acquire of
     `few` all the same, and grants it as soon as there is a majority. A wait of 0.2 seconds then ends before the five seconds for
     which a full node sends callers away."""
+    # The crowd stands for many clients, or for one without admission.
+    monkeypatch.setattr(admission, "TABLE_CAPACITY", admission.Capacity(4 * CROWD, 4 * CROWD))
+    monkeypatch.setattr(admission, "WAITERS_PER_KEY_MAX", 2 * CROWD)
     settings = f"access:\n  metrics_open: true\n  identities:{identity('many')}{identity('few')}"
     async with (
         new_cluster(settings=f"{TIMING}\n{settings}") as cluster,

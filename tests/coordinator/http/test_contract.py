@@ -187,9 +187,14 @@ def _is_answered_as_described(
     case: schemathesis.Case, base_url: str, http: requests.Session
 ) -> None:
     excluded = NOT_EXPRESSIBLE.get(case.operation.label, [])
-    if _has_misspelled_key(case.body):
+    if _has_misspelled_key(case.body) or any(map(_has_two_filters, (case.body, case.query))):
         excluded = [positive_data_acceptance]
     case.call_and_validate(base_url=base_url, session=http, excluded_checks=excluded)
+
+
+def _has_two_filters(fields: Any) -> bool:
+    """Return whether a listing has both `by` and `due`, which the document forbids only in words."""
+    return isinstance(fields, dict) and bool(fields.get("by") and fields.get("due"))
 
 
 def _has_misspelled_key(body: Any) -> bool:

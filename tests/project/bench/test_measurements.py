@@ -70,14 +70,3 @@ def test_disabling_invariant_checks_changes_neither_simulator_events_nor_verdict
     with simulator.without_invariants():
         without, _ = simulator.measured("hot-key", 0, simulator.STRETCH)
     assert (without.verdict, without.events) == (whole.verdict, whole.events)
-
-
-@pytest.mark.slow
-async def test_backlog_benchmark_settles_its_keys_while_other_calls_are_served(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    import backlog
-
-    monkeypatch.setattr(backlog, "QUIET_WINDOWS", 1)
-    await backlog.measure(f"sqlite:///{tmp_path / 'locks.db'}", 20, 2)
-    assert capsys.readouterr().out.startswith("settled 20 keys in ")

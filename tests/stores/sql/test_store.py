@@ -11,6 +11,7 @@ from sqlalchemy import create_engine, event, func, select, text, update
 from sqlalchemy.exc import OperationalError
 
 import holdfast
+from holdfast.connection import admission
 from holdfast.stores import waiting as waits
 from holdfast.stores.base import Refusal, StoreAcquireRequest
 from holdfast.stores.sql import sweeping
@@ -152,8 +153,11 @@ async def test_commit_error_is_retried_and_returns_same_grant(
         assert [each.token for each in (await client.read_lock("k")).holders] == [grant.token]
 
 
-async def test_waiters_hold_no_open_transaction(postgres_url: str) -> None:
+async def test_waiters_hold_no_open_transaction(
+    postgres_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Twenty waiters, and no transaction is open in the database: a pool of connections is not used up by waiting."""
+    monkeypatch.setattr(admission, "WAITERS_PER_KEY_MAX", 20)
     watching = create_engine(postgres_url, isolation_level="AUTOCOMMIT")
     query = text(
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()"
