@@ -76,11 +76,11 @@ class KeyLine(Gate):
         self.busy_at: float = -math.inf
         """The last time at which the store showed that the key was not free."""
         self.moved_at: float = -math.inf
-        """The last time at which a waiter got the key, or a seat for which it had queued."""
+        """The last time at which this queue advanced: one of its waiters was granted the key, or was let through to the store."""
 
 
 class WaitingRoom:
-    """The seats and the lines of the waiting acquires."""
+    """Limits the acquires that wait at the store: in all (`seats`), and for each key (`lines`)."""
 
     def __init__(self, capacity: Capacity, per_key: int) -> None:
         self.seats: Final = Gate(capacity.seats)

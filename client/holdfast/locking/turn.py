@@ -1,4 +1,4 @@
-"""The way of one acquire through its client's admission (`connection/admission.py`).
+"""Takes one acquire through its client's queues. `connection/admission.py` defines places, lines and seats.
 
     a place, in order --> the line of each key --> a spare seat ---------------------> waits at the store
                                                    or else asks without waiting --> held --> a seat
@@ -48,7 +48,7 @@ def rank_acquire(*, is_holding: bool) -> float:
 
 
 class AcquireTurn:
-    """What one acquire has of its client's places, lines and seats. Call `end` however the acquire ends."""
+    """The shares of its client's request limits that one acquire occupies. Call `end` however the acquire ends."""
 
     __slots__ = (
         "_admission",

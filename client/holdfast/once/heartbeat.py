@@ -44,7 +44,7 @@ PLACEHOLDER: Final = "{}"
 LEASES_MS: Final = (wire.TTL_MS_MAX, 3_600_000, 60_000)
 """How long a heartbeat is remembered. The shorter leases are for a cluster with a lower `ttl_ms_max`."""
 BACKLOG_LEASE_MS: Final = 60_000
-"""How long a backlog report counts. It spans two heartbeats, so a template has two or three such sessions at most."""
+"""The TTL of the session that carries a backlog report. It lasts two heartbeats, so a template has at most three of them."""
 SESSION_IDS_MAX: Final = 4
 """The number of session ids tried for a heartbeat. A restore may end a session early, and an ended session's id is refused."""
 REPEAT_SECONDS: Final = 30.0
@@ -193,7 +193,10 @@ async def read_store_summary(client: ClusterCalls) -> ReconcilerSummary:
 
 
 def _find_covered_prefix(heartbeats: Iterable[Heartbeat], key: str) -> tuple[str | None, bool]:
-    """Return the prefix of a template that matches `key`, or None, and whether that template matches all keys with the prefix."""
+    """Return the literal prefix of a reconciled key template that matches `key`, or None if there is none.
+
+    The second value says whether that template matches every key with this prefix.
+    """
     matching = [it.template or "" for it in heartbeats if compile_templates([it]).fullmatch(key)]
     parts = (each.partition(PLACEHOLDER) for each in matching)
     found = [(prefix, not rest) for prefix, placeholder, rest in parts if placeholder]

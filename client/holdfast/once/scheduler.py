@@ -107,7 +107,10 @@ class Handler:
         return self.failures > FAILURES_TOLERATED
 
     def count_failure(self, turn: Turn, now: float) -> None:
-        """Count the failed or hanging `turn`. A key that fails again, or a lookup from before the rest, is no new evidence."""
+        """Count a failed or hanging lookup towards the handler's backoff.
+
+        A key that has already failed does not count again, nor does a lookup that started before the backoff.
+        """
         self.failed_at = now
         if not (turn.is_probe if self.is_failing else turn.closed.key not in self._failed_keys):
             return

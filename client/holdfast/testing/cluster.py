@@ -395,7 +395,7 @@ _HELD_KEYS_MAX: Final = 1_000_000
 
 
 async def _run_ready_tasks() -> None:
-    """Let the ready tasks finish, and those that follow them out of a client's queues."""
+    """Let the ready tasks finish, including the calls that a client admits from its queues meanwhile."""
     for _ in range(SETTLE_ROUNDS_MAX):
         before = hand_overs[0]
         for _ in range(SETTLE_TURNS):
