@@ -171,11 +171,17 @@ async def _serve(
     manager.notify_ready(
         lambda: is_node_making_progress(node, engine), lambda: format_status_line(node)
     )
+    listeners = [http.listener] if redis is None else [http.listener, redis.listener]
+    if environ.get("HOLDFAST_LISTEN_ON_LOOPBACK") == "1":
+        for listener in filter(None, listeners):
+            try:
+                await listener.open("127.0.0.1", listener.port, socket.SOMAXCONN)
+            except OSError as error:
+                log.warning("not_on_loopback", node=name, port=listener.port, reason=str(error))
     watchdog = StallWatchdog(name, http.listener, None if redis is None else redis.listener)
     watchdog.start()
     readiness = ReadinessLog(node)
     readiness.start()
-    listeners = [http.listener] if redis is None else [http.listener, redis.listener]
     node.damage_observer = lambda: _disconnect_clients_soon(listeners)
     await node.table_for_diagnostics()
     keeper = LimitsKeeper(node, reloader.config)

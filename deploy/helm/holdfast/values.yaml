@@ -8,12 +8,15 @@ replicas: 3
 # volumes and run no node (docs/operations/restoring-on-kubernetes.md). Go through `stopped` before and after `restore`.
 mode: serve
 
-# The credentials of the Jobs that add new pods to the cluster, check its members before an upgrade, and make backups.
+# true: upgrade although a node is down, because this upgrade repairs it. The cluster may pause (docs/operations/deployment.md).
+repair: false
+
+# The credentials of the Jobs that add new pods, check the nodes before an upgrade and make backups, and of `hf` in the release's notes.
 members:
-  # The key in secret.existingSecret of a bearer token whose identity has the rights `admin` and `read`. Not needed with settings.insecure.
+  # The key in secret.existingSecret of a bearer token with the rights `admin` and `read`, and `force` for `hf`. Not needed with settings.insecure.
   tokenKey: ""
   # Further variables, as for a container. With TLS: HOLDFAST_CA_FILE for your own authority, and HOLDFAST_CERTIFICATE_FILE and
-  # HOLDFAST_KEY_FILE for a client certificate, all from `files`. The command that the release's notes print uses them too.
+  # HOLDFAST_KEY_FILE for a client certificate, all from `files`.
   env: []
 
 # Verified backups, on a volume that outlives the release.
@@ -81,8 +84,8 @@ resources:
   limits: {memory: 2Gi}
 
 probes:
-  # settings.http_tls implies HTTPS. The kubelet shows no client certificate: where the node asks every caller for one, set `tcp`,
-  # which asks only whether the node listens.
+  # settings.http_tls implies HTTPS. The kubelet shows no client certificate: where the node asks every caller for one, set `tcp`.
+  # The probes then check only that the node listens, except that readiness uses the client certificate of members.env, if there is one.
   scheme: HTTP
   tcp: false
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -44,17 +45,19 @@ def _helm(external_programs: None) -> None:
         cannot_run("Helm's library", "pip install --group deploy")
 
 
-def rendered_files(values: Mapping[str, Any], release: str = "locks") -> dict[str, str]:
-    with helm.Chart.load(str(CHART)) as chart:
+def rendered_files(
+    values: Mapping[str, Any], release: str = "locks", folder: Path = CHART
+) -> dict[str, str]:
+    with helm.Chart.load(str(folder)) as chart:
         chart.validate_schema(dict(values))
         return chart.render(dict(values), name=release, namespace="prod")
 
 
 def rendered(
-    values: Mapping[str, Any] = GIVEN, release: str = "locks"
+    values: Mapping[str, Any] = GIVEN, release: str = "locks", folder: Path = CHART
 ) -> dict[str, dict[str, Any]]:
     """The objects, by kind and name. Raises helm's errors."""
-    files = rendered_files(values, release)
+    files = rendered_files(values, release, folder)
     objects = [
         each
         for name, text in files.items()
@@ -182,6 +185,8 @@ def test_documented_helm_install_command_renders_chart(tmp_path: Path) -> None:
     access = load(config, {ENV_SECRET: "0123456789abcdef" * 4}).access
     assert access is not None
     assert [identity.name for identity in access.identities] == ["workers", "chart"]
+    (rule,) = given["settings"]["access"]["identities"][1]["may"]
+    assert rule == {"rights": ["admin", "force", "read"]}, "`hf` runs every operator's command"
 
 
 def test_secondary_secret_is_mounted_and_its_path_is_set_in_the_environment() -> None:
@@ -222,7 +227,10 @@ def test_setting_without_a_value_reaches_the_node_which_refuses_it(setting, tmp_
         ({**GIVEN, "backup": {"keep": 0}}, "keep"),
         ({**GIVEN, "backup": {"pipe": "upload"}}, "no backups can be made"),
         ({**GIVEN, "replica": 3}, "replica"),
-        ({**GIVEN, "settings": {"nodes": []}}, "settings"),
+        *(
+            ({**GIVEN, "settings": {**SETTINGS, name: "x"}}, f"'{name}'")
+            for name in ("cluster", "nodes", "data_dir", "secret", "secret_file")
+        ),
         ({**GIVEN, "probes": {"scheme": "ftp"}}, "scheme"),
         ({**GIVEN, "networkPolicy": {"enabled": None}}, "networkPolicy.enabled is empty"),
         ({**GIVEN, "networkPolicy": {"clients": None}}, "networkPolicy.clients is empty"),
@@ -319,10 +327,53 @@ def test_anti_affinity_can_be_relaxed_for_test_clusters() -> None:
     assert list(rules) == ["preferredDuringSchedulingIgnoredDuringExecution"]
 
 
-def test_release_founds_no_cluster_and_kubernetes_replaces_no_pod_by_itself() -> None:
-    objects = rendered(EVERYTHING)
-    assert not re.search("--bootstrap|'found'", str(objects))
-    assert objects["StatefulSet/locks-holdfast"]["spec"]["updateStrategy"] == {"type": "OnDelete"}
+def test_release_founds_no_cluster() -> None:
+    assert not re.search("--bootstrap|'found'", str(rendered(EVERYTHING)))
+
+
+@pytest.mark.parametrize("values", [{}, {"repair": True}, {"mode": "stopped"}, {"mode": "restore"}])
+def test_kubernetes_replaces_the_pods_and_no_job_has_access_to_it(values: dict[str, Any]) -> None:
+    objects = rendered(EVERYTHING | values)
+    strategy = objects["StatefulSet/locks-holdfast"]["spec"]["updateStrategy"]
+    assert strategy == {"type": "RollingUpdate", "rollingUpdate": {"partition": 0}}
+    assert not [name for name in objects if name.startswith("Role")]
+    assert "automountServiceAccountToken: true" not in yaml.safe_dump(objects)
+
+
+@pytest.mark.parametrize("repair", [False, True])
+def test_notes_warn_while_repair_is_set(repair: bool) -> None:
+    notes = rendered_files({**GIVEN, "repair": repair})["holdfast/templates/NOTES.txt"]
+    assert ("set repair=false" in notes) == repair
+
+
+def test_scheduling_values_reach_the_pods_of_the_nodes() -> None:
+    names = ("imagePullSecrets", "priorityClassName", "nodeSelector", "tolerations")
+    assert [node_pod(EVERYTHING)["spec"][name] for name in names] == [
+        EVERYTHING[name] for name in names
+    ]
+    assert node_pod(GIVEN)["spec"].keys().isdisjoint(names)
+
+
+def test_nodes_listen_on_loopback_for_port_forwarding() -> None:
+    (node,) = node_pod(GIVEN)["spec"]["containers"]
+    assert {"name": "HOLDFAST_LISTEN_ON_LOOPBACK", "value": "1"} in node["env"]
+
+
+@pytest.mark.parametrize(
+    "version",
+    ["1.0.0+0123456789ab", "1.0.0-rc.1+" + "a" * 64]
+    + [f"1.0.0-{'a' * length}{cut}b" for length in (47, 56) for cut in "+.-"],
+)
+def test_labels_are_valid_for_every_chart_version(version: str, tmp_path: Path) -> None:
+    """Flux appends +REVISION. The last versions have a separator as the 63rd character of one label."""
+    file = shutil.copytree(CHART, tmp_path / "holdfast") / "Chart.yaml"
+    versions = {"version": version, "appVersion": version}
+    file.write_text(yaml.safe_dump(yaml.safe_load(file.read_text()) | versions))
+    for each in rendered(EVERYTHING, folder=file.parent).values():
+        labels = each["metadata"]["labels"]
+        assert labels["helm.sh/chart"].startswith("holdfast-1.0.0")
+        for value in labels.values():
+            assert re.fullmatch(r"[a-z0-9A-Z]([\w.-]{0,61}[a-z0-9A-Z])?", value)
 
 
 @pytest.mark.parametrize(
@@ -396,13 +447,14 @@ def test_prometheus_verifies_each_node_under_its_host_name() -> None:
 
 @pytest.mark.parametrize(("key", "token"), [("admin", "stored"), ("", "TOKEN")])
 def test_helm_notes_command_passes_credentials_and_ca(key: str, token: str, tmp_path: Path) -> None:
-    """The shell runs it with stand-ins for kubectl and holdfast. The token is on no command line."""
+    """The shell runs it with stand-ins for kubectl and holdfast. The token is on no command line, and kubectl chooses the pod."""
     values = {**GIVEN, "members": {**EVERYTHING["members"], "tokenKey": key}}
     notes = rendered_files(values)["holdfast/templates/NOTES.txt"]
     script = re.search(r"hf\(\) \{.*?hf status", notes, re.DOTALL)
     assert script is not None
     for program, text in {
-        "kubectl": '[ "$3" = get ] && exec printf stored; shift 6; exec env -i PATH="$PATH" "$@"',
+        "kubectl": '[ "$3" = get ] && exec printf stored; [ "$5" = statefulset/locks-holdfast ] || exit; '
+        'shift 6; exec env -i PATH="$PATH" "$@"',
         "holdfast": 'echo "$@" $HOLDFAST_BEARER $HOLDFAST_CA_FILE ${HOLDFAST_ENDPOINTS%%,*}',
     }.items():
         (tmp_path / program).write_text(f"#!/bin/sh\n{text}\n")

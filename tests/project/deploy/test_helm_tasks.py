@@ -1,20 +1,24 @@
-"""The chart's backups and the hooks that guard an upgrade."""
+"""The chart's backups, the hooks that guard an upgrade, and the readiness probe for nodes that require a client certificate."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import runpy
+import ssl
 import sys
 from pathlib import Path
 
 import pytest
-from test_helm import CHART, EVERYTHING, GIVEN, _helm, rendered, rendered_files  # noqa: F401 - fixtures
+import trustme
+from test_helm import EVERYTHING, GIVEN, _helm, node_pod, rendered, rendered_files  # noqa: F401 - fixtures
 
 from holdfast_coordinator.config import INSECURE
+from holdfast_coordinator.local_cluster import find_free_ports
 
 OPEN = {**GIVEN, "settings": {"insecure": INSECURE}}
-roll_pods = runpy.run_path(str(CHART / "hooks" / "roll_pods.py"))["roll_pods"]
+ACCESS_SETTINGS = (
+    f"access: {{identities: [{{name: a, bearer_sha256: ['{os.urandom(32).hex()}'], may: []}}]}}"
+)
 
 
 async def run_job(job, endpoints, folder, **environ):
@@ -32,26 +36,14 @@ async def run_job(job, endpoints, folder, **environ):
     return process.returncode, errors.decode()
 
 
-async def test_rendered_jobs_back_up_real_nodes_and_keep_a_pod_for_each(new_cluster, tmp_path):
+async def test_rendered_job_backs_up_a_real_node_and_pipes_the_backup(new_cluster, tmp_path):
     pipe = 'cat > "/backups/uploaded-$$-$HOLDFAST_BACKUP_NAME"'
     objects = rendered({**OPEN, "backup": {"pipe": pipe}})
     backup = objects["CronJob/locks-holdfast-backup"]["spec"]["jobTemplate"]
-    (check,) = (each for name, each in objects.items() if "-voters-" in name)
-    pods = check["spec"]["template"]["spec"]["containers"][0]["args"]
-    assert pods == [f"locks-holdfast-{number}" for number in range(3)]
     async with new_cluster(nodes=1) as cluster:
-        place = (cluster.endpoints, tmp_path)
-        assert (await run_job(backup, *place))[0] == 0
-        (kept,), (uploaded,) = tmp_path.glob("holdfast-*"), tmp_path.glob("uploaded-[0-9]*")
-        assert kept.read_bytes() == uploaded.read_bytes()
-
-        code, errors = await run_job(check, *place)
-        assert (code, "no pod for the members n1" in errors) == (1, True)
-        pods[:] = cluster.names
-        assert await run_job(check, *place, SHRINKS="true") == (0, "")
-        await cluster.stop()
-        assert (await run_job(check, *place))[0] == 0
-        assert (await run_job(check, *place, SHRINKS="true"))[0] == 1
+        assert (await run_job(backup, cluster.endpoints, tmp_path))[0] == 0
+    (kept,), (uploaded,) = tmp_path.glob("holdfast-*"), tmp_path.glob("uploaded-[0-9]*")
+    assert kept.read_bytes() == uploaded.read_bytes()
 
 
 @pytest.mark.parametrize(
@@ -70,38 +62,101 @@ def test_release_keeps_backups_beyond_its_uninstall_or_warns(values, backs_up):
     assert ("helm.sh/resource-policy: keep" in files["holdfast/templates/backups.yaml"]) == backs_up
 
 
-class Pods:
-    """A model of three outdated pods. `failures` names the pod that goes down when another is replaced."""
-
-    def __init__(self, down, failures):
-        self.down, self.failures, self.replaced = set(down), failures, ""
-
-    def call(self, method, group, path, body=None):
-        if path == "statefulsets/n":
-            status = {"observedGeneration": 2, "updateRevision": "new"}
-            metadata = {"name": "n", "generation": 2}
-            return {"metadata": metadata, "spec": {"replicas": 3}, "status": status}
-        pod = path.removeprefix("pods/n-")
-        if method == "DELETE":
-            self.replaced += pod
-            self.down = (self.down - {pod}) | set(self.failures.get(pod, ""))
-        labels = {"controller-revision-hash": "new" if pod in self.replaced else "old"}
-        ready = {"type": "Ready", "status": str(pod not in self.down)}
-        return {"metadata": {"uid": pod, "labels": labels}, "status": {"conditions": [ready]}}
+async def run_hook(pods, change="upgrade", *, repair=False, **environ):
+    """Run the hook of `change` for `pods`, which maps names to URLs. Return its refusal, or None."""
+    (job,) = (
+        each
+        for each in rendered({**OPEN, "replicas": len(pods), "repair": repair}).values()
+        if each["metadata"].get("annotations", {}).get("helm.sh/hook") == f"pre-{change}"
+    )
+    arguments = job["spec"]["template"]["spec"]["containers"][0]["args"]
+    assert arguments == [f"locks-holdfast-{number}" for number in range(len(pods))]
+    arguments[:] = pods
+    code, errors = await run_job(job, ",".join(pods.values()), "", **environ)
+    assert "Traceback" not in errors
+    return errors.splitlines()[-1] if code else None
 
 
-@pytest.mark.parametrize(
-    ("down", "failures", "replaced"),
-    [
-        ("", {}, "210"),
-        ("0", {}, "021"),
-        ("0", {"0": "0"}, "0"),
-        ("", {"2": "2"}, "2"),
-        ("", {"2": "0", "0": "0"}, "20"),
-        ("01", {}, ""),
-    ],
-)
-def test_rollout_never_stops_a_pod_while_another_is_down(down, failures, replaced):
-    pods = Pods(down, failures)
-    failure = roll_pods("n", pods.call, lambda seconds: None)
-    assert (pods.replaced, failure is None) == (replaced, len(replaced) == 3)
+def list_pods(cluster, *missing):
+    """Return the URLs of the cluster's nodes by name, and unused ones for the `missing` pods."""
+    unused = (f"http://127.0.0.1:{port}" for port in find_free_ports(len(missing)))
+    return {name: cluster.url(name) for name in cluster.names} | dict(
+        zip(missing, unused, strict=True)
+    )
+
+
+async def test_hook_refuses_an_upgrade_with_a_node_down_unless_it_is_a_repair(new_cluster):
+    async with new_cluster() as cluster:
+        pods = list_pods(cluster)
+        assert await run_hook(pods) is None
+        for name in ("n1", "n2"):
+            await cluster.kill(name)
+            refusal = await run_hook(pods)
+            assert name in refusal
+            assert "repair=true" in refusal
+            assert await run_hook(pods, repair=True) is None
+            assert await run_hook(pods, "rollback") is None
+
+
+async def test_hook_without_a_valid_token_still_sees_a_node_that_is_down(new_cluster):
+    async with new_cluster(nodes=1, settings=ACCESS_SETTINGS) as cluster:
+        pods = list_pods(cluster, "n2", "n3")
+        for token in ("", "revoked"):
+            assert "not ready: n2, n3." in await run_hook(pods, HOLDFAST_BEARER=token)
+        assert await run_hook(pods, NODES_BEFORE="1") is None
+
+
+async def test_hook_accepts_a_larger_cluster_whose_new_pods_do_not_exist_yet(new_cluster):
+    async with new_cluster(nodes=1) as cluster:
+        assert await run_hook(list_pods(cluster, "n2", "n3")) is None
+
+
+@pytest.mark.parametrize("change", ["upgrade", "rollback"])
+async def test_hook_refuses_to_leave_a_member_without_a_pod_even_in_a_repair(new_cluster, change):
+    async with new_cluster(nodes=1) as cluster:
+        refusal = await run_hook({"other": cluster.url("n1")}, change, repair=True)
+        assert "no pod for the members n1" in refusal
+        assert await run_hook(list_pods(cluster), change, NODES_BEFORE="3") is None
+
+
+async def test_hook_refuses_only_a_shrink_when_no_node_answers(new_cluster):
+    """Argo CD runs the hook before the first installation too."""
+    pods = list_pods(new_cluster())
+    assert await run_hook(pods) is None
+    assert "replicas cannot fall" in await run_hook(pods, NODES_BEFORE="5")
+
+
+async def test_readiness_probe_with_a_client_certificate_fails_only_for_an_unready_node(
+    new_cluster, tmp_path
+):
+    authority, tls = trustme.CA(), ssl.create_default_context()
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    for name, issuer in (("own", authority), ("foreign", trustme.CA())):
+        issued = issuer.issue_cert("127.0.0.1")
+        issued.private_key_and_cert_chain_pem.write_to_path(tmp_path / f"{name}.pem")
+    authority.configure_trust(tls)
+    tls.load_cert_chain(tmp_path / "own.pem")
+    settings = "http_tls: {certificate: own.pem, key: own.pem, ca: ca.pem, require_client_certificate: true}"
+
+    async def passes(name, certificate="own.pem"):
+        env = [{"name": "HOLDFAST_CERTIFICATE_FILE", "value": str(tmp_path / certificate)}]
+        pod = node_pod({**GIVEN, "probes": {"tcp": True}, "members": {"env": env}})
+        (node,) = pod["spec"]["containers"]
+        assert "tcpSocket" in node["livenessProbe"]
+        _, option, program, *files = node["readinessProbe"]["exec"]["command"]
+        address = f"'127.0.0.1', {cluster.url(name).rpartition(':')[2]}"
+        program = program.replace("socket.gethostname(), 7601", address)
+        assert address in program
+        process = await asyncio.create_subprocess_exec(sys.executable, option, program, *files)
+        return await process.wait() == 0
+
+    async with new_cluster(settings=settings, tls=tls) as cluster:
+        assert await passes("n1")
+        assert await passes("n1", "foreign.pem")
+        await cluster.kill("n2")
+        await cluster.kill("n3")
+        assert not await passes("n2")
+        async with asyncio.timeout(30):
+            while await passes("n1"):
+                pass  # until n1 has noticed that it has no quorum
+        assert "n1" in cluster.running

@@ -420,9 +420,10 @@ class ConnectionListener:
         server = await asyncio.get_running_loop().create_server(
             asyncio.Protocol, host, port, start_serving=False
         )
-        self._sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in server.sockets]
+        sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in server.sockets]
+        self._sockets += sockets
         server.close()
-        for each in self._sockets:
+        for each in sockets:
             each.setblocking(False)
             each.listen(backlog)
             self._start_accepting(each)

@@ -33,9 +33,11 @@ app.kubernetes.io/instance: {{ toYaml .Release.Name }}
 
 {{- define "holdfast.labels" -}}
 {{ include "holdfast.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
+{{- /* A version may contain "+". A label may not, has at most 63 characters, and ends with a letter or digit. */}}
+{{- range $label, $version := dict "app.kubernetes.io/version" .Chart.AppVersion "helm.sh/chart" (printf "%s-%s" .Chart.Name .Chart.Version) }}
+{{ $label }}: {{ $version | replace "+" "_" | trunc 63 | trimAll "-_." | quote }}
+{{- end }}
 {{- end -}}
 
 {{/* The full name of a node's machine: its own /etc/hosts has it too, so that a node can listen before DNS knows it. */}}
@@ -117,7 +119,11 @@ accessMode: {{ .Values.storage.accessMode | default $storage.accessMode }}
 {{- end -}}
 
 {{- define "holdfast.probe" -}}
-{{- if .root.Values.probes.tcp -}}
+{{- $env := dict -}}
+{{- range (.root.Values.members).env }}{{ $_ := set $env .name .value }}{{ end -}}
+{{- if and .root.Values.probes.tcp (eq .path "/readyz") $env.HOLDFAST_CERTIFICATE_FILE -}}
+exec: {command: {{ list "python" "-c" (.root.Files.Get "hooks/probe_readiness.py") $env.HOLDFAST_CERTIFICATE_FILE ($env.HOLDFAST_KEY_FILE | default $env.HOLDFAST_CERTIFICATE_FILE) | toJson }}}
+{{- else if .root.Values.probes.tcp -}}
 tcpSocket: {port: http}
 {{- else -}}
 httpGet: {path: {{ .path }}, port: http, scheme: {{ include "holdfast.scheme" .root | upper }}}

@@ -10,7 +10,7 @@ pods, which has at most 63 characters. The hash covers the release's whole name.
 {{/*
 A pod that runs no node. Takes (list ROOT TASK). TASK has the container's `name`, and may have its `command`, `args`, `env`, `image` and
 `resources`, and: `callsNodes` for the endpoints and the chart's credentials, `readsConfig` for cluster.yml and the cluster secret,
-`claim` for a volume at /backups, and `account` for access to Kubernetes.
+and `claim` for a volume at /backups.
 */}}
 {{- define "holdfast.taskPod" -}}
 {{- $root := first . -}}
@@ -37,10 +37,7 @@ metadata:
   labels: {{- include "holdfast.members.selector" $root | nindent 4 }}
 spec:
   restartPolicy: Never
-  {{- with $task.account }}
-  serviceAccountName: {{ . }}
-  {{- end }}
-  automountServiceAccountToken: {{ hasKey $task "account" }}
+  automountServiceAccountToken: false
   enableServiceLinks: false
   {{- range $name, $value := pick $values "imagePullSecrets" "nodeSelector" "tolerations" }}{{ if $value }}
   {{ $name }}: {{ toJson $value }}

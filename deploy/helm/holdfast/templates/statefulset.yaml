@@ -13,8 +13,8 @@ spec:
   serviceName: {{ include "holdfast.fullname" . }}-nodes
   # All at once: a founder waits for all others, and after a power cut the first node is ready only when it has a majority.
   podManagementPolicy: Parallel
-  # A rolling update would stop a node while another is down, so hooks/roll_pods.py replaces the pods of the nodes.
-  updateStrategy: {type: {{ ternary "OnDelete" "RollingUpdate" (eq $mode "serve") }}}
+  # Without the explicit partition, Kubernetes may recreate a deleted pod from the previous template, which undoes a repair.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
   minReadySeconds: 5
   selector:
     matchLabels: {{- include "holdfast.selector" . | nindent 6 }}
@@ -29,18 +29,9 @@ spec:
       serviceAccountName: {{ include "holdfast.fullname" . }}
       automountServiceAccountToken: false
       enableServiceLinks: false
-      {{- with .Values.imagePullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
-      {{- end }}
-      {{- with .Values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with .Values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      {{- range $name, $value := pick .Values "imagePullSecrets" "priorityClassName" "nodeSelector" "tolerations" }}{{ if $value }}
+      {{ $name }}: {{ toJson $value }}
+      {{- end }}{{ end }}
       # The spread constraint alone allows two nodes on one machine once every machine has one.
       affinity:
         podAntiAffinity:
@@ -71,6 +62,7 @@ spec:
           env:
             - {name: NODE, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: HOLDFAST_SECRET_FILE, value: /run/secrets/holdfast/secret}
+            - {name: HOLDFAST_LISTEN_ON_LOOPBACK, value: "1"} # for `kubectl port-forward`
             {{- if .Values.secret.secondaryKey }}
             - {name: HOLDFAST_SECONDARY_SECRET_FILE, value: /run/secrets/holdfast/secondary}
             {{- end }}
@@ -86,7 +78,7 @@ spec:
             {{- include "holdfast.probe" (dict "root" . "path" "/healthz") | nindent 12 }}
             periodSeconds: 5
             failureThreshold: 120
-          # Alive, not ready: to restart a node without a majority would help nobody.
+          # Liveness does not depend on a quorum, because a restart cannot restore one.
           livenessProbe:
             {{- include "holdfast.probe" (dict "root" . "path" "/healthz") | nindent 12 }}
             periodSeconds: 10
