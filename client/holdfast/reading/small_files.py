@@ -10,7 +10,7 @@ import io
 import re
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import IO, TYPE_CHECKING, Final
 
 from holdfast.reading import spelling, text_encoding
 
@@ -57,7 +57,12 @@ def read_file_with_limit(path: Path, bytes_max: int) -> bytes:
         ValueError: The path is invalid.
     """
     with path.open("rb") as file:
-        data = file.read(bytes_max + 1)
+        return read_stream_with_limit(file, bytes_max)
+
+
+def read_stream_with_limit(stream: IO[bytes], bytes_max: int) -> bytes:
+    """Read a stream to its end, or raise `NotText` as soon as it has given more than `bytes_max` bytes."""
+    data = stream.read(bytes_max + 1)
     if len(data) > bytes_max:
         raise text_encoding.NotText(
             f"has more than {bytes_max} bytes; check that this is the right file"

@@ -18,9 +18,9 @@ from holdfast.cli.closed_keys.spreadsheet import UnreadableTable
 from holdfast.cli.connection import call_client_or_exit
 from holdfast.cli.formatting import describe_state, format_count, format_result
 from holdfast.cli.output import fail, has_terminal, print_json, print_notice
-from holdfast.cli.streams import spool_input
+from holdfast.cli.streams import open_input
 from holdfast.reading.escaping import escape_unprintable
-from holdfast.reading.small_files import read_file_with_limit
+from holdfast.reading.small_files import read_stream_with_limit
 from holdfast.reading.text_encoding import NotText
 
 FILE_BYTES_MAX: Final = 256 << 20
@@ -88,8 +88,8 @@ def resolve_file(request: FileRequest) -> None:
 
 def _read_or_exit(request: FileRequest) -> decisions.DecisionList:
     try:
-        with spool_input(request.file) as content:
-            data = read_file_with_limit(content, FILE_BYTES_MAX)
+        with open_input(request.file) as stream:
+            data = read_stream_with_limit(stream, FILE_BYTES_MAX)
         found = decisions.read_decisions(data, request.options)
     except (NotText, UnreadableTable) as error:
         fail(f"{request.file} {error}", exit_codes.USAGE)
