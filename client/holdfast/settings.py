@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, fields, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from holdfast.connection.credentials import TlsFiles, credentials_from_environment, tls_files_of
+from holdfast.connection.credentials import credentials_from_environment, tls_context
 from holdfast.connection.http import Encoding, parse_endpoints
 from holdfast.connection.transport import Transport
 from holdfast.options import check_ttl, is_number
@@ -88,13 +88,12 @@ class Settings:
                 "client in the other process"
             )
         values = {each.name: getattr(self, each.name) for each in fields(self)}
-        if self.tls is not None:
-            values["tls"] = tls_files_of(self.tls)
-            if values["tls"] is None:
-                raise TypeError(
-                    "this TLS context cannot be pickled; create it with holdfast.tls_context, "
-                    "or create the client in the other process"
-                )
+        values["tls"] = getattr(self.tls, "holdfast_paths", None)
+        if self.tls is not None and values["tls"] is None:
+            raise TypeError(
+                "this TLS context cannot be pickled; create it with holdfast.tls_context, "
+                "or create the client in the other process"
+            )
         return _unpickle_settings, (values,)
 
 
@@ -106,7 +105,7 @@ def process_owner() -> str:
 
 def _unpickle_settings(values: dict[str, Any]) -> Settings:
     tls = values["tls"]
-    return Settings(**(values | {"tls": tls.context() if isinstance(tls, TlsFiles) else None}))
+    return Settings(**(values | {"tls": None if tls is None else tls_context(**tls)}))
 
 
 @dataclass(frozen=True, slots=True)

@@ -122,5 +122,7 @@ async def test_secured_cluster_accepts_token_and_certificate_only(
         "certificate file": True,
         "earlier certificate": "unauthenticated",
         "renewed certificate": True,
+        "half-written authority": True,
+        "warnings": 1,
         "blocked event loop": True,
     }

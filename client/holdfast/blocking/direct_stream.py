@@ -25,6 +25,7 @@ from websockets.frames import Frame, Opcode
 from websockets.protocol import State
 from websockets.uri import parse_uri
 
+from holdfast.connection.credentials import build_authorization
 from holdfast.connection.stream.stream_frames import decode_frame
 from holdfast.protocol import stream_wire
 from holdfast.runtime.posix import HAS_POSIX
@@ -147,8 +148,7 @@ class DirectStream:
     def _upgrade(self, token: str | None) -> None:
         protocol = self._protocol
         request = protocol.connect()
-        if token is not None:
-            request.headers["Authorization"] = f"Bearer {token}"
+        request.headers.update(build_authorization(token))
         protocol.send_request(request)
         self._send_pending()
         while protocol.state is not State.OPEN:

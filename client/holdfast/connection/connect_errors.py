@@ -11,13 +11,11 @@ import os
 import socket
 import ssl
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
 import aiohttp
 
-from holdfast.connection import credentials
 from holdfast.connection.transport import NotSent
 from holdfast.reading.certificate_dates import earliest_expiry_ms
 from holdfast.runtime.posix import HAS_POSIX
@@ -93,17 +91,18 @@ def _is_tls_alert(error: object) -> bool:
 
 def _describe_client_certificate(tls: ssl.SSLContext | None) -> str:
     """Describe the client's TLS certificate for an error message about its rejection."""
-    files = None if tls is None else credentials.tls_files_of(tls)
-    if tls is None or (files is not None and files.certificate_file is None):
+    files, paths = getattr(tls, "holdfast_reloader", None), getattr(tls, "holdfast_paths", {})
+    if tls is not None and (files is None or len(files.paths) != len(paths)):
+        return "check the certificate's validity period and issuer"  # the caller has loaded it
+    if files is None or (path := paths.get("certificate_file")) is None:
         return "no certificate was presented; pass `certificate_file` to `holdfast.tls_context`"
-    if files is None or files.certificate_file is None:
-        return "check the certificate's validity period and issuer"
-    path = files.certificate_file
+    if files.value is not files.read() or files.failed_versions is not None:
+        return f"{str(path)!r} as it was before the TLS files changed; the log says if the new ones are unusable"
     try:
-        until = datetime.fromtimestamp(earliest_expiry_ms(Path(path)) / 1000, UTC)
-    except (OSError, ValueError) as error:
-        return f"{path!r} can no longer be read ({error})"
-    return f"{path!r}, which is valid until {until:%Y-%m-%d %H:%M} UTC; check that the nodes trust its issuer"
+        until = datetime.fromtimestamp(earliest_expiry_ms(path) / 1000, UTC)
+    except (OSError, ValueError, ImportError):
+        return f"{str(path)!r}; check its validity period, and that the nodes trust its issuer"
+    return f"{str(path)!r}, which is valid until {until:%Y-%m-%d %H:%M} UTC; check that the nodes trust its issuer"
 
 
 def describe_connect_error(error: Exception) -> str:

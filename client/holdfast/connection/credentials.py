@@ -1,19 +1,20 @@
 """Client credentials: bearer tokens and TLS contexts.
 
-A node's host name is always verified, and no repr shows a credential. Files are read once. A program that outlives its
-certificate calls `tls.load_cert_chain(...)` again; new connections then use the new certificate.
+A node's host name is always verified, and no repr shows a credential. A context from `tls_context` and a token
+from a file follow their files: each new connection uses the last good content.
 """
 
 from __future__ import annotations
 
 import ssl
-import weakref
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypedDict
 
 from holdfast.protocol.bearer import find_bearer_token_error
 from holdfast.reading import pem_files, small_files, spelling
+from holdfast.reading.file_reloader import FileReloader
 from holdfast.reading.pem_files import PemError, describe_ssl_error
 from holdfast.reading.small_files import choose_value_or_file, read_env_variable
 from holdfast.reading.text_encoding import NotText
@@ -56,27 +57,16 @@ class Credentials:
         return {"token": self.token, "tls": self.tls}
 
 
-@dataclass(frozen=True, slots=True)
-class TlsFiles:
-    """The paths of the PEM files from which a TLS context was built."""
+class _FileToken(str):
+    """The first bearer token of a file. It carries the file through every `token` argument, and through pickling."""
 
-    ca_file: str | None
-    certificate_file: str | None
-    key_file: str | None
-
-    def context(self) -> ssl.SSLContext:
-        """Build a new TLS context from the current contents of the files."""
-        return tls_context(**asdict(self))
+    file: FileReloader[str]
 
 
-_files_by_context: Final[weakref.WeakKeyDictionary[ssl.SSLContext, TlsFiles]] = (
-    weakref.WeakKeyDictionary()
-)
-
-
-def tls_files_of(context: ssl.SSLContext) -> TlsFiles | None:
-    """Return the files behind a TLS context, or None if `tls_context` did not build it."""
-    return _files_by_context.get(context)
+def build_authorization(token: str | None) -> dict[str, str]:
+    """Return the HTTP header for a bearer token, if there is one. A token from a file is replaced by the current one."""
+    token = token.file.read() if isinstance(token, _FileToken) else token
+    return {} if token is None else {"Authorization": f"Bearer {token}"}
 
 
 def tls_context(
@@ -86,6 +76,9 @@ def tls_context(
     key_file: str | Path | None = None,
 ) -> ssl.SSLContext:
     """Build a TLS context for `https://` endpoints from PEM files.
+
+    Each new connection uses the files as they are then, or the last good ones if they are unusable. That ends if you call
+    `load_cert_chain` or `load_verify_locations` on the context yourself.
 
     Args:
         ca_file: The only authorities trusted to sign node certificates. None uses the system's trust store.
@@ -100,17 +93,44 @@ def tls_context(
     """
     if key_file is not None and certificate_file is None:
         raise ValueError("a TLS key file was given without a certificate file; pass both")
-    trusted = None if ca_file is None else small_files.expand_path(str(ca_file))
+    given = {"ca_file": ca_file, "certificate_file": certificate_file, "key_file": key_file}
+    paths = {name: _anchor_path(each) for name, each in given.items() if each is not None}
+    reloader = FileReloader[ssl.SSLContext](
+        paths.values(), partial(_load_context, paths), "the client"
+    )
+
+    def call_current(method: str, *arguments: Any, **keywords: Any) -> Any:
+        current = reloader.read()
+        if method.startswith("load"):
+            reloader.paths = ()  # a rebuilt context would lack what the caller loads
+        return getattr(type(current), method)(current, *arguments, **keywords)
+
+    # A context cannot forget an authority, and aiohttp keys its pools by context. So the first one stands for all later ones.
+    # A subclass would break if gevent patched `ssl` after this module was imported.
+    methods = ("wrap_bio", "wrap_socket", "load_cert_chain", "load_verify_locations")
+    vars(reloader.value).update({each: partial(call_current, each) for each in methods})
+    vars(reloader.value).update(holdfast_paths=paths, holdfast_reloader=reloader)
+    return reloader.value
+
+
+def _anchor_path(written: str | Path) -> Path:
+    """Return a path that survives a change of the working directory. Symbolic links stay, because Kubernetes swaps them."""
+    return small_files.expand_path(str(written)).absolute()
+
+
+def _load_context(paths: dict[str, Path], former: ssl.SSLContext | None) -> ssl.SSLContext:
+    trusted, is_reload = paths.get("ca_file"), former is not None
     try:
-        authorities = None if trusted is None else pem_files.read_pem_blocks(trusted)
+        authorities = pem_files.read_pem_blocks(trusted, whole=is_reload) if trusted else None
         context = ssl.create_default_context(cadata=authorities)
     except (OSError, ValueError) as error:
         reason = error.detail if isinstance(error, PemError) else describe_ssl_error(error)
         raise ValueError(f"{str(trusted)!r} is not a valid CA certificate file: {reason}") from None
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    if certificate_file is not None:
-        certificate = small_files.expand_path(str(certificate_file))
-        key = certificate if key_file is None else small_files.expand_path(str(key_file))
+    for name in ("check_hostname", "verify_mode", "verify_flags", "minimum_version"):
+        setattr(context, name, getattr(former or context, name))  # the caller may have changed it
+    if certificate := paths.get("certificate_file"):
+        key = paths.get("key_file", certificate)
         try:
             for path in (certificate, key):
                 pem_files.read_pem_blocks(path)
@@ -118,8 +138,6 @@ def tls_context(
         except PemError as error:
             detail = f"{str(certificate)!r} with the key {str(key)!r} cannot be used: {error}"
             raise ValueError(detail) from None
-    files = (None if each is None else str(each) for each in (ca_file, certificate_file, key_file))
-    _files_by_context[context] = TlsFiles(*files)
     return context
 
 
@@ -140,7 +158,10 @@ def build_credentials(
         detail = f"{ENV_BEARER} and a file with a bearer token are both given; give one"
         raise ValueError(detail) from None
     if token_path is not None:
-        token = _read_token(small_files.expand_path(token_path))
+        path = _anchor_path(token_path)
+        file = FileReloader([path], partial(_read_token, path), "the client")
+        token = _FileToken(file.value)
+        token.file = file
     elif token is not None:
         token = _validate_token(token)
     if (ca_file, certificate_file, key_file) == (None, None, None):
@@ -186,7 +207,7 @@ def parse_bearer_token(data: bytes) -> str:
         raise ValueError(f"the bearer token {error}") from None
 
 
-def _read_token(path: Path) -> str:
+def _read_token(path: Path, _former: str | None) -> str:
     try:
         return parse_bearer_token(small_files.read_file_with_limit(path, BEARER_BYTES_MAX))
     except (OSError, ValueError) as error:

@@ -16,6 +16,7 @@ import msgspec
 
 from holdfast import wire
 from holdfast.connection import connect_errors
+from holdfast.connection.credentials import build_authorization
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.resolver import Resolver
 from holdfast.connection.sse_feed import SseFeed
@@ -116,17 +117,19 @@ class HttpTransport:
     ) -> None:
         self._clock = clock
         self._encoding = encoding
-        self._tls = tls
+        self._token, self._tls = token, tls
         self._sessions: dict[PoolKind, aiohttp.ClientSession] = {}
         self._is_closed = False
         self._resolver = Resolver()
         self._probed: set[str] = set()
-        media = wire.MEDIA_JSON if encoding == "json" else wire.MEDIA_MSGPACK
-        self.headers: dict[str, str] = {"Accept": media}
-        """The headers sent with every request, including the credential."""
-        if token is not None:
-            self.headers["Authorization"] = f"Bearer {token}"
-        self._write_headers = self.headers | {"Content-Type": media}
+        self.refresh_headers()
+
+    def refresh_headers(self) -> dict[str, str]:
+        """Update and return the headers of every request, with the bearer token that its file holds now."""
+        media = wire.MEDIA_JSON if self._encoding == "json" else wire.MEDIA_MSGPACK
+        self._headers = {"Accept": media} | build_authorization(self._token)
+        self._write_headers = self._headers | {"Content-Type": media}
+        return self._headers
 
     async def send_once(self, endpoint: str, request: Request, *, seconds: float) -> Response:
         """Send one HTTP request and return its response, or raise `NotSent` or `NoResponse`."""
@@ -137,7 +140,8 @@ class HttpTransport:
             if endpoint.startswith("https:"):
                 await self._check_health(session, endpoint, seconds)
             self._probed.add(endpoint)
-        headers = self.headers
+            self.refresh_headers()
+        headers = common_headers = self._headers
         data: bytes | None = None
         if request.__struct_fields__:
             data = encode_body(self._encoding, request_fields(request))
@@ -156,11 +160,13 @@ class HttpTransport:
             ):
                 raw = await _read_body(response, RESPONSE_BYTES_MAX)
                 body = decode_body(response.content_type, raw)
-                return response_from_http(response.status, body, sent_at, endpoint)
+                if response.status != 401 or self.refresh_headers() == common_headers:
+                    return response_from_http(response.status, body, sent_at, endpoint)
         except (aiohttp.ClientError, OSError, ValueError) as error:
             if not isinstance(error, (*connect_errors.CONNECT_ERRORS, TimeoutError)):
                 self._probed.discard(endpoint)  # the node may reject the next connection too
             raise _classify_http_error(endpoint, error, seconds) from error
+        return await self.send_once(endpoint, request, seconds=seconds)  # with the file's new token
 
     async def probe(self, endpoint: str, *, seconds: float) -> bool:
         """Return whether the endpoint passes a health check within `seconds`."""
@@ -224,7 +230,7 @@ class HttpTransport:
         try:
             async with self._clock.timeout(seconds):
                 reply = await session.get(
-                    url, headers=self.headers | headers, allow_redirects=False
+                    url, headers=self.refresh_headers() | headers, allow_redirects=False
                 )
                 if reply.status == 200:
                     return HttpStream(reply, self._clock)

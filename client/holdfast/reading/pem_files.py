@@ -35,8 +35,8 @@ class PemError(ValueError):
         self.detail = detail
 
 
-def read_pem_blocks(path: Path) -> str:
-    """Read the PEM blocks of a file without the surrounding text, or raise `PemError`."""
+def read_pem_blocks(path: Path, *, whole: bool = False) -> str:
+    """Read the PEM blocks of a file without the surrounding text, or raise `PemError`. `whole` refuses a partial last block."""
     try:
         data = small_files.read_file_with_limit(path, PEM_BYTES_MAX)
     except text_encoding.NotText:
@@ -58,6 +58,8 @@ def read_pem_blocks(path: Path) -> str:
         cut = b"-----BEGIN " in data
         detail = "is cut off: it holds no certificate in PEM form, and no key"
         raise PemError(path, detail if cut else "is not a PEM file")
+    if whole and b"-----BEGIN " in data.rpartition(found[-1])[2]:
+        raise PemError(path, "is cut off: its last block has no end")
     try:
         return b"\n".join(found).decode("ascii") + "\n"
     except UnicodeDecodeError:

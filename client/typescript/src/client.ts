@@ -6,9 +6,9 @@ import { KeyedLocks } from "./callers.js";
 import type { Ask, AskTerms } from "./connection/admission.js";
 import { now } from "./connection/clock.js";
 import {
+  followEnvironmentTls,
+  followEnvironmentToken,
   keepLastValue,
-  readEnvironmentTls,
-  readEnvironmentToken,
   type TlsOptions,
 } from "./connection/credentials.js";
 import {
@@ -109,7 +109,7 @@ export class Client {
     options: ClientOptions = {},
   ) {
     checkNames("connect", options, "ttlMs, timeoutMs, owner, token, tls");
-    const { ttlMs = 10_000, timeoutMs = 15_000, token = readEnvironmentToken, tls } = options;
+    const { ttlMs = 10_000, timeoutMs = 15_000, token = followEnvironmentToken(), tls } = options;
     const urls = parseEndpoints(endpoints);
     if (tls && urls.some((each) => each.protocol !== "https:")) {
       throw new TypeError("tls is set, but an endpoint starts with http://; write https://");
@@ -122,7 +122,7 @@ export class Client {
       urls,
       checkRange("timeoutMs", timeoutMs, 1, DAY_MS),
       readToken,
-      typeof tls === "function" ? tls : () => tls ?? readEnvironmentTls(),
+      typeof tls === "function" ? tls : tls ? () => tls : followEnvironmentTls(),
     );
     this.#ttlMs = checkRange("ttlMs", ttlMs, 1_000, DAY_MS);
     this.#owner = options.owner ?? `${hostname()}:${process.pid}`;

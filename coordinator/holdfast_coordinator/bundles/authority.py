@@ -1,6 +1,6 @@
 """The certificate authority of a cluster, which signs the certificates of its nodes for Raft and for HTTP.
 
-The certificates pass OpenSSL's strict verification, the default of Python 3.13. Only this module imports `cryptography`.
+The certificates pass OpenSSL's strict verification, the default of Python 3.13.
 """
 
 from __future__ import annotations

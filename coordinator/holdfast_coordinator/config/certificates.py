@@ -13,14 +13,15 @@ import ssl
 import stat
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast.reading import pem_files
+from holdfast.reading.file_reloader import FileReloader
 from holdfast.reading.pem_files import PemError
 from holdfast.reading.pem_files import describe_ssl_error as describe_ssl_error
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
 HANDSHAKE_ROUNDS_MAX: Final = 4
 """Rounds needed to finish a TLS 1.3 handshake: client hello, server hello, client certificate, and one spare."""
@@ -171,34 +172,16 @@ def key_permission_warnings(key: Path) -> list[str]:
     return []
 
 
-class CertificateReloader(Generic[T]):
-    """A cache of TLS contexts that reloads them when the certificate files change.
+class CertificateReloader(FileReloader[T]):
+    """The TLS contexts of a node, reloaded when the certificate files change."""
 
-    If the new files are unusable, the previous contexts stay in use and the error is logged once.
-    """
-
-    def __init__(self, paths: Sequence[Path], load: Callable[[], T], owner: str) -> None:
-        """Load the contexts, or raise `CertificateError`; the last argument names their owner in log messages."""
-        self._paths = tuple(paths)
-        self._load = load
-        self._owner = owner
-        self._versions = tuple(map(_file_stat_signature, self._paths))
-        self._contexts = load()
+    retries_unchanged_files = False  # anyone who can connect could keep the node loading
 
     def contexts(self) -> T:
-        """Return the TLS contexts, reloading them if `stat` shows that a file has changed."""
-        versions = tuple(map(_file_stat_signature, self._paths))
-        if versions != self._versions:
-            # Record the versions before reading: if the files change in between, the next connection reloads them.
-            self._versions = versions
-            try:
-                self._contexts = self._load()
-            except CertificateError as error:
-                # No traceback: the message is for an operator.
-                log.error("%s; %s keeps its former certificate", error, self._owner)  # noqa: TRY400
-            else:
-                log.warning("%s has read its new certificate", self._owner)
-        return self._contexts
+        """Return the last good TLS contexts for a new connection."""
+        if self.value is not self.read():
+            log.warning("%s has read its new certificate", self.owner)
+        return self.value
 
 
 class PeerCertificates(CertificateReloader[PeerTlsContexts]):
@@ -207,15 +190,7 @@ class PeerCertificates(CertificateReloader[PeerTlsContexts]):
     def __init__(self, files: CertificateFiles, node: str) -> None:
         """Load the certificates of `node`, or raise `CertificateError`."""
         paths = (files.ca, files.certificate, files.key)
-        super().__init__(paths, lambda: load_peer_tls_contexts(files, node), f"node {node}")
-
-
-def _file_stat_signature(path: Path) -> tuple[int, int, int] | None:
-    try:
-        found = path.stat()
-    except OSError:
-        return None
-    return found.st_mtime_ns, found.st_size, found.st_ino
+        super().__init__(paths, lambda _: load_peer_tls_contexts(files, node), f"node {node}")
 
 
 def read_pem(field: str, path: Path) -> str:

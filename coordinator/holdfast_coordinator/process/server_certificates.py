@@ -72,7 +72,9 @@ class ReloadingServerTlsContext(certificates.CertificateReloader[ssl.SSLContext]
 
     def __init__(self, files: HttpsCertificateFiles, node: str) -> None:
         """Load the certificate files, or raise `CertificateError`."""
-        super().__init__(files.paths, lambda: load_server_context(files), f"node {node}, for HTTP,")
+        super().__init__(
+            files.paths, lambda _: load_server_context(files), f"node {node}, for HTTP,"
+        )
 
 
 def _verify_hostnames(files: HttpsCertificateFiles, text: str) -> frozenset[str]:

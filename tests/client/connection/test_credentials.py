@@ -1,11 +1,16 @@
 """What a client shows, and how it knows whom it shows it to."""
 
+# ruff: noqa: ASYNC240 - the tests rotate small files between two requests
+
 from __future__ import annotations
 
 import asyncio
 import hashlib
 import json
+import pickle
+import socket
 import ssl
+import sys
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -13,10 +18,13 @@ from typing import Any
 
 import pytest
 import trustme
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 
 import holdfast
 from holdfast.cli.app import command
+from holdfast.cli.cluster import admin_api
 from holdfast.connection import credentials
 from holdfast.connection.http import HttpTransport
 from holdfast.connection.transport import NotSent
@@ -194,6 +202,174 @@ def test_invalid_credentials_error_names_cause_and_hides_token(
 def test_a_certificate_and_its_key_may_be_one_file(files: dict[str, str]) -> None:
     both = Path(files["HOLDFAST_KEY_FILE"]).with_name("both.pem")
     assert isinstance(holdfast.tls_context(certificate_file=both), ssl.SSLContext)
+
+
+# -- rotation --------------------------------------------------------------------------------------------------------------
+
+
+def publish(folder: Path, way: str, data: bytes) -> None:
+    """Give `folder / "file"` new content, as an editor, a deployment tool or Kubernetes does."""
+    file, staged = folder / "file", folder / "staged"
+    if way == "in place":
+        file.write_bytes(data)
+    elif way == "rename":
+        staged.write_bytes(data)
+        staged.replace(file)
+    else:
+        (version := folder / hashlib.sha256(data).hexdigest()).mkdir(exist_ok=True)
+        (version / "file").write_bytes(data)
+        staged.symlink_to(version.name)
+        staged.replace(folder / "..data")
+        if not file.is_symlink():
+            file.symlink_to("..data/file")
+
+
+@pytest.mark.parametrize("way", ["in place", "rename", "symlink swap"])
+async def test_new_connection_trusts_only_the_present_authority_even_after_chdir(
+    node: Callable[..., Any],
+    ca: trustme.CA,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    way: str,
+) -> None:
+    endpoint, _ = await node("localhost")
+    other = trustme.CA().cert_pem.bytes()
+    publish(tmp_path, way, other)
+    monkeypatch.chdir(tmp_path)
+    transport = HttpTransport(clock=BootClock(), tls=holdfast.tls_context(ca_file="file"))
+    monkeypatch.chdir(tmp_path.parent)
+    reached = []
+    for data in (other + ca.cert_pem.bytes(), other):
+        publish(tmp_path, way, data)
+        reached.append(await transport.probe(endpoint, seconds=10))
+    await transport.aclose()
+    assert reached == [True, False]
+
+
+@pytest.mark.parametrize("fault", ["missing", "empty", "cut off"])
+async def test_unusable_files_keep_the_last_good_credentials_and_are_logged_once(
+    node: Callable[..., Any],
+    ca: trustme.CA,
+    files: dict[str, str],
+    caplog: pytest.LogCaptureFixture,
+    fault: str,
+) -> None:
+    endpoint, told = await node("localhost")
+    shown = holdfast.credentials_from_environment(files)
+    trusted, token = Path(files["HOLDFAST_CA_FILE"]), Path(files["HOLDFAST_BEARER_FILE"])
+    half = trustme.CA().cert_pem.bytes() + ca.cert_pem.bytes()[:200]
+    trusted.write_bytes(half if fault == "cut off" else b"")
+    token.write_text("")
+    if fault == "missing":
+        trusted.unlink()
+        token.unlink()
+    for _ in range(2):
+        await ask(endpoint, shown)
+    assert told[-1][0]["Authorization"] == f"Bearer {TOKEN}"
+    assert caplog.text.count("keeps its former credentials") == 2  # one for each file
+
+
+async def test_new_client_certificate_is_presented_once_its_key_matches(
+    node: Callable[..., Any], ca: trustme.CA, files: dict[str, str]
+) -> None:
+    endpoint, told = await node("localhost", callers=ca)
+    shown, leaf = holdfast.credentials_from_environment(files), ca.issue_cert("new.example")
+    leaf.cert_chain_pems[0].write_to_path(files["HOLDFAST_CERTIFICATE_FILE"])
+    await ask(endpoint, shown)
+    assert told[-1][1]["subjectAltName"] == (("DNS", "worker.example"),)
+    leaf.private_key_pem.write_to_path(files["HOLDFAST_KEY_FILE"])
+    await ask(endpoint, shown)
+    assert told[-1][1]["subjectAltName"] == (("DNS", "new.example"),)
+
+
+async def test_rejection_does_not_quote_a_certificate_that_is_not_in_use(
+    node: Callable[..., Any], ca: trustme.CA, files: dict[str, str]
+) -> None:
+    endpoint, _ = await node("localhost", callers=trustme.CA())
+    shown = holdfast.credentials_from_environment(files)
+    ca.issue_cert("new").cert_chain_pems[0].write_to_path(files["HOLDFAST_CERTIFICATE_FILE"])
+    with pytest.raises(NotSent, match=r"worker\.pem' as it was before"):
+        await ask(endpoint, shown)
+
+
+async def test_rejection_omits_the_expiry_date_without_cryptography(
+    node: Callable[..., Any], files: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    endpoint, _ = await node("localhost", callers=trustme.CA())
+    monkeypatch.setitem(sys.modules, "cryptography", None)
+    with pytest.raises(NotSent, match=r"worker\.pem'; check its validity period"):
+        await ask(endpoint, holdfast.credentials_from_environment(files))
+
+
+def test_context_is_rebuilt_only_after_a_change_and_keeps_the_settings_of_its_caller(
+    files: dict[str, str],
+) -> None:
+    tls = holdfast.tls_context(ca_file=files["HOLDFAST_CA_FILE"])
+    tls.check_hostname = False
+    assert tls.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO()).context is tls
+    trustme.CA().cert_pem.write_to_path(files["HOLDFAST_CA_FILE"])
+    rebuilt = tls.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO()).context
+    assert rebuilt is not tls
+    assert (rebuilt.check_hostname, rebuilt.verify_mode) == (False, ssl.CERT_REQUIRED)
+    with socket.socket() as plain, tls.wrap_socket(plain) as direct_stream:
+        assert direct_stream.context is rebuilt
+
+
+async def test_certificate_loaded_by_the_caller_survives_a_change_of_the_files(
+    node: Callable[..., Any], ca: trustme.CA, files: dict[str, str]
+) -> None:
+    endpoint, told = await node("localhost", callers=ca)
+    tls = holdfast.tls_context(ca_file=files["HOLDFAST_CA_FILE"])
+    tls.load_cert_chain(files["HOLDFAST_CERTIFICATE_FILE"], files["HOLDFAST_KEY_FILE"])
+    trustme.CA().cert_pem.write_to_path(files["HOLDFAST_CA_FILE"], append=True)
+    await ask(endpoint, holdfast.Credentials(tls=tls))
+    assert told[-1][1]["subjectAltName"] == (("DNS", "worker.example"),)
+
+
+async def test_pickled_client_follows_its_files(
+    node: Callable[..., Any], ca: trustme.CA, files: dict[str, str]
+) -> None:
+    endpoint, told = await node("localhost")
+    trustme.CA().cert_pem.write_to_path(files["HOLDFAST_CA_FILE"])
+    client = holdfast.connect(endpoint, **holdfast.credentials_from_environment(files).keywords)
+    settings = pickle.loads(pickle.dumps(client))._settings  # noqa: S301 - our own
+    ca.cert_pem.write_to_path(files["HOLDFAST_CA_FILE"], append=True)
+    Path(files["HOLDFAST_BEARER_FILE"]).write_text("new")
+    await ask(endpoint, holdfast.Credentials(settings.token, settings.tls))
+    assert told[-1][0]["Authorization"] == "Bearer new"
+
+
+async def test_refused_token_is_replaced_from_its_file_on_the_same_connection(
+    files: dict[str, str],
+) -> None:
+    seen = []
+
+    async def refuse(request: web.Request) -> web.Response:
+        seen.append((request.headers["Authorization"], request.transport))
+        return web.json_response({}, status=401)
+
+    app = web.Application()
+    app.router.add_route("*", "/{path:.*}", refuse)
+    shown = holdfast.credentials_from_environment(files)
+    transport = HttpTransport(clock=BootClock(), **shown.keywords)
+    async with TestServer(app) as server:
+        for token in (TOKEN, "new"):
+            Path(files["HOLDFAST_BEARER_FILE"]).write_text(token)
+            await transport.send_once(str(server.make_url("")), StatusBody(), seconds=10)
+        await transport.aclose()
+    assert seen == [(f"Bearer {each}", seen[0][1]) for each in (TOKEN, TOKEN, "new")]
+
+
+async def test_admin_session_sends_the_present_token(
+    node: Callable[..., Any], files: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    endpoint, told = await node("localhost")
+    shown = holdfast.credentials_from_environment(files)
+    monkeypatch.setattr(admin_api, "load_credentials", lambda: shown)
+    async with admin_api.open_http_session(10) as http:
+        Path(files["HOLDFAST_BEARER_FILE"]).write_text("new")
+        async with http.get(endpoint):
+            assert told[-1][0]["Authorization"] == "Bearer new"
 
 
 # -- the command -----------------------------------------------------------------------------------------------------------

@@ -63,6 +63,7 @@ def test_ca_expiry_matches_ssl_module(tmp_path: Path) -> None:
     assert earliest_expiry_ms(file) == ssl.cert_time_to_seconds(str(found["notAfter"])) * 1000
 
 
+@pytest.mark.filterwarnings("ignore:Parsed a serial number")
 def test_corrupt_certificate_raises_only_value_error(tmp_path: Path) -> None:
     """However it is cut or damaged."""
     file = tmp_path / "n1.pem"

@@ -1,6 +1,6 @@
 // Usage: node secured.mjs ENDPOINTS, in a folder with the credentials. Prints how an acquire ends with each.
 
-import { copyFileSync, readFileSync } from "node:fs";
+import { copyFileSync, readFileSync, writeFileSync } from "node:fs";
 import { connect } from "holdfast-locks";
 
 const [ca, cert, token] = ["ca.pem", "worker.pem", "token"].map((name) => readFileSync(name, "utf8"));
@@ -24,9 +24,19 @@ Object.assign(process.env, { HOLDFAST_CERTIFICATE_FILE: "earlier.pem" });
 const renewing = connect(process.argv[2]);
 const acquire = () => renewing.acquireLock("certificate/renewed").catch((error) => error.code ?? error.name);
 outcomes["earlier certificate"] = await acquire();
-copyFileSync("worker.pem", "earlier.pem");
+const folder = process.cwd();
+process.chdir("..");
+copyFileSync(`${folder}/worker.pem`, `${folder}/earlier.pem`);
 const limit = AbortSignal.timeout(20_000);
 while ((outcomes["renewed certificate"] = await acquire()) !== true && !limit.aborted);
+
+// Calls at the same time need new connections, and each of those reads the files.
+const warnings = [];
+process.on("warning", ({ message }) => warnings.push(message));
+writeFileSync(`${folder}/ca.pem`, ca.slice(0, 200));
+const keys = Array.from({ length: 8 }, (_, number) => `certificate/${number}`);
+outcomes["half-written authority"] = (await Promise.all(keys.map((key) => renewing.acquireLock(key)))).every(Boolean);
+outcomes["warnings"] = warnings.filter((each) => each.includes("cut off")).length;
 
 // Only the standby thread can renew during these steps, so it needs the credentials too.
 const blocked = connect(process.argv[2], { ttlMs: 3_000, token, tls: { ca: Buffer.from(ca) } });

@@ -17,6 +17,7 @@ from holdfast import wire
 from holdfast.cli import exit_codes
 from holdfast.cli.connection import load_credentials, require_cluster_address
 from holdfast.cli.output import fail
+from holdfast.connection.credentials import build_authorization
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.failures import RetryableFailure, classify_outcome, unreachable_error
 from holdfast.connection.retry import FailureKind, RetryPolicy
@@ -159,13 +160,19 @@ def open_http_session(seconds: float | None, **socket_timeouts: float) -> aiohtt
     import aiohttp
 
     credentials = load_credentials()
-    headers = {} if credentials.token is None else {"Authorization": f"Bearer {credentials.token}"}
+
+    async def renew_token(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> Any:
+        if "Authorization" in request.headers:  # a redirect to another host has none
+            request.headers.update(build_authorization(credentials.token))
+        return await send(request)
+
     # The address may be a load balancer, where a new connection can reach another node.
-    connector = aiohttp.TCPConnector(
-        ssl=True if credentials.tls is None else credentials.tls, force_close=True
-    )
+    connector = aiohttp.TCPConnector(ssl=credentials.tls or True, force_close=True)
     timeout = aiohttp.ClientTimeout(seconds, **socket_timeouts)
-    return aiohttp.ClientSession(timeout=timeout, headers=headers, connector=connector)
+    headers = build_authorization(credentials.token)
+    return aiohttp.ClientSession(
+        timeout=timeout, headers=headers, connector=connector, middlewares=[renew_token]
+    )
 
 
 async def send_to_cluster(

@@ -228,7 +228,7 @@ class StreamTransport:
             async with asyncio.timeout(CONNECT_SECONDS_MAX):
                 socket = await self._plain.long_lived_http_session().ws_connect(
                     endpoint + stream_wire.STREAM_PATH,
-                    headers=self._plain.headers,
+                    headers=self._plain.refresh_headers(),
                     max_msg_size=RESPONSE_BYTES_MAX,
                     timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_SECONDS),
                 )

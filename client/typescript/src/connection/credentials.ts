@@ -4,6 +4,7 @@
 // must not end the locks. The cluster decides when the earlier credential stops working.
 
 import { readFileSync } from "node:fs";
+import { resolve } from "node:path";
 import { warn } from "../errors.js";
 
 /** PEM text, as for `node:tls`. */
@@ -35,24 +36,27 @@ export function keepLastValue<T>(subject: string, read: () => T): () => T {
   };
 }
 
-export function readEnvironmentToken(): string | undefined {
-  return process.env.HOLDFAST_BEARER || readFileNamedBy("HOLDFAST_BEARER_FILE");
+export function followEnvironmentToken(): () => string | undefined {
+  const readToken = followFileNamedBy("HOLDFAST_BEARER_FILE");
+  return () => process.env.HOLDFAST_BEARER || readToken();
 }
 
-export function readEnvironmentTls(): TlsOptions {
-  const cert = readFileNamedBy("HOLDFAST_CERTIFICATE_FILE");
-  const files = {
-    ca: readFileNamedBy("HOLDFAST_CA_FILE"),
-    cert,
-    key: readFileNamedBy("HOLDFAST_KEY_FILE") ?? cert,
+export function followEnvironmentTls(): () => TlsOptions {
+  const readCa = followFileNamedBy("HOLDFAST_CA_FILE");
+  const readCert = followFileNamedBy("HOLDFAST_CERTIFICATE_FILE");
+  const readKey = followFileNamedBy("HOLDFAST_KEY_FILE");
+  return () => {
+    const cert = readCert();
+    const files = { ca: readCa(), cert, key: readKey() ?? cert };
+    // Node.js would take an empty text for no option, and trust its own authorities.
+    for (const [name, text] of Object.entries(files))
+      if (text === "") throw new Error(`the TLS file for '${name}' is empty; write its PEM text`);
+    return files;
   };
-  // Node.js would take an empty text for no option, and trust its own authorities.
-  for (const [name, text] of Object.entries(files))
-    if (text === "") throw new Error(`the TLS file for '${name}' is empty; write its PEM text`);
-  return files;
 }
 
-function readFileNamedBy(variable: string): string | undefined {
-  const path = process.env[variable];
-  return path ? readFileSync(path, "utf8") : undefined;
+/** Return a function that reads the file, also after a change of the working directory. */
+function followFileNamedBy(variable: string): () => string | undefined {
+  const path = process.env[variable] && resolve(process.env[variable]);
+  return () => (path ? readFileSync(path, "utf8") : undefined);
 }

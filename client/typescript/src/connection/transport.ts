@@ -23,6 +23,7 @@ const OPEN_TRIES_MAX = 8;
 /** The time after which an unused connection is closed. */
 const IDLE_SOCKET_MS = 5_000;
 const TLS_READ_INTERVAL_MS = 1_000;
+const WHOLE_PEM = /-----END [^-]+-----(?![^]*-----BEGIN )/;
 const BACKOFF_MS = 20;
 const BACKOFF_MS_MAX = 500;
 /** All hedges and retries share a budget of one in this time, so that a slow cluster gets less traffic. */
@@ -92,6 +93,9 @@ export class Transport {
     this.#readTls = keepLastValue("the TLS configuration", () => {
       const given = tls();
       if (this.#tls && isDeepStrictEqual(given, this.#tls)) return this.#tls;
+      // Node.js silently skips an authority that is half written.
+      for (const text of this.#tls ? [given.ca ?? []].flat() : [])
+        if (!WHOLE_PEM.test(Buffer.from(text).toString())) throw new Error("'ca' is cut off");
       // This throws for a new certificate whose key has not been replaced yet.
       if (endpoints.some(isTls)) createSecureContext(given as SecureContextOptions);
       return { ...given };
@@ -255,9 +259,11 @@ export class Transport {
     return true;
   }
 
-  /** Read the TLS configuration if that is due, and leave the connections of an outdated one. */
-  #refreshAgents(): void {
-    if (now() < this.#tlsReadAt + TLS_READ_INTERVAL_MS) return;
+  /** Read the TLS configuration if that is due or `node` needs a new connection, and leave the connections of an outdated one. */
+  #refreshAgents(node = 0): void {
+    const agent = this.#agents[node];
+    const willConnect = agent instanceof https.Agent && !Object.keys(agent.freeSockets).length;
+    if (!willConnect && now() < this.#tlsReadAt + TLS_READ_INTERVAL_MS) return;
     this.#tlsReadAt = this.#endpoints.some(isTls) ? now() : Infinity;
     const tls = this.#readTls();
     if (tls === this.#tls) return;
@@ -286,7 +292,7 @@ export class Transport {
     end: (ending: Ending) => void,
   ): Exchange {
     const url = this.#endpoints[node] as URL;
-    this.#refreshAgents();
+    this.#refreshAgents(node);
     const options: http.RequestOptions = this.#buildOptions(url, path, body ? "POST" : "GET");
     options.agent = this.#agents[node];
     const request = (isTls(url) ? https : http).request(url, options);

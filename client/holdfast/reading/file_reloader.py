@@ -1,0 +1,49 @@
+"""Reloading of a client's or a node's credentials when their files change. It takes no lock, so a fork cannot strand one."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Generic, TypeVar
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class FileReloader(Generic[T]):
+    """The last good value of some files. `load` builds it, given the former one. Only its first failure is raised."""
+
+    retries_unchanged_files = True
+
+    def __init__(self, paths: Iterable[Path], load: Callable[[T | None], T], owner: str) -> None:
+        self.paths, self._load, self.owner = tuple(paths), load, owner
+        # Versions are taken before loading, so that a change in between causes another load.
+        self._versions, self.value = self._read_versions(), load(None)
+        self.failed_versions: object = None
+        if not all(path.is_file() for path in self.paths):
+            self.paths = ()  # a pipe cannot be read again
+
+    def read(self) -> T:
+        """Return the value, reloaded if a file has changed. A failure is logged once and keeps the former value."""
+        versions = self._read_versions()
+        is_reported = versions == self.failed_versions
+        is_changed = self.paths and versions != self._versions
+        if is_changed and (self.retries_unchanged_files or not is_reported):
+            try:
+                self.value, self._versions = self._load(self.value), versions
+            except Exception as error:  # noqa: BLE001 - a file that is being replaced must not end the locks
+                self.failed_versions = versions
+                if not is_reported:
+                    log.error("%s; %s keeps its former credentials", error, self.owner)  # noqa: TRY400
+        if versions == self._versions:
+            self.failed_versions = None
+        return self.value
+
+    def _read_versions(self) -> list[tuple[int, ...]]:
+        try:
+            found = [path.stat() for path in self.paths]
+        except OSError:
+            return []
+        return [(each.st_mtime_ns, each.st_ctime_ns, each.st_size, each.st_ino) for each in found]
