@@ -202,12 +202,15 @@ class StreamNetwork(Network):
 
         Raises:
             ConnectionRefusedError: No process listens on the host.
+            ConnectionResetError: The host closed the connection before this call could return it.
         """
         answer: asyncio.Future[StreamEnd | None] = process.create_future()
         self.world.after(self.draw_latency(), self._receive_syn, process, host, answer)
         accepted = await answer
         if accepted is None:
             raise ConnectionRefusedError(f"{host} does not listen")
+        if not accepted.other.is_open:  # no protocol was there to be told
+            raise ConnectionResetError(f"{host} has reset the connection")
         protocol = accepted.other.protocol = factory()
         protocol.connection_made(accepted.other)
         return accepted.other, protocol
