@@ -32,6 +32,7 @@ from holdfast_coordinator.raft.transport import frames
 from holdfast_jepsen.doubles.memory_disk import MemoryFile
 from holdfast_jepsen.mutation.scoreboard import repair_mutants, store_mutants, table_mutants
 from holdfast_jepsen.mutation.scoreboard.client_mutants import CLIENT_MUTANTS
+from holdfast_jepsen.mutation.scoreboard.lifecycle_mutants import LIFECYCLE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.member_mutants import MEMBERSHIP_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.once_mutants import ONCE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.outage_mutants import OUTAGE_MUTANTS
@@ -383,7 +384,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *[Mutant(each.name, area, each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))
       for area, group in (("Raft", SCENARIO_MUTANTS), ("client", CLIENT_MUTANTS), ("store", store_mutants.IN_SCENARIOS),
                           ("store", repair_mutants.IN_SCENARIO + repair_mutants.IN_DISASTERS),
-                          ("table", table_mutants.TABLE_MUTANTS)) for each in group],
+                          ("members", LIFECYCLE_MUTANTS), ("table", table_mutants.TABLE_MUTANTS)) for each in group],
     *[Mutant(each.name, "outages", each.description, each.run_options) for each in OUTAGE_MUTANTS],
 )  # fmt: skip
 

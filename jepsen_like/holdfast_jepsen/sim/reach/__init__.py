@@ -8,7 +8,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from holdfast_jepsen.sim.reach import clients, overload, payments, raft, repair, storage, table
+from holdfast_jepsen.sim.reach import (
+    clients,
+    lifecycle,
+    overload,
+    payments,
+    raft,
+    repair,
+    storage,
+    table,
+)
 
 if TYPE_CHECKING:
     from holdfast_jepsen.sim.options import RunOptions
@@ -23,6 +32,7 @@ PROBES: Final[tuple[Probe, ...]] = (
     *clients.PROBES,
     *payments.PROBES,
     *overload.PROBES,
+    *lifecycle.PROBES,
 )
 SCENARIOS: Final[dict[str, RunOptions]] = (
     table.SCENARIOS
@@ -32,6 +42,7 @@ SCENARIOS: Final[dict[str, RunOptions]] = (
     | repair.SCENARIOS
     | payments.SCENARIOS
     | overload.SCENARIOS
+    | lifecycle.SCENARIOS
 )
 """Add a new scenario at the end, so that the others keep their seeds."""
 _PLACES: Final = (*range(0, SEEDS_PER_ROUND, 2), *range(SEEDS_PER_ROUND - 1, 0, -2))
