@@ -11,19 +11,21 @@ from pathlib import Path
 from signal import Signals
 from typing import TYPE_CHECKING, Any, Final
 
+import aiohttp
 import pytest
 from mixed_versions import Mixed
 
 import holdfast
 from holdfast import Declined, Paid, Reversed
 from holdfast.table.formats.levels import HIGHEST_LEVEL, PAYMENTS_LEVEL
+from holdfast_jepsen.live.disks import slow_disk
 from holdfast_jepsen.raw_calls import raw_call
 from kit.archives import unpack
 from kit.requirements import cannot_run
 from kit.waiting import until
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
 ROOT: Final = Path(__file__).parents[2]
 COMMITS: Final = {"0.1.0": "cc0b7a0", "0.2.0": "ef995336", "0.3.0": "24f6d67d"}
@@ -297,3 +299,38 @@ async def test_rolling_upgrade_from_0_3_lists_due_keys_throughout_and_then_settl
         assert shop.booked == [("paid", Paid("ch-paid")), ("paid", Reversed())]
         with pytest.raises(holdfast.LimitReached):
             await shop.collect("new", AMOUNT)
+
+
+class MixedOnSlowDisk(Mixed):
+    """Two nodes of this version and one of an older release. The syncs of n1 can be delayed."""
+
+    def __init__(self, directory: Path, checkout: Path) -> None:
+        super().__init__(directory, checkout, "")
+        self.older, self.disk = {"n3"}, slow_disk.SlowDisk(directory / "n1.disk")
+
+    def build_command(self, name: str) -> Sequence[str]:
+        return (*(self.disk.launcher if name == "n1" else ()), *super().build_command(name))
+
+
+async def test_leader_that_loses_commits_it_had_not_stored_is_no_rollback_to_old_or_new_followers(
+    node_processes: None, checkout: Callable[[str], Path], tmp_path: Path
+) -> None:
+    if (reason := slow_disk.unavailable_reason()) is not None:
+        cannot_run("slow_disks", reason)
+    cluster = MixedOnSlowDisk(tmp_path, checkout("0.3.0"))
+    async with cluster, holdfast.connect(cluster.url("n2"), ttl=60.0, timeout=60.0) as client:
+        async with asyncio.timeout(WORKER_SECONDS_MAX), aiohttp.ClientSession() as http:
+            route, leader = f"{cluster.url('n2')}/v1/cluster/step-down", None
+            while leader != "n1":
+                async with http.post(route, json={}) as response:
+                    leader = (await response.json(content_type=None)).get("leader")
+        cluster.disk.set_delay(0.15)
+        grants = [await client.lock(f"held/{number}").acquire() for number in range(20)]
+        await cluster.kill("n1")
+        cluster.disk.set_delay(0.0)
+        await cluster.start("n1")
+        async with holdfast.connect(cluster.url("n1"), timeout=60.0) as reader:
+            holders = (await reader.read_lock("held/19")).holders
+        assert [each.token for each in holders] == [grants[-1].token]
+    logs = "".join(cluster.log(name) for name in cluster.names)
+    assert ("malformed" in logs, "is refused" in logs) == (False, False)

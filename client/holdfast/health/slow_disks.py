@@ -74,12 +74,12 @@ def _describe_slow_disk(report: NodeReport, sync_ms: int) -> Finding:
         if timing is not None and timing.slow_disk_transfers:
             seen += "; it has transferred its leadership to a faster node"
         return Finding("disk", _rate(sync_ms), (report.node,), seen, _MOVE_ADVICE)
-    seen = f"the leader's disk is slow: fsync takes {sync_ms} ms, and every grant waits for it"
+    seen = f"the leader's disk is slow: fsync takes {sync_ms} ms, which can delay every grant"
     if timing is None:
         advice = f"run: holdfast step-down. Then {_MOVE_ADVICE}"
     else:
         advice = (
-            f"{_MOVE_ADVICE}. The node transfers its leadership once a voter is up to date and three times as fast; "
+            f"{_MOVE_ADVICE}. The node transfers its leadership once its followers commit three times as fast; "
             "to transfer it now, run: holdfast step-down"
         )
     return Finding("disk", _rate(sync_ms), (report.node,), seen, advice)

@@ -27,6 +27,7 @@ from holdfast.table.formats.codec import EMPTY_ENTRY, decode_entry, peek_format_
 from holdfast.table.formats.levels import (
     MEMBERSHIP_CHANGES_LEVEL,
     SUPPORTED_LEVELS,
+    UNSTORED_COMMITS_LEVEL,
     FormatLevelRange,
     required_level,
 )
@@ -423,6 +424,11 @@ class Node:
     def has_waiting_callers(self) -> bool:
         """Whether an operation of this node waits for its log entry or for a lock."""
         return bool(self._submissions.outstanding or self._submissions.waiting)
+
+    def accepts_unstored_commits(self, peer: str) -> bool:
+        """Return whether a peer has reported, on its current connection, a format level that knows `Append.unstored_commits`."""
+        report = self._levels.get_report(peer)
+        return report is not None and report.highest >= UNSTORED_COMMITS_LEVEL
 
     def next_entry_payload(self, term: int) -> bytes | None:
         """Return the next log entry for this leader to append, or None if none is due."""

@@ -87,6 +87,9 @@ class Host(Protocol):
     def has_waiting_callers(self) -> bool:
         """Whether a caller at this node waits for a log entry. If not, a follower may apply entries a few milliseconds later."""
 
+    def accepts_unstored_commits(self, peer: str) -> bool:
+        """Return whether `peer` runs a release that may be told of committed entries that this leader's disk still lacks."""
+
     def next_entry_payload(self, term: int) -> bytes | None:
         """Return the payload of the next entry to append in `term`, or None if there is none.
 

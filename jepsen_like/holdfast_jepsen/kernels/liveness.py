@@ -65,6 +65,9 @@ def converge(cluster: KernelCluster) -> Process:
 def calm_down(cluster: KernelCluster) -> None:
     """Heal the cluster, and check that every member soon returns to its configured timeouts and stops reporting a slow disk."""
     converge(cluster)
+    ends = [process.node.journal.write_ends_at for process in cluster.members]
+    if hang_ends := [at for at in ends if cluster.now < at < math.inf]:
+        cluster.run(max(hang_ends) - cluster.now)  # a node converges without waiting for its write
     for _ in range(int(BACKOFF_EXPIRY_SECONDS)):
         timings = [process.kernel.timing for process in cluster.members]
         if not any(timing.backoff_ms or timing.slow_sync_ms for timing in timings):
@@ -154,23 +157,24 @@ def abandon_transfer(cluster: KernelCluster, leader: Process) -> None:
 
 
 def slow_down_leader(cluster: KernelCluster, leader: Process) -> None:
-    """Slow down the disks of the leader and one follower, and check that leadership moves to a follower with a fast disk."""
-    slow_follower = _list_followers(cluster, leader)[0]
-    leader.node.storage.sync_seconds = slow_follower.node.storage.sync_seconds = 0.08
+    """Slow down the disks of the largest minority that includes the leader, and check that leadership moves to a fast disk."""
+    slow = [leader, *_list_followers(cluster, leader)][: len(cluster.members) // 2]
+    for process in slow:
+        process.node.storage.sync_seconds = 0.08
     _check_slow_disk_transfer(cluster, leader, SLOW_DISK_TRANSFER_SECONDS)
-    if cluster.leader is slow_follower:
-        raise Violation(f"liveness: {leader.name} handed over to {slow_follower.name}, as slow")
+    if cluster.leader in slow:
+        raise Violation(f"liveness: {leader.name} handed over to a node that is as slow")
 
 
 def stall_leader(cluster: KernelCluster, leader: Process) -> None:
-    """Make each of the leader's disk syncs take 0.32 s, and check that it transfers leadership after about three syncs.
+    """Make each of the leader's disk syncs take 0.32 s, and check that it transfers leadership once its disk counts as slow.
 
     Meanwhile it must commit without waiting for its own disk, and afterwards follow its successor while it stores the new term.
     """
     leader.node.storage.sync_seconds = 0.32
     cluster.run(0.6, until=lambda _: leader.node.journal.write_in_flight)
     _await_commit(cluster, leader, leader.kernel.last_index + 1, COMMIT_SECONDS)
-    _check_slow_disk_transfer(cluster, leader, 1.75)
+    _check_slow_disk_transfer(cluster, leader, 2.5)
     cluster.run(COMMIT_SECONDS)
     if leader.kernel.leader in (None, leader.name) or leader.node.journal.is_vote_durable:
         raise Violation(f"liveness: {leader.name} stored the new term before it knew its successor")

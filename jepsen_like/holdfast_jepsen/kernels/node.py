@@ -154,7 +154,9 @@ class TimedJournal(MemoryJournal):
         """Decide when `write`, which has the journal's present state, will end."""
         syncs = SYNCS_PER_VOTE * write.has_vote
         syncs += self.log is not self.stored_log or not write.has_vote
-        self.write_ends_at = write.started_at + self._node.draw_write_seconds(syncs)
+        sync_seconds, hang_seconds = self._node.draw_sync_seconds()
+        write.sync_started_at += (syncs - 1) * sync_seconds  # the kernel times only the last one
+        self.write_ends_at = write.sync_started_at + sync_seconds + hang_seconds
         self._log_in_flight = self.log
 
     def wait(self) -> None:
@@ -217,6 +219,10 @@ class ChecksumHost:
     def has_waiting_callers(self) -> bool:
         """Whether a caller is assumed to wait for an entry, which is so in about half of all states."""
         return self.state % 2 == 1
+
+    def accepts_unstored_commits(self, peer: str) -> bool:
+        """Return whether a peer is assumed to run this release. Each node takes its last peer for an older one."""
+        return peer not in self._config.peers[-1:]
 
     def next_entry_payload(self, term: int) -> bytes | None:
         """Return a random payload of 4 bytes or the maximum entry size, or None if no proposal is pending."""
@@ -352,11 +358,10 @@ class Node:
         self.kernel.compact_log(log.index)
         self.snapshots.remove_older_snapshots()
 
-    def draw_write_seconds(self, syncs: int) -> float:
-        """Return the duration of a write that needs `syncs` fdatasync calls, and use up `hang_seconds`."""
-        seconds = syncs * self.storage.sync_seconds * self._rng.uniform(0.9, 1.1)
-        seconds, self.hang_seconds = seconds + self.hang_seconds, 0.0
-        return seconds
+    def draw_sync_seconds(self) -> tuple[float, float]:
+        """Return the duration of each sync of the next write, and `hang_seconds`, which that write uses up."""
+        hang_seconds, self.hang_seconds = self.hang_seconds, 0.0
+        return self.storage.sync_seconds * self._rng.uniform(0.9, 1.1), hang_seconds
 
 
 def _raise(error: Exception) -> NoReturn:

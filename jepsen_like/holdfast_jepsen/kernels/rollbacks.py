@@ -42,7 +42,9 @@ def list_forgetful_positions(message: Message) -> tuple[Position, ...]:
     earlier_term = Position(message.term - 1, True, _BEYOND_ALL)
     match message:
         case Append():
-            return earlier_term, Position(_BEYOND_ALL, True, message.commit_index - 1)
+            return earlier_term, Position(
+                _BEYOND_ALL, True, message.commit_index - message.unstored_commits - 1
+            )
         case Ack(success=True):
             return earlier_term, Position(message.term, True, message.next_index - 2)
         case Vote() | VoteRequest():

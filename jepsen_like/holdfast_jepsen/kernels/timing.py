@@ -7,7 +7,6 @@ document, and deliberately not imported from the product.
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from holdfast_coordinator.raft.core.messages import (
@@ -29,7 +28,6 @@ if TYPE_CHECKING:
 
 LEASE_FRACTION: Final = 0.75
 SLOW_SYNC_SECONDS: Final = 0.025
-LONG_SYNC_SECONDS: Final = 0.275
 SYNCS_PER_ELECTION_TIMEOUT: Final = 5
 BACKOFF_FACTOR_MAX: Final = 40
 HOLD_DOWN_SECONDS: Final = 10.0
@@ -58,8 +56,6 @@ class TimingChecker:
         self._overdue_since = math.inf
         self._transfers = 0
         self._transferred_at = -math.inf
-        self._won_probes: defaultdict[str, set[int]] = defaultdict(set)
-        """For each peer, the entries of this term that it acknowledged before this leader had synced them."""
         self._stood_at = math.inf
         self._deposed_by_stale_log_in = -1
         self._is_disk_fast = True
@@ -93,9 +89,6 @@ class TimingChecker:
             if message.term == term == self._led_term:
                 known = self._responded_at.get(peer, 0.0)
                 self._responded_at[peer] = max(known, message.stamp / 1e6)
-                index = node.journal.durable_index + 1
-                if isinstance(message, Ack) and message.next_index > index:
-                    self._won_probes[peer].add(index)
         elif isinstance(message, FROM_LEADER):
             if message.term < term:
                 self._owe(peer, TermNotice)
@@ -160,7 +153,6 @@ class TimingChecker:
             self._defended_term = None
         if is_leader and term != self._led_term:
             self._led_term, self._elected_at, self._responded_at = term, node.now, {}
-            self._won_probes.clear()
         elif is_leader and not self._is_leader:
             self._resumed_at = node.now
             if not self._has_quorum_within(kernel.timing.quorum_check_ms / 1000 + SLACK_SECONDS):
@@ -209,8 +201,7 @@ class TimingChecker:
         if self._is_disk_fast and node.sync_durations:
             self._is_disk_fast = max(node.sync_durations) < SLOW_SYNC_SECONDS
         if (write := journal.finished_write) is not None and write.seconds >= SLOW_SYNC_SECONDS:
-            # A write with a vote takes up to three syncs.
-            self.check_timeouts(write.seconds / 3 if write.has_vote else write.seconds)
+            self.check_timeouts(write.sync_seconds)
             if write.seconds > node.config.heartbeat_s:
                 self._after_long_write(write, blocked_seconds)
         is_idle = journal.write_in_flight is None
@@ -248,9 +239,8 @@ class TimingChecker:
         self._leader_heard_at = min(self._leader_heard_at + blocked_seconds, node.now)
         if kernel.leader is None and kernel.term == self._deposed_by_stale_log_in:
             if node.registry.may_vote(kernel.term):
-                two_syncs = write.seconds if write.has_vote else 2 * write.seconds
                 self._check_next_election(
-                    0.0, two_syncs, "a candidate with an older log deposed it"
+                    0.0, 2 * write.sync_seconds, "a candidate with an older log deposed it"
                 )
         elif not self._is_leader and not self._has_lost_connection:
             self._check_next_election(
@@ -261,7 +251,7 @@ class TimingChecker:
         node = self._node
         deadline, write = node.kernel.next_deadline(), node.journal.write_in_flight
         longest = node.kernel.timing.election_ms_max / 1000
-        hung_at = math.inf if write is None else write.started_at + longest
+        hung_at = math.inf if write is None else write.sync_started_at + longest
         if deadline and deadline < hung_at - SLACK_SECONDS:  # else it may be that of other work
             wait = deadline - node.now
             if not earliest - SLACK_SECONDS <= wait <= latest + SLACK_SECONDS:
@@ -316,21 +306,15 @@ class TimingChecker:
         node = self._node
         if node.now < self._transferred_at + HOLD_DOWN_SECONDS:
             self._fail("slow-disk transfer", "started a second transfer within the hold-down time")
+        if node.kernel.commit_index <= node.journal.durable_index:
+            self._fail("slow-disk transfer", "started a transfer, but no commit had overtaken it")
         write = node.journal.write_in_flight
-        is_hanging = write is not None and node.now - write.started_at > self._shortest
-        if not (is_hanging and node.kernel.commit_index > node.journal.durable_index):
-            self._check_probes_were_won()
+        is_hanging = write is not None and node.now - write.sync_started_at > self._shortest
+        slow = [seconds for seconds in node.sync_durations if seconds >= SLOW_SYNC_SECONDS]
+        if not is_hanging and not slow:
+            self._fail("slow-disk transfer", "started a transfer without a slow sync")
         self._transfers, self._transferred_at = node.kernel.stats.slow_disk_transfers, node.now
         self._history.situations[Situation.SLOW_DISK_TRANSFER] += 1
-
-    def _check_probes_were_won(self) -> None:
-        node = self._node
-        slow = [seconds for seconds in node.sync_durations if seconds >= SLOW_SYNC_SECONDS]
-        if len(slow) < 2 or node.sync_durations[-1] < SLOW_SYNC_SECONDS:
-            self._fail("slow-disk transfer", f"started a transfer after {len(slow)} slow syncs")
-        wins = max(map(len, self._won_probes.values()), default=0)
-        if wins < (1 if max(slow) > LONG_SYNC_SECONDS else 3):
-            self._fail("slow-disk transfer", f"started a transfer after {wins} won probes")
 
     def _fail(self, rule: str, detail: str) -> NoReturn:
         raise Violation(f"{rule}: {self._node.name} {detail}")

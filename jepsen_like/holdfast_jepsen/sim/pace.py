@@ -51,7 +51,7 @@ PERIODS: tuple[tuple[ModuleType, tuple[str, ...]], ...] = (
         sync_history,
         ("SLOW_SYNC_SECONDS", "SUSTAINED_SECONDS", "WINDOW_SECONDS", "IDLE_EXPIRY_SECONDS"),
     ),
-    (slow_leader, ("LONG_SYNC_SECONDS", "PROBE_PAUSE_SECONDS", "HOLD_DOWN_SECONDS")),
+    (slow_leader, ("COMMIT_PERIOD_SECONDS", "HOLD_DOWN_SECONDS")),
     (write_pipeline, ("SHORT_WRITE_SECONDS",)),
     (replication, ("COMMIT_NOTICE_DELAY_SECONDS",)),
     (peer_connection, ("HANDSHAKE_SECONDS", "PING_SECONDS", "IDLE_TIMEOUT_SECONDS")),

@@ -21,6 +21,10 @@ class RecordingHost:
     asked_in_terms: list[int] = field(default_factory=list)
     awaited_at: tuple[str, ...] = ()
     has_waiting_callers: bool = False
+    older_peers: tuple[str, ...] = ()
+
+    def accepts_unstored_commits(self, peer: str) -> bool:
+        return peer not in self.older_peers
 
     def next_entry_payload(self, term: int) -> bytes | None:
         self.asked_in_terms.append(term)

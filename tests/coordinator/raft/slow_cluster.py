@@ -28,6 +28,7 @@ class SlowJournal(MemoryJournal):
         self.writer, self.clock = self, node.clock
         self._node = node
         self._written: tuple[object, object] = (self._vote, None)
+        self._durations: list[float] = []
         self._ends_at = 0.0
 
     def start_write(self, *, in_place: bool) -> None:
@@ -35,17 +36,23 @@ class SlowJournal(MemoryJournal):
             vote, last = self._written
             self._written = self._vote, self[-1]
             syncs = range(3 if vote != self._vote else last != self[-1])
-            self._ends_at = self.clock() + sum(self._node.sync_seconds() for _ in syncs)
+            self._durations = [self._node.sync_seconds() for _ in syncs]
+            self._ends_at = self.clock() + sum(self._durations)
         super().start_write(in_place=in_place)
 
     def start(self, write: JournalWrite) -> None:
+        self._skip_to_longest_sync(write)
         self._node.end_write_at(self._ends_at, write)
 
     def wait(self) -> None:
         assert self.write_in_flight is not None
         self.write_in_flight.run()
 
+    def _skip_to_longest_sync(self, write: JournalWrite) -> None:
+        write.sync_started_at = self._ends_at - max(self._durations, default=0.0)
+
     def _store(self, state: State) -> None:
+        self._skip_to_longest_sync(self.write_in_flight)
         self._node.busy_until = max(self.clock(), self._ends_at)
         super()._store(state)
 

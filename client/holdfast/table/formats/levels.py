@@ -19,7 +19,8 @@ data of a level that it does not know.
            Redis values of up to 256 KiB
     9      attempts of payments: a doubt has a note and the time of its first grant, and a lookup can reopen a done key;
            the cluster has an id, and notices clients of another cluster (`succession.py`)
-    10     no limit on records refuses an attempt whose key already has a record (`attempts.py`)
+    10     no limit on records refuses an attempt whose key already has a record (`attempts.py`);
+           a leader announces commits that its own disk still lacks (raft/core/replication.py)
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
@@ -76,6 +77,9 @@ CLUSTER_ID_LEVEL: Final = 9
 
 TAKEOVER_AT_LIMIT_LEVEL: Final = 10
 """The format level from which an attempt may take over the record of its key at any limit on records."""
+
+UNSTORED_COMMITS_LEVEL: Final = 10
+"""The format level that a follower must support to be told of commits that its leader has not stored."""
 
 OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.ForceReleaseWithin: 3,

@@ -95,7 +95,7 @@ class Kernel:
         self._syncs = sync_history.SyncHistory(clock)
         self._timeouts = AdaptiveTimeouts(replica, self._syncs)
         self._transfer = LeadershipTransfer(replica, self._timeouts)
-        self._slow_leader = SlowLeaderTransfer(replica, self._syncs, self._timeouts, self._transfer)
+        self._slow_leader = SlowLeaderTransfer(replica, self._syncs, self._transfer)
         self._writes = WritePipeline(replica, self._syncs, self._timeouts, self._on_written)
         self._is_apply_deferred = False
         self._counted_index = 0
@@ -400,8 +400,6 @@ class Kernel:
                     self._on_late_ack(peer, message, age)
                     is_accepted = False
                 self._replication.on_ack(peer, message)
-                if self._slow_leader.probe is not None:
-                    self._slow_leader.on_ack(peer)
                 if is_accepted and message.next_index - 1 <= self._raft.commit_index:
                     return False  # a quorum has already acknowledged these entries
             case messages.VoteRequest():
@@ -540,6 +538,7 @@ class Kernel:
     def postpone_election(self) -> None:
         """Postpone the election after an event loop stall, because a heartbeat may still be unread."""
         self._election.postpone_election()
+        self._slow_leader.discard_sample()
 
     def set_paused_nodes(self, names: frozenset[str]) -> None:
         """Mark the nodes `names` as accepting no entries until their snapshots catch up. A paused leader transfers leadership."""
@@ -660,17 +659,14 @@ class Kernel:
 
     def _on_written(self, write: JournalWrite, blocked_seconds: float) -> None:
         """Adapt the node's timing to a finished write, if the disk is or was slow."""
-        seconds = write.seconds
-        if seconds < sync_history.SLOW_SYNC_SECONDS and not self._syncs.has_slow_syncs:
+        if write.seconds < sync_history.SLOW_SYNC_SECONDS and not self._syncs.has_slow_syncs:
             return
-        if write.has_vote:
-            # A vote takes two syncs, or three with entries or the journal's seal.
-            seconds = min(seconds / 2, max(seconds / 3, self._syncs.recurring_seconds))
-        self._syncs.record(seconds)
-        self._slow_leader.on_synced(seconds)
+        self._syncs.record(write.sync_seconds)
+        if blocked_seconds:
+            self._slow_leader.discard_sample()
         if write.seconds > self.config.heartbeat_s:
             self._quorum_check_update_at = 0.0
-            self._election.on_long_write(blocked_seconds, seconds)
+            self._election.on_long_write(blocked_seconds, write.sync_seconds)
 
     def _set_clock_and_mark_tick_due(self) -> None:
         pysyncobj_adapter.set_clock(self._clock)

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
 
 TRANSFER_TIMEOUT_SECONDS = 1.0
-"""Time after which an unfinished leadership transfer is abandoned; it backs off with the election timeout."""
+"""Time after which an unfinished leadership transfer is abandoned. It backs off with the election timeout, unless the
+target was chosen for its fast disk."""
 
 TRANSFER_RETRY_SECONDS = 0.25
 """Interval at which the leader repeats `TimeoutNow` until a target starts an election."""
@@ -55,7 +56,8 @@ class LeadershipTransfer:
         if not replica.raft.is_leader or self._choose_target(target) is None:
             return False
         if self._transfer is None:
-            until = replica.clock() + TRANSFER_TIMEOUT_SECONDS * self._timeouts.election_factor
+            factor = self._timeouts.election_factor if target is None else 1.0
+            until = replica.clock() + TRANSFER_TIMEOUT_SECONDS * factor
             self._transfer = _PendingTransfer(replica.raft.term, until, target)
             self.is_in_progress = True
             replica.raft.replicate_soon()

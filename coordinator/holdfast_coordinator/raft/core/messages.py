@@ -61,7 +61,7 @@ DIGEST_BYTES = 32
 
 
 # Append and Ack are created for every entry, and msgspec structs are cheaper than dataclasses.
-class Append(msgspec.Struct, array_like=True, tag=0, frozen=True):
+class Append(msgspec.Struct, frozen=True):
     """Raft's AppendEntries request, which is also the leader's heartbeat.
 
     `stamp` is the sender's clock in microseconds, strictly increasing. The `Ack` echoes it, so that the leader knows
@@ -75,9 +75,11 @@ class Append(msgspec.Struct, array_like=True, tag=0, frozen=True):
     stamp: int
     entries: tuple[tuple[int, bytes], ...]
     """The term and command of each log entry."""
+    unstored_commits: int = 0
+    """The number of committed entries that the leader's own disk still lacks. Zero is not encoded, as before format level 10."""
 
 
-class Ack(msgspec.Struct, array_like=True, tag=1, frozen=True):
+class Ack(msgspec.Struct, frozen=True):
     """A follower's response to an AppendEntries request.
 
     With `success`, all entries below `next_index` match and are durable. With `reset`, the leader must retry from
@@ -290,6 +292,7 @@ def encode(message: Message) -> list[Any]:
                 message.prev_term,
                 message.stamp,
                 message.entries,
+                *((message.unstored_commits,) if message.unstored_commits else ()),
             ]
         case Ack():
             return [
@@ -401,9 +404,12 @@ def decode(raw: object, entry_bytes_max: int) -> Message:
 
 
 def _decode_append(fields: list[Any], entry_bytes_max: int) -> Append:
-    if len(fields) != 6 or not isinstance(fields[5], list):
-        raise MessageError("an append message must have six fields, the last of them an array")
-    term, commit_index, prev_index, prev_term, stamp = _validate_numbers(fields[:5])
+    if len(fields) not in (6, 7) or not isinstance(fields[5], list) or fields[6:] == [0]:
+        raise MessageError(
+            "an append message must have five numbers, an array, and at most one positive number"
+        )
+    numbers = _validate_numbers(fields[:5] + fields[6:])
+    term, commit_index, prev_index, prev_term, stamp, *unstored_commits = numbers
     if len(fields[5]) > ENTRIES_PER_APPEND_MAX:
         raise MessageError(f"too many entries in one append; the limit is {ENTRIES_PER_APPEND_MAX}")
     if prev_index < 1 or prev_term > term:
@@ -420,7 +426,9 @@ def _decode_append(fields: list[Any], entry_bytes_max: int) -> Append:
             validate_log_entry(command, entry_bytes_max)
         entries.append((entry_term, command))
         floor = entry_term
-    return Append(term, commit_index, prev_index, prev_term, stamp, tuple(entries))
+    return Append(
+        term, commit_index, prev_index, prev_term, stamp, tuple(entries), *unstored_commits
+    )
 
 
 def _decode_snapshot_offer(fields: list[Any]) -> SnapshotOffer:

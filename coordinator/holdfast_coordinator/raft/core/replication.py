@@ -7,8 +7,8 @@ pysyncobj decides which entries each peer needs and which are committed. This mo
 * An acknowledgement counts only in its own term, only for entries that were sent, and only from an admitted data
   directory (D3, D20, D37).
 * A peer that lacks entries that it has acknowledged is refused, because its data directory was rolled back.
-* Followers are told of a commit only up to the leader's own durable index. They take that index as evidence of what the leader's
-  disk holds (`membership.rollback`), and a quorum of followers can commit an entry that it still lacks.
+* A quorum of followers can commit entries that the leader's disk still lacks. An append states their number, because followers keep
+  evidence of that disk (`membership.rollback`). An older release is told only of the commits that the leader has stored.
 * An entry is taken from the host in the same step that appends it (D35).
 """
 
@@ -85,7 +85,7 @@ class Replication:
         self._peers_awaiting_commit: Collection[str] = ()
         """Peers at which clients wait for entries committed since the last append."""
         self._partly_announced_index = float("inf")
-        """The commit index that the followers were told while the true one was higher."""
+        """The commit index that a follower of an older release was told while the true one was higher."""
 
     # Appends.
 
@@ -97,14 +97,8 @@ class Replication:
             replica.raft.next_index[replica.peers[peer]] = replica.configuration.index
             self._deferred.add(peer)
             replica.port.mark_disconnected(peer)
-        append = Append(
-            message["term"],
-            self._announce_commit_index(),
-            message["prevLogIdx"],
-            message["prevLogTerm"],
-            replica.next_timestamp(),
-            tuple([(term, command) for command, _, term in entries]),
-        )
+        sent = tuple([(term, command) for command, _, term in entries])
+        append = self._build_append(peer, message["prevLogIdx"], message["prevLogTerm"], sent)
         self._appends.append((peer, append))
         if self._probe_stamp.get(peer) == 0 and (
             append.prev_index <= replica.raft.match_index[replica.peers[peer]]
@@ -326,27 +320,25 @@ class Replication:
             self._send_commit_notice()
         self._peers_awaiting_commit = ()
 
-    def _announce_commit_index(self) -> int:
-        """Return the commit index for an append, and remember if the followers must be told the rest after the leader's write."""
-        commit_index, durable_index = (
-            self._replica.raft.commit_index,
-            self._replica.journal.durable_index,
-        )
-        if commit_index <= durable_index:
-            return commit_index
-        self._partly_announced_index = durable_index
-        return durable_index
+    def _build_append(
+        self, peer: str, prev_index: int, prev_term: int, entries: tuple[tuple[int, bytes], ...]
+    ) -> Append:
+        """Build an append with the highest commit index that `peer` may be told."""
+        replica, raft = self._replica, self._replica.raft
+        commit_index, durable_index = raft.commit_index, replica.journal.durable_index
+        if commit_index > durable_index and not replica.host.accepts_unstored_commits(peer):
+            commit_index = self._partly_announced_index = durable_index
+        unstored, stamp = max(commit_index - durable_index, 0), replica.next_timestamp()
+        return Append(raft.term, commit_index, prev_index, prev_term, stamp, entries, unstored)
 
     def _send_commit_notice(self) -> None:
         """Send the commit index to the up-to-date peers at which clients are waiting."""
         replica, raft = self._replica, self._replica.raft
         _, last, last_term = replica.journal[-1]
-        commit_index = self._announce_commit_index()
-        append = Append(raft.term, commit_index, last, last_term, replica.next_timestamp(), ())
         for name in sorted(self._peers_awaiting_commit):
             peer = replica.peers.get(name)
             if peer is not None and peer in raft.connected and raft.next_index[peer] == last + 1:
-                self._appends.append((name, append))
+                self._appends.append((name, self._build_append(name, last, last_term, ())))
         self.commit_notice_deadline = replica.clock() + COMMIT_NOTICE_DELAY_SECONDS
 
     def schedule_commit_notice(self, awaited_at: Collection[str]) -> None:

@@ -72,11 +72,6 @@ class SyncHistory:
         """The median duration of the slow syncs if the disk counts as slow, or 0."""
         return self._unless_expired(self._typical)
 
-    @property
-    def slow_fraction(self) -> float:
-        """The fraction of the syncs since the oldest recorded one that were slow."""
-        return len(self._slow) / (self._count - self._slow[0].number + 1) if self._slow else 0.0
-
     def record(self, seconds: float) -> None:
         """Record a sync that has just ended, and log when the disk becomes slow or recovers."""
         now, slow = self._clock(), self._slow
@@ -105,7 +100,7 @@ class SyncHistory:
         # The first duration is left out, so that one long sync among short ones proves nothing.
         span, blocked = now - first.ended_at, sum(durations) - first.seconds
         is_sustained = len(slow) >= SUSTAINED_SYNCS and span >= SUSTAINED_SECONDS
-        is_frequent = self.slow_fraction > 1 / 2
+        is_frequent = 2 * len(slow) > self._count - first.number + 1
         if self._typical or (is_sustained and (is_frequent or blocked >= BLOCKED_FRACTION * span)):
             was_slow, self._typical = self._typical > 0, statistics.median(durations)
             if not was_slow:

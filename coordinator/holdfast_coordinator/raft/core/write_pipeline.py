@@ -60,11 +60,11 @@ class WritePipeline:
 
     @property
     def hung_at(self) -> float:
-        """The time from which the write in flight counts as hung: after the longest election timeout. Infinite without a write."""
+        """The time from which the sync in progress counts as hung: after the longest election timeout. Infinite without a write."""
         if (write := self._journal.write_in_flight) is None:
             return float("inf")
         longest = self._replica.config.election_s[1]
-        return write.started_at + longest * self._timeouts.election_factor
+        return write.sync_started_at + longest * self._timeouts.election_factor
 
     def finish_write(self) -> None:
         """Count the write in flight if it has ended, or wait for it if it is hung or far behind."""

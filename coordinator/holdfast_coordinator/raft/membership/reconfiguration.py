@@ -234,7 +234,10 @@ class Membership:
             return
         match = raft.match_index[replica.peers[name]]
         known = None if self._registry is None else self._registry.known.get(name)
-        attempt = raft.term, name, 0 if known is None else known.admission
+        admission = 0 if known is None else known.admission
+        if admission > replica.journal.durable_index:
+            return  # a learner of an older release cannot be told yet that its admission is committed
+        attempt = raft.term, name, admission
         current = self._catch_up_round
         is_new = current is None or (current.term, current.learner, current.admission) != attempt
         if (

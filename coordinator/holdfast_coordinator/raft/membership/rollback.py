@@ -179,7 +179,8 @@ class RollbackGuard:
             return  # the peer was removed
         for message in messages:
             if type(message) is Append:
-                evidence.committed = max(evidence.committed, message.commit_index)
+                stored_index = message.commit_index - message.unstored_commits
+                evidence.committed = max(evidence.committed, stored_index)
                 if message.term > evidence.term:
                     evidence.advance_term(message.term)
             elif type(message) is Ack:

@@ -62,9 +62,11 @@ class Journal(list[Entry]):
         reserve_bytes: int = RESERVE_BYTES,
         clock: Callable[[], float] = time.perf_counter,
     ) -> None:
+        self.write_in_flight: JournalWrite | None = None
         self.files = files = JournalFiles(
             directory,
             self._record_failure,
+            self._on_synced,
             segment_bytes=segment_bytes,
             reserve_bytes=reserve_bytes,
         )
@@ -72,12 +74,11 @@ class Journal(list[Entry]):
         self.sync_count = 0
         """The number of finished writes."""
         self.sync_observer: Callable[[float], None] | None = None
-        """A callback that receives the duration in seconds of each finished write."""
+        """A callback that receives the duration in seconds of each finished write's longest sync."""
         self.durable_index = max(files.next_index - 1, 0)
         """The highest log index that is on disk and not since deleted, or 0 if there is none."""
         self.is_vote_durable = True
         """Whether the current term and vote are on disk."""
-        self.write_in_flight: JournalWrite | None = None
         self.is_changed = False
         """Whether the journal was modified since the last write started, even if the change was undone."""
         self.unwritten_bytes = 0
@@ -255,7 +256,7 @@ class Journal(list[Entry]):
             self.is_vote_durable = (self._term, self._vote) == self.files.vote
         self.sync_count += 1
         if self.sync_observer is not None:
-            self.sync_observer(write.seconds)
+            self.sync_observer(write.sync_seconds)
         return write
 
     def sync(self) -> None:
@@ -282,6 +283,10 @@ class Journal(list[Entry]):
             write.run()
         else:
             writer.start(write)
+
+    def _on_synced(self) -> None:
+        if (write := self.write_in_flight) is not None:
+            write.end_sync()
 
     def _limit_durable_index(self, index: int) -> None:
         """Stop counting the deleted entries after `index`, whether they are on disk or still on their way."""

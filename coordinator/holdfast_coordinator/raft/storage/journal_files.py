@@ -37,7 +37,6 @@ from holdfast_coordinator.raft.storage.disk import (
     RewritableFile,
     commit_temporary_file,
     read_file,
-    replace_file,
     write_temporary_file,
 )
 from holdfast_coordinator.raft.storage.segments import Entry, GroupHeader, SegmentHeader
@@ -100,13 +99,15 @@ class JournalChange(NamedTuple):
 class JournalFiles:
     """The files of one journal, and what they hold.
 
-    `fail` is called with an error of a rewrite after which the files must not be written again.
+    `fail` is called with an error of a rewrite after which the files must not be written again. `on_synced` is called after each
+    sync of a write, so that a write with many syncs is not mistaken for one slow sync.
     """
 
     def __init__(
         self,
         directory: DataDirectory,
         fail: Callable[[BaseException], None],
+        on_synced: Callable[[], None],
         *,
         segment_bytes: int,
         reserve_bytes: int,
@@ -115,6 +116,7 @@ class JournalFiles:
         self._files = directory.files
         self._directory_id = bytes.fromhex(directory.id)
         self._fail = fail
+        self._on_synced = on_synced
         self._segment_bytes = segment_bytes
         self._reserve_bytes = reserve_bytes
         self.vote: tuple[int, str | None] = (0, None)
@@ -185,8 +187,9 @@ class JournalFiles:
             self._remove_unused_segments()
 
     def _write_vote(self) -> None:
+        segment, group = self._segment_number, self._next_group - 1
         self._opened_vote_file.write(
-            *self.vote, segment=self._segment_number, group=self._next_group - 1
+            *self.vote, segment=segment, group=group, on_synced=self._on_synced
         )
 
     def _append_group(self, change: JournalChange) -> None:
@@ -202,6 +205,7 @@ class JournalFiles:
             self._reserved_bytes = steps * self._reserve_bytes
             self._current_segment_file.preallocate(self._reserved_bytes)
             self._current_segment_file.sync()  # persist the size first, so that any other size reveals truncation
+            self._on_synced()
         if end > self._written_bytes:
             self._written_bytes = min(end + ZERO_FILL_AHEAD_BYTES, self._reserved_bytes)
             data = data.ljust(self._written_bytes - self._offset, b"\0")
@@ -240,7 +244,10 @@ class JournalFiles:
         )
         data = segments.encode_segment_header(header, self._directory_id)
         path = self._files.path / segments.name_segment(header.number)
-        replace_file(self._files, path.name, data)
+        write_temporary_file(self._files, path.name, data)
+        self._on_synced()
+        commit_temporary_file(self._files, path.name)
+        self._on_synced()
         self._switch_to_segment(header, WrittenSegment(path, len(data), len(data), crc32c(data)))
 
     def _switch_to_segment(self, header: SegmentHeader, written: WrittenSegment) -> None:
@@ -262,6 +269,7 @@ class JournalFiles:
         while len(self._segment_starts) > 1 and self._segment_starts[1][1] <= max(
             self.first_index, 1
         ):
+            self._on_synced()  # the group, or the previous removal
             with suppress(FileNotFoundError):  # a lost segment that is not needed does no harm
                 self._files.remove(segments.name_segment(self._segment_starts[0][0]))
             self._files.sync()

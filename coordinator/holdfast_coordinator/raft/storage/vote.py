@@ -22,6 +22,7 @@ from holdfast_coordinator.raft.errors import REPLACEMENT_ADVICE, JournalError
 from holdfast_coordinator.raft.storage.disk import Directory, File, replace_file
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from typing import Self
 
 VOTE_FILE = "vote"
@@ -98,11 +99,20 @@ class VoteFile:
         """The number of a record group synced before the vote was written, used to detect lost records."""
         return self._state.group
 
-    def write(self, term: int, vote: str | None, *, segment: int, group: int) -> None:
+    def write(
+        self,
+        term: int,
+        vote: str | None,
+        *,
+        segment: int,
+        group: int,
+        on_synced: Callable[[], None] = lambda: None,
+    ) -> None:
         """Write the term and vote durably to both of the file's slots, syncing after each."""
         self._state = _VoteRecord(self._state.generation + 1, term, vote, segment, group)
         for offset in SLOT_OFFSETS:
             self._write_slot(offset)
+            on_synced()
 
     @property
     def file(self) -> File:

@@ -16,7 +16,7 @@ class JournalWrite:
 
     __slots__ = (
         *("_clock", "_store", "error", "has_ended"),
-        *("has_vote", "last_index", "seconds", "started_at"),
+        *("has_vote", "last_index", "seconds", "started_at", "sync_seconds", "sync_started_at"),
     )
 
     def __init__(
@@ -28,8 +28,9 @@ class JournalWrite:
         """The last entry that this write makes durable and that the log still has."""
         self.has_vote = has_vote
         """Whether the write stores a new term or vote, which takes two more syncs."""
-        self.started_at = clock()
-        self.seconds = 0.0
+        self.started_at = self.sync_started_at = clock()
+        self.seconds = self.sync_seconds = 0.0
+        """The duration of the whole write, and that of its longest sync. A write that begins a segment has six."""
         self.error: BaseException | None = None
         self.has_ended = False
 
@@ -39,8 +40,15 @@ class JournalWrite:
             self._store()
         except BaseException as error:  # noqa: BLE001 - the journal raises it on its own thread
             self.error = error
-        self.seconds = self._clock() - self.started_at
+        self.end_sync()
+        self.seconds = self.sync_started_at - self.started_at
         self.has_ended = True
+
+    def end_sync(self) -> None:
+        """Record that one sync of this write has ended, and start timing the next."""
+        now = self._clock()
+        self.sync_seconds = max(self.sync_seconds, now - self.sync_started_at)
+        self.sync_started_at = now
 
 
 class Writer(Protocol):

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 import msgpack
 import msgspec
 
-from holdfast_coordinator.raft.core.messages import Ack, Append, Message, encode
+from holdfast_coordinator.raft.core.messages import Message, encode
 from holdfast_coordinator.raft.membership.peers import HandshakeIdentity, HandshakeVerdict
 from holdfast_coordinator.raft.transport import frames, run_frames
 from holdfast_coordinator.raft.transport.peer_connection import (
@@ -112,9 +112,6 @@ class PeerNetwork:
         self._server: asyncio.Server | None = None
         self._dialers: dict[str, asyncio.Task[None]] = {}
         self._stopped = False
-        self._last_message: Message | None = None
-        """The last message sent alone, whose encoding is reused when the leader sends it to the next peer."""
-        self._last_body = b""
 
     @property
     def connected_peers(self) -> frozenset[str]:
@@ -190,12 +187,7 @@ class PeerNetwork:
         if connection is None:
             return
         if len(messages) == 1:
-            message = messages[0]
-            if message is not self._last_message:
-                self._last_message = message
-                encodable = message if isinstance(message, Append | Ack) else encode(message)
-                self._last_body = _encode_msgpack((frames.KIND_RAFT, (encodable,)))
-            connection.send_frame(self._last_body)
+            connection.send_frame(_encode_msgpack((frames.KIND_RAFT, (encode(messages[0]),))))
             return
         packed: list[bytes] = []
         size = 0

@@ -44,7 +44,8 @@ CUT_OFF_WITHIN: Final = 1_400 * MILLISECOND
 GRACE_PERIOD_OVER: Final = 4_200 * MILLISECOND
 """The time after which `sim.checker.node_requests` has judged the waiters that a reconnected node kept."""
 SLOW_SYNCS_MS: Final = (60, 120, 290)
-SLOW_LEADER_TRANSFER_WITHIN: Final = 5 * SECOND
+SLOW_LEADER_TRANSFER_WITHIN: Final = 9 * SECOND
+"""The time in which a slow leader hands over. It may remember a slow commit of the previous script for eight seconds."""
 OVERTAKEN_WRITE: Final = 700 * MILLISECOND
 """The duration of a write that outlasts an election, but does not count as hung."""
 HOLD_DOWN: Final = 10 * SECOND
@@ -302,7 +303,11 @@ class LeadershipScripts:
     def _slow_down_leader(
         self, leader: Server, followers: list[Server], rng: Rng, slow_count: int = 0
     ) -> Script:
-        """Slow down the leader's disk until it transfers leadership, and then cut its power at about the time of the handover."""
+        """Slow down the leader's disk until it transfers leadership, and then cut its power at about the time of the handover.
+
+        Up to `slow_count` followers are slowed down too, as long as the others form a quorum.
+        """
+        slow_count = min(slow_count, (len(followers) - 2) // 2)
         new = yield from self._await_transfer(leader, followers[:slow_count], rng)
         if new.sync_delay:
             self._report(f"{leader.name} transferred leadership to {new.name}, whose disk is slow")

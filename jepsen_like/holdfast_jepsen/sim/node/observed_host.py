@@ -53,6 +53,7 @@ class ObservedHost:
         """The index of the entry that the node has partly applied, or 0."""
         node.outcomes_observer = self._check_outcomes
         self.next_entry_payload = node.next_entry_payload
+        self.accepts_unstored_commits = node.accepts_unstored_commits
         self.on_message = node.on_message
         self.on_peer_connected = node.on_peer_connected
         self.on_leader_change = node.on_leader_change

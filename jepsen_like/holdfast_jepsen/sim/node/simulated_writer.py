@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from holdfast_jepsen.sim.world import Crashed, cancel
+from holdfast_jepsen.units import SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -60,15 +61,19 @@ class SimulatedWriter:
         """Run the write without blocking the process, and return the time at which its last sync ends."""
         server, write = self._server, self._write
         server.writer_syncs = 0
+        began = write.sync_started_at
         write.run()
         syncs, server.writer_syncs = server.writer_syncs, None
         if isinstance(write.error, Crashed):
             raise write.error
         write.has_ended = False
         self._ends_at = self._started_at + server.write_ns + syncs * server.sync_delay
+        # The syncs have run at one instant, so the node gets to time only the last one.
+        write.sync_started_at = began + max(syncs - 1, 0) * server.sync_delay / SECOND
         return self._ends_at
 
     def _end(self) -> None:
+        self._write.end_sync()
         self._write.seconds = self._server.clock_seconds() - self._write.started_at
         self._write.has_ended = True
 

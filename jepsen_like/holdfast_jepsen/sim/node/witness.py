@@ -97,7 +97,7 @@ class Witness:
             elif isinstance(message, Ack | Append):
                 vote = max(vote, (message.term, False))
                 if isinstance(message, Append):
-                    committed = max(committed, message.commit_index)
+                    committed = max(committed, message.commit_index - message.unstored_commits)
                 elif message.success:
                     acknowledged = max(acknowledged, (message.term, message.next_index - 1))
         self._heard[peer] = Promises(heard.directory, heard.run, vote, acknowledged, committed)

@@ -14,6 +14,7 @@ from holdfast_coordinator.node.batcher import LogEntryBatcher
 from holdfast_coordinator.node.orphans import OrphanCleaner
 from holdfast_coordinator.node.submissions import SubmissionTracker
 from holdfast_coordinator.raft.core.election import Election
+from holdfast_coordinator.raft.core.follower import Follower
 from holdfast_coordinator.raft.core.pysyncobj_adapter import Raft
 from holdfast_coordinator.raft.core.replica import Replica
 from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
@@ -72,12 +73,10 @@ PROBES: Final[tuple[Probe, ...]] = (
     ),
     Probe("a slow leader starts a transfer", SlowLeaderTransfer, "_on_transfer_started"),
     Probe(
-        "only some voters acknowledge an entry that the leader has not synced",
-        SlowLeaderTransfer,
-        "on_synced",
-        before=lambda transfer, _: (
-            (probe := transfer.probe) and probe.awaited and probe.response_seconds
-        ),
+        "a follower is told of a commit that its leader has not stored",
+        Follower,
+        "on_append",
+        before=lambda _follower, _peer, append: append.unstored_commits,
     ),
     Probe(
         "followers commit an entry that the leader has not stored",

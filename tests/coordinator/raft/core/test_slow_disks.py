@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 
 import pytest
@@ -39,7 +40,7 @@ class TestSlowLeader:
         assert slow.kernel.timing.slow_disk_transfers == 1
 
     @pytest.mark.parametrize(
-        ("seconds", "count", "transfers"), [(0.3, 2, 0), (0.3, 3, 1), (0.401, 1, 0), (0.401, 2, 1)]
+        ("seconds", "count", "transfers"), [(0.3, 3, 0), (0.3, 6, 1), (0.401, 1, 0)]
     )
     @pytest.mark.parametrize("healthy", [FAST, 0.002], ids=["in place", "on the thread"])
     def test_consecutive_slow_fsyncs_trigger_leadership_transfer(
@@ -49,7 +50,7 @@ class TestSlowLeader:
         cluster.set_disks(healthy)
         cluster.run_for(2)
         node = cluster.roles()[0]
-        durations = iter(([seconds] * count + [healthy] * 20) * 3)
+        durations = iter([seconds] * count)
         node.sync_seconds = lambda: next(durations, healthy)
         cluster.run_for(15)
         assert node.kernel.timing.slow_disk_transfers == transfers
@@ -92,9 +93,9 @@ class TestSlowLeader:
         assert cluster.leader not in (slow, None)
 
     @pytest.mark.parametrize("fault", ["slow", "lagging"])
-    @pytest.mark.parametrize("unfit", [1, 2])
+    @pytest.mark.parametrize("unfit", [1, 4])
     def test_transfer_never_targets_slow_or_lagging_voter(self, fault: str, unfit: int) -> None:
-        cluster = SlowCluster()
+        cluster = SlowCluster(5)
         nodes, term = cluster.roles(), cluster.term
         cluster.set_disks(0.09, nodes[0])
         if fault == "slow":
@@ -102,7 +103,38 @@ class TestSlowLeader:
         else:
             cluster.held.add(nodes[unfit].name)
         cluster.run_for(5)
-        assert (cluster.leader, cluster.term) == (nodes[3 - unfit], term + 1)
+        assert cluster.leader not in (nodes[0], nodes[unfit], None)
+        assert cluster.term == term + 1
+
+    @pytest.mark.parametrize("first", [0.002, 0.05, 0.33])
+    @pytest.mark.parametrize("factor", [1.2, 2, 4, 30])
+    @pytest.mark.parametrize("interval", [0.01, 0.25])
+    @pytest.mark.parametrize("has_older_followers", [False, True])
+    def test_followers_of_a_leader_whose_disk_dies_gradually_keep_applying_entries(
+        self, first: float, factor: float, interval: float, has_older_followers: bool
+    ) -> None:
+        cluster = SlowCluster(interval=interval)
+        dying, healthy, _ = cluster.roles()
+        dying.host.older_peers = tuple(cluster.names) if has_older_followers else ()
+        durations = (first * factor**number for number in itertools.count())
+        dying.sync_seconds = lambda: next(durations)
+        applied_at, longest_gap = cluster.now, 0.0
+        for _ in range(800):
+            count = len(healthy.host.applied)
+            cluster.run_for(0.02)
+            if len(healthy.host.applied) > count:
+                applied_at = cluster.now
+            longest_gap = max(longest_gap, cluster.now - applied_at)
+        assert cluster.leader not in (dying, None)
+        assert longest_gap < 0.9
+
+    def test_slow_leader_resumes_within_a_second_if_its_chosen_successor_falls_silent(self) -> None:
+        cluster = SlowCluster(5, interval=0.05)
+        slow, target, *_ = cluster.roles()
+        cluster.set_disks(0.35, slow)
+        target.kernel._election.on_timeout_now = lambda *_: None
+        assert cluster.longest_gap(8) < 1.3
+        assert (cluster.leader, slow.kernel.timing.slow_disk_transfers) == (slow, 1)
 
     @pytest.mark.parametrize("followers", [0.09, 0.045])
     def test_slow_leader_keeps_leadership_if_no_other_voter_is_much_faster(

@@ -22,6 +22,7 @@ from holdfast_coordinator.raft.core.messages import (
     TimeoutNow,
     Vote,
     VoteRequest,
+    encode,
 )
 from holdfast_coordinator.raft.errors import JournalError
 from holdfast_coordinator.raft.membership.configuration import Member
@@ -140,12 +141,20 @@ class TestLeader:
         assert node.kernel.is_leader
         assert {(peer, each.term) for peer, each in end_write(node, writer)} == {("n2", 3)}
 
-    def test_commit_is_announced_up_to_the_durable_index_and_again_after_the_write(
-        self, node: Node, writer: HeldWriter
+    def test_commit_that_the_leader_has_not_stored_is_announced_at_once_and_marked(
+        self, node: Node
     ) -> None:
         node.host.awaited_at = ("n2",)
-        assert commit_indexes(acknowledge(node, "n2", "n3")) == {"n2": 2}
-        assert node.kernel.commit_index == 3
+        [(peer, notice)] = acknowledge(node, "n2", "n3")
+        assert (peer, notice.commit_index, notice.unstored_commits) == ("n2", 3, 1)
+
+    def test_follower_of_an_older_release_is_told_of_a_commit_only_after_the_leaders_write(
+        self, node: Node, writer: HeldWriter
+    ) -> None:
+        node.host.awaited_at, node.host.older_peers = ("n2", "n3"), ("n2",)
+        sent = acknowledge(node, "n2", "n3")
+        assert commit_indexes(sent) == {"n2": 2, "n3": 3}
+        assert [len(encode(each)) for _, each in sent] == [7, 8]
         assert commit_indexes(end_write(node, writer)) == {"n2": 3, "n3": 3}
 
     @pytest.mark.parametrize(("peers", "transfers"), [(("n2", "n3"), 1), (("n2",), 0)])
@@ -157,15 +166,27 @@ class TestLeader:
         assert node.after(2 * JUST).count(("n2", TimeoutNow(1))) == transfers
         assert (node.kernel.timing.slow_disk_transfers, writer.wait_count) == (transfers, 0)
 
-    @pytest.mark.parametrize(("fast", "slow"), [("n2", "n3"), ("n3", "n2")])
-    def test_hanging_write_hands_over_to_the_voter_that_acknowledged_first(
-        self, node: Node, fast: str, slow: str
+    def test_hanging_write_hands_over_to_a_voter_of_the_quorum_that_committed_first(
+        self, writer: HeldWriter
     ) -> None:
-        acknowledge(node, fast)
-        node.after(0.01)
-        acknowledge(node, slow)
-        called = [peer for peer, each in node.after(SHORTEST) if each == TimeoutNow(1)]
-        assert called == [fast]
+        node = hold_writes(leader("n2", "n3", "n4", "n5"), writer)
+        propose(node, b"x")
+        acknowledge(node, "n3", "n4", "n5")
+        node.after(0.2)
+        acknowledge(node, "n2")
+        called = [peer for peer, each in node.after(SHORTEST - 0.1) if each == TimeoutNow(1)]
+        assert called == ["n3"]
+
+    def test_write_of_many_syncs_hangs_only_if_one_of_them_does(
+        self, node: Node, writer: HeldWriter
+    ) -> None:
+        for _ in range(5):
+            acknowledge(node, "n2", "n3")
+            node.after(SHORTEST - JUST)
+            writer.write.end_sync()
+        assert (node.kernel.timing.slow_disk_transfers, writer.wait_count) == (0, 0)
+        acknowledge(node, "n2", "n3")
+        assert ("n2", TimeoutNow(1)) in node.after(SHORTEST + JUST)
 
 
 class TestFollower:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +12,7 @@ from holdfast_coordinator.raft.errors import EngineFailure, JournalError
 from holdfast_coordinator.raft.storage.datadir import DataDirectory
 from holdfast_coordinator.raft.storage.journal import COMMAND_BYTES_MAX, Journal
 from holdfast_coordinator.raft.storage.vote import VOTE_FILE
+from holdfast_jepsen.doubles.memory_disk import MemoryDisk
 
 
 def test_journal_indexes_and_slices_like_list_of_tuples(store) -> None:
@@ -73,17 +75,27 @@ def test_batch_of_entries_needs_one_fsync_unless_the_file_has_to_grow(big_store)
     assert big_store.journal.sync_count == 3
 
 
-def test_journal_reports_fsync_duration_to_its_sync_callback(store) -> None:
-    ticks = iter([10.0, 10.5])
-    journal = Journal(
-        store.again(store.disk.copy_after_process_kill()).directory, clock=lambda: next(ticks)
-    )
-    seen: list[float] = []
-    journal.sync_observer = seen.append
-    journal.sync()
+@pytest.mark.parametrize("slow_sync", range(9))
+def test_journal_times_each_sync_of_a_write_that_votes_begins_a_segment_and_removes_one(
+    slow_sync: int,
+) -> None:
+    disk, durations = MemoryDisk(), []
+    directory = DataDirectory.open(Path("/data"), cluster="c", node="n1", disk=disk)
+    journal = Journal(directory, segment_bytes=1, clock=lambda: sum(durations))
     journal.add(b"a", 1, 0)
     journal.sync()
-    assert seen == [0.5]
+    seen: list[float] = []
+    journal.sync_observer = seen.append
+
+    def take_time(operation) -> None:
+        if operation.call.startswith("sync"):
+            durations.append(3 if len(durations) == slow_sync else 1)
+
+    disk.before = take_time
+    journal.add(b"b", 2, 1)
+    journal.deleteEntriesTo(1)
+    journal.sync()
+    assert (len(durations), seen) == (9, [3])
 
 
 def test_vote_change_is_synced_even_without_new_entries(store) -> None:
