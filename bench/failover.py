@@ -1,6 +1,6 @@
-"""Measure the time without grants, and the locks lost, that a client sees when the leader is killed, silent or slow.
+"""Measure the time without grants, and the locks lost, that a client sees when the leader is killed, silent, slow or dying.
 
-    .venv/bin/python bench/failover.py                          Holdfast and etcd, at most four minutes
+    .venv/bin/python bench/failover.py                          Holdfast and etcd, at most five minutes
     .venv/bin/python bench/failover.py --quick --only killed    one short round
     .venv/bin/python bench/failover.py --peers ''               Holdfast alone
 
@@ -12,6 +12,7 @@ clients hold one lock each.
     killed   SIGKILL: the leader's sockets close
     silent   SIGSTOP: its sockets stay open, and nothing answers
     slow     each sync of its disk takes 200 ms longer
+    dying    its syncs take 0.05, 0.2, 0.8, 3.2 s and so on, and the clients know only one follower
 """
 
 from __future__ import annotations
@@ -40,8 +41,11 @@ LABELS: Final = {
     "killed": "leader killed",
     "silent": "leader silent",
     "slow": "leader's disk takes 200 ms",
+    "dying": "leader's disk dies gradually",
 }
 SLOW_SYNC_SECONDS: Final = 0.2
+DYING_FIRST_SYNC_SECONDS: Final = 0.05
+DYING_FACTOR: Final = 4
 LONG_FAULT_SECONDS: Final = 11.0
 """Longer than the lease of 10 s that both services' clients use."""
 SHORT_FAULT_SECONDS: Final = 2.0
@@ -50,7 +54,7 @@ WARM_UP_SECONDS: Final = 1.0
 GAP_SECONDS_MAX: Final = 15.0
 """How long a fault is extended while the client still has no grant."""
 SECONDS_PER_KIND: Final = 26.0
-"""No round of a kind starts after this time, so that a whole run ends within four minutes."""
+"""No round of a kind starts after this time, so that a whole run ends within five minutes."""
 HOLDERS: Final = 8
 PAUSE_SECONDS: Final = 0.005
 
@@ -73,8 +77,8 @@ class Service(Protocol):
 
     disks: dict[str, slow_disk.SlowDisk]
 
-    def connect(self) -> AbstractAsyncContextManager[User]:
-        """Return a new client that knows every node."""
+    def connect(self, node: str | None) -> AbstractAsyncContextManager[User]:
+        """Return a new client that is given the address of `node`, or else of every node."""
 
     async def find_leader(self) -> str:
         """Wait until every node names the same leader, and return it."""
@@ -116,16 +120,31 @@ def longest_gap(grants: Sequence[float], began: float, ended: float) -> float:
     return max(after - before for before, after in itertools.pairwise(instants))
 
 
+async def wear_out(disk: slow_disk.SlowDisk) -> None:
+    """Make each sync of a disk take `DYING_FACTOR` times as long as the one before, until cancelled."""
+    disk.set_delay(DYING_FIRST_SYNC_SECONDS)
+    for number in itertools.count(1):
+        # A new delay also applies to the sync in progress, so it is set when the next sync has begun.
+        while disk.delayed_syncs < (2 if number == 1 else 1):  # noqa: ASYNC110 - another process decides
+            await asyncio.sleep(PAUSE_SECONDS)
+        disk.set_delay(DYING_FIRST_SYNC_SECONDS * DYING_FACTOR**number)
+
+
 @contextlib.asynccontextmanager
 async def disturb(service: Service, kind: str, node: str) -> AsyncIterator[None]:
     """Keep a node under a fault for the duration of the block."""
+    wearing = None
     if kind == "slow":
         service.disks[node].set_delay(SLOW_SYNC_SECONDS)
+    elif kind == "dying":
+        wearing = asyncio.ensure_future(wear_out(service.disks[node]))
     else:
         service.signal(node, SIGKILL if kind == "killed" else SIGSTOP)
     try:
         yield
     finally:
+        if wearing is not None:
+            wearing.cancel()
         service.disks[node].set_delay(0.0)
         if kind == "silent":
             service.signal(node, SIGCONT)
@@ -148,20 +167,22 @@ async def run_round(
     """Disturb the leader for `seconds`, and further until grants have resumed."""
     now = asyncio.get_running_loop().time
     grants: list[float] = []
-    await service.find_leader()
+    leader = await service.find_leader()
+    node = min(service.disks.keys() - {leader}) if kind == "dying" else None
     async with contextlib.AsyncExitStack() as stack:
-        taker = await stack.enter_async_context(service.connect())
+        taker = await stack.enter_async_context(service.connect(node))
         taking = asyncio.ensure_future(take_locks(taker, f"{prefix}/taken", grants))
         stack.push_async_callback(asyncio.wait, [taking])
         stack.callback(taking.cancel)
         held = {}
         for key in (f"{prefix}/held/{number}" for number in range(holders)):
-            held[key] = await stack.enter_async_context(service.connect())
+            held[key] = await stack.enter_async_context(service.connect(node))
             if not await held[key].acquire(key):
                 raise SystemExit(f"the healthy cluster did not grant {key}; run again")
             await asyncio.sleep(WARM_UP_SECONDS / holders)  # spreads their renewals
         await asyncio.sleep(0.0 if holders else WARM_UP_SECONDS)
-        leader = await service.find_leader()
+        if (leader := await service.find_leader()) == node:
+            raise SystemExit(f"the follower {node} became leader before the fault; run again")
         began = now()
         async with disturb(service, kind, leader):
             await asyncio.sleep(seconds)
@@ -171,7 +192,12 @@ async def run_round(
             ended = now()
             if taking.done():
                 taking.result()
-            if kind == "slow" and not service.disks[leader].delayed_syncs:
+            disk = service.disks[leader]
+            is_unaffected = {
+                "slow": not disk.delayed_syncs,
+                "dying": disk.delay <= DYING_FIRST_SYNC_SECONDS,
+            }
+            if is_unaffected.get(kind):
                 raise SystemExit(
                     f"no sync of the leader {leader} was delayed; the figure would be false"
                 )

@@ -121,8 +121,9 @@ class Etcd:
         self.disks = dict(zip(map(str, server.address), server.disks.values(), strict=True))
 
     @contextlib.asynccontextmanager
-    async def connect(self) -> AsyncIterator[EtcdUser]:
-        target = "ipv4:" + ",".join(f"127.0.0.1:{port}" for port in self._server.address)
+    async def connect(self, node: str | None) -> AsyncIterator[EtcdUser]:
+        ports = [node] if node else list(self.disks)
+        target = "ipv4:" + ",".join(f"127.0.0.1:{port}" for port in ports)
         options = [("grpc.lb_policy_name", "round_robin"), ("grpc.use_local_subchannel_pool", 1)]
         async with grpc.aio.insecure_channel(target, options=options) as channel:
             user = EtcdUser(channel)

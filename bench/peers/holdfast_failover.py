@@ -51,8 +51,8 @@ class Holdfast(LocalCluster):
         return (*self.disks[name].launcher, *super().build_command(name))
 
     @contextlib.asynccontextmanager
-    async def connect(self) -> AsyncIterator[HoldfastUser]:
-        async with holdfast.connect(self.endpoints) as client:
+    async def connect(self, node: str | None) -> AsyncIterator[HoldfastUser]:
+        async with holdfast.connect(self.url(node) if node else self.endpoints) as client:
             yield HoldfastUser(client)
 
     async def find_leader(self) -> str:

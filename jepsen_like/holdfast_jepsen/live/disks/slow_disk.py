@@ -61,6 +61,11 @@ class SlowDisk:
         """Return the number of syncs that were delayed since the last `set_delay`."""
         return _tally_of(self._control).stat().st_size
 
+    @property
+    def delay(self) -> float:
+        """Return the seconds by which each fsync is delayed now."""
+        return float(self._control.read_text())
+
     def set_delay(self, seconds: float) -> None:
         """Delay each fsync by `seconds`, including those in progress."""
         _tally_of(self._control).write_bytes(b"")
