@@ -44,6 +44,7 @@ from holdfast.table.formats.levels import (
     PAYMENTS_LEVEL,
     REDIS_KEYS_LEVEL,
     STORED_RECORDS_LEVEL,
+    STRAY_CLIENTS_LEVEL,
     TAKEOVER_AT_LIMIT_LEVEL,
 )
 from holdfast.table.limits.definitions import Limits, Quota
@@ -78,6 +79,7 @@ from holdfast.table.operations import (
     ReleaseWithOutcome,
     RenewSession,
     ReopenSession,
+    ReopenWithSilence,
     Resolve,
     ResolveDone,
     ResolveWithNewIdempotencyKey,
@@ -286,6 +288,22 @@ def takeover_operations(last_token: int) -> list[Operation]:
     ]
 
 
+def stray_operations() -> list[Operation]:
+    """Return more operations of level 10, which leave a stray session and the stored texts of both refusals."""
+    session = "l" * 32
+    attempts = [
+        Acquire(
+            (key,), session, request_id=number, terms=Terms(attempt=Attempt(key, "digest", True))
+        )
+        for number, key in enumerate(("stray/1", "blocked/1"), 1)
+    ]
+    return [
+        ReopenWithSilence(session, 60_000, "worker-l", "1" * 32, ("",), 1_000),
+        ReopenWithSilence("m" * 32, 60_000, "worker-m", "1" * 32, ("blocked/",), DAY_MS),
+        *attempts,
+    ]
+
+
 def redis_operations() -> list[Operation]:
     """Return the operations of level 6, which leave every new kind of record in the state."""
     writes = (
@@ -352,6 +370,10 @@ def entries(level: int) -> list[bytes]:
         numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
         made.append(encode_entry(_entry(level, 7, 25, numbered)))
     made += [encode_entry(_entry(level, 7, 500)) for _ in range(6)]
+    if level >= STRAY_CLIENTS_LEVEL:
+        further = enumerate(stray_operations(), machine_after(made).last_sequence("n1", 1) + 1)
+        numbered = tuple((Origin("n1", 1, number), each) for number, each in further)
+        made.append(encode_entry(_entry(level, 7, 25, numbered)))
     return made
 
 

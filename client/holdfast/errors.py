@@ -261,10 +261,10 @@ class PayloadMismatch(Refused):
 
 
 class ClusterReplaced(Refused):
-    """The cluster has taken the place of another one and lacks its records, so it refuses `once` and `payment`.
+    """The cluster lacks the records of another one that a client has used, so it refuses `once` and `payment`.
 
-    Nothing has run. Leave the message for redelivery: calls succeed again once an operator has brought the records back, or
-    has accepted their loss.
+    Nothing has run. Leave the message for redelivery: calls succeed again once an operator has brought the records back or
+    accepted their loss. If only this process is refused, as a stray, correct its endpoints or restart it.
     """
 
 

@@ -98,8 +98,8 @@ VerificationCause = Literal[
 
 CLUSTER_REPLACED_DETAIL: Final = (
     "a client has used another cluster at this address, whose records this one lacks, so finished work could happen again. "
-    "Restarting workers does not bring them back. Check the endpoints, and start the nodes on their earlier data; if that is "
-    "lost, use `holdfast restore`. To go on without those records, run `holdfast verification start`"
+    "Restarting workers does not bring them back. If data is missing, start the nodes on their earlier data, or restore it. "
+    "If this is the right cluster, end the block with `holdfast verification start --reason TEXT --operator NAME`"
 )
 """The detail of `cluster_replaced`. The lock table stores it, so rewording it needs a new format level."""
 
@@ -333,7 +333,7 @@ ClusterId = Annotated[str, document("ClusterId", pattern="^[0-9a-f]{32}$")]
 
 Send the last id that you received whenever you open a session. Another cluster then refuses every client's attempts on the
 keys that you may acquire, with `cluster_replaced`, and omits its own id, until an operator starts or ends a verification
-period. A restored cluster only verifies.
+period. A restored cluster only verifies, and `silence_ms` can confine the refusal to your session.
 """
 Local = Annotated[str | UnsetType, document("Local", const="local")]
 """The mark of a response that may be stale. Present only with `consistency=local`."""

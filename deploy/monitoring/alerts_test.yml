@@ -335,3 +335,36 @@ tests:
             exp_annotations:
               summary: 3 keys of c wait for somebody to decide what became of their work.
               runbook: docs/operations/runbook.md#holdfastkeysindoubt
+
+  - name: a replaced cluster alerts until an operator ends the block
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_replaced{instance="n1", cluster="c"}', values: 0x4 1x4 0x4}
+      - {series: 'holdfast_replaced{instance="n2", cluster="c"}', values: 0x4 1x4 0x4}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: HoldfastClusterReplaced, exp_alerts: []}
+      - eval_time: 6m
+        alertname: HoldfastClusterReplaced
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: c refuses once, payment and backups, because it may lack the records of an earlier cluster.
+              runbook: docs/operations/runbook.md#holdfastclusterreplaced
+      - {eval_time: 11m, alertname: HoldfastClusterReplaced, exp_alerts: []}
+
+  - name: a new stray session alerts for 15 minutes, and a node that replays old ones does not
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_stray_sessions_total{instance="n1", cluster="c"}', values: 2x39 3x30}
+      - {series: 'holdfast_stray_sessions_total{instance="n2", cluster="c"}', values: 2x19 0 2x18 3x30}
+    alert_rule_test:
+      - {eval_time: 22m, alertname: HoldfastStrayClient, exp_alerts: []}
+      - {eval_time: 35m, alertname: HoldfastStrayClient, exp_alerts: []}
+      - eval_time: 41m
+        alertname: HoldfastStrayClient
+        exp_alerts:
+          - exp_labels: {severity: warning, cluster: c}
+            exp_annotations:
+              summary: A client of another cluster has connected to c, and its attempts are refused.
+              runbook: docs/operations/runbook.md#holdfaststrayclient
+      - {eval_time: 56m, alertname: HoldfastStrayClient, exp_alerts: []}

@@ -85,6 +85,12 @@ rows:
         text: 'While it runs, records may be missing, and only functions with `verify=True` look before they act.'
         queries:
           - {legend: 'remaining', expr: 'max(holdfast_verification_remaining_seconds{$C})'}
+      - title: Clients of another cluster
+        unit: short
+        text: 'A replaced cluster refuses the attempts of all workers. A stray client is refused alone.'
+        queries:
+          - {legend: 'replaced', expr: 'max(holdfast_replaced{$C})'}
+          - {legend: 'stray sessions so far', expr: 'max(holdfast_stray_sessions_total{$C})'}
   - title: Capacity
     panels:
       - title: Replicated limits and quotas

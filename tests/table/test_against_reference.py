@@ -30,7 +30,14 @@ from holdfast.table.formats.levels import (
 )
 from holdfast.table.limits.definitions import Limits
 from holdfast.table.once import attempts, done_records, generations, verification
-from holdfast.table.operations import Operation, ReopenSession
+from holdfast.table.operations import (
+    Acquire,
+    Attempt,
+    Operation,
+    ReopenSession,
+    ReopenWithSilence,
+    Terms,
+)
 from holdfast.table.queries import scanning
 from holdfast_jepsen.sim.table import life_cycle, transfers
 from holdfast_jepsen.sim.table.operations import (
@@ -340,6 +347,31 @@ def test_reports_of_other_clusters_match_the_reference_model(seed, monkeypatch):
             step = transfers.draw_verification_request(rng)
         pair.step([("n1", "next", step)], rng.choice((0, 20, 200)), 1)
         pair.agree()
+
+
+def test_stray_clients_match_the_reference_model():
+    refusals = 0
+    for seed in range(6):
+        rng, pair = random.Random(seed), Pair(WIDE, HIGHEST_LEVEL)  # noqa: S311 -- a reproducible walk
+        pair.may_drop_new_events = True
+        for number in range(150):
+            if number % 10 == 9:
+                pair.restore()
+            if number == 100:
+                pair.restore_from_backup(keep_holds=rng.random() < 0.5)
+            steps: list[Operation] = [life_cycle.draw_next_step(rng, pair.model, rng.choice("aab"))]
+            if rng.random() < 0.2:
+                session, first = f"late-{number // 3}", pair.model.first_done
+                age_ms = 0 if first is None else pair.model.now - first
+                silence_ms = rng.choice((0, age_ms // 2, age_ms * 499 // 500 - rng.randrange(2)))
+                steps = [
+                    ReopenWithSilence(session, 300, None, f"{number % 4:032}", ("c",), silence_ms),
+                    Acquire(("d",), session, terms=Terms(attempt=Attempt("d", "digest", True))),
+                ]
+            pair.step([("n1", "next", each) for each in steps], rng.choice((0, 0, 20, 200)), 1)
+            pair.agree()
+        refusals += pair.model.totals.get("attempt of a stray refused", 0)
+    assert refusals > 10
 
 
 MET_AT_LEVEL_9: Final = """

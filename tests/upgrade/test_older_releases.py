@@ -287,6 +287,8 @@ async def test_rolling_upgrade_from_0_3_lists_due_keys_throughout_and_then_settl
                 await client.settle(shop.collect, "paid", AMOUNT)
             for asked in ("n1", "n3"):
                 async with holdfast.connect(cluster.url(asked), timeout=60.0) as reader:
+                    async with reader.lock("first"), reader.lock("names the cluster", ttl=5):
+                        pass  # the second session is opened again without its silence
                     for due, order in (("doubts", "lost"), ("checks", "slow")):
                         page, _ = await reader._read_due_keys("payments/", due, None, 10)
                         assert [each.key for each in page] == [f"payments/{order}"]

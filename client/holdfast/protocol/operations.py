@@ -99,11 +99,15 @@ def parse_open_session_request(
     session = new_session() if body.session is None else fields.validate_session_id(body.session)
     fields.validate_ttl(body.ttl_ms, limits)
     owner = fields.validate_owner(body.owner)
+    fields.validate_range("silence_ms", body.silence_ms or 0, 0, wire.INTEGER_MAX)
     if body.cluster_id is None:
         return operations.OpenSession(session, body.ttl_ms, owner)
     if not re.fullmatch("[0-9a-f]{32}", body.cluster_id):
         raise bad_request("cluster_id", "must be the cluster_id of an earlier response")
-    return operations.ReopenSession(session, body.ttl_ms, owner, body.cluster_id)
+    known = (session, body.ttl_ms, owner, body.cluster_id)
+    if body.silence_ms is None:
+        return operations.ReopenSession(*known)
+    return operations.ReopenWithSilence(*known, silence_ms=body.silence_ms)
 
 
 def parse_renew_session_request(body: bodies.SessionBody) -> operations.RenewSession:

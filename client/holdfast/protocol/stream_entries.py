@@ -38,10 +38,16 @@ class ShortOpenSessionEntry(RequestEntry, tag=stream_wire.OPEN):
     owner: str | None = None
 
 
-class OpenSessionEntry(ShortOpenSessionEntry):
+class UntimedOpenSessionEntry(ShortOpenSessionEntry):
     """A request to open a session, with the id of the cluster that the client expects to reach."""
 
     cluster_id: str | None = None
+
+
+class OpenSessionEntry(UntimedOpenSessionEntry):
+    """A request to open a session, with the time since the client last heard from the cluster that it expects."""
+
+    silence_ms: int | None = None
 
 
 class RenewSessionEntry(RequestEntry, tag=stream_wire.RENEW):

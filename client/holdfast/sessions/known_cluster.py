@@ -8,8 +8,11 @@ from __future__ import annotations
 import functools
 import logging
 import re
-from dataclasses import dataclass
+import time
+from dataclasses import dataclass, field
 from typing import Final
+
+from holdfast.runtime.clock import BootClock, Clock
 
 log: Final = logging.getLogger("holdfast")
 
@@ -24,9 +27,20 @@ class KnownCluster:
     """The id of the cluster that a client has used so far, kept to detect a replaced cluster. A child process gets a copy."""
 
     id: str | None = None
+    clock: Clock = field(default_factory=BootClock)
     _reported_id: str | None = None
+    _heard_at: tuple[float, int] | None = None  # seconds on `clock`, and wall time in nanoseconds
 
-    def learn(self, named: str | None, told: str | None) -> None:
+    def __reduce__(self) -> tuple[type[KnownCluster], tuple[str | None]]:
+        return KnownCluster, (self.id,)  # another machine's clocks cannot measure the silence
+
+    def measure_silence_ms(self) -> int | None:
+        """Return the time since the cluster last told its id, if known. The wall clock covers a paused virtual machine."""
+        if self.id is None or (heard := self._heard_at) is None:
+            return None
+        return round(max(self.clock.now() - heard[0], (time.time_ns() - heard[1]) / 1e9) * 1e3)
+
+    def learn(self, named: str | None, told: str | None, sent_at: float) -> None:
         """Remember the cluster id from a response (`told`), if the id sent in the request (`named`) is still the remembered one."""
         if told is not None and told != named == self.id:
             self.id = told
@@ -35,13 +49,15 @@ class KnownCluster:
                     "the cluster was restored or replaced, so records may be missing; see `holdfast verification`. "
                     "Without a restore or an import, its fences began again"
                 )
+        if told is not None and told == self.id:
+            self._heard_at = (sent_at, time.time_ns() - round((self.clock.now() - sent_at) * 1e9))
 
     def report_replacement(self, endpoint: str) -> None:
         """Log an error, once, saying that `endpoint` now belongs to a different cluster than the one this process used before."""
         if self._reported_id != self.id:
             self._reported_id = self.id
             log.error(
-                "%s is not the cluster that this process has used before: its records are missing, and fences began again. "
+                "%s is not the cluster that this process has used before: it lacks those records, and has other fences. "
                 "Locks work, but once and payment are refused. Check the endpoints, and run `holdfast doctor`",
                 endpoint,
             )

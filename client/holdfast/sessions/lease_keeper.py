@@ -42,7 +42,7 @@ class SessionProtocol(Protocol):
     """The part of a session that its background tasks use."""
 
     ended: asyncio.Future[str]
-    on_cluster_id: Callable[[str | None], None]
+    on_cluster_id: Callable[[str | None, float], None]
 
     @property
     def id(self) -> str:
@@ -148,7 +148,7 @@ class LeaseKeeper:
                 lease.record_renewal(response.sent_at, renewed.remaining_ms / MS_PER_SECOND)
                 self._callbacks.spawn_callbacks(self._on_renewed, left)
                 self.is_at_risk = False
-                session.on_cluster_id(renewed.cluster_id)
+                session.on_cluster_id(renewed.cluster_id, response.sent_at)
                 if renewed.forced:
                     session.handle_forced_releases(renewed.forced)
                 if session.ended.done():  # an end that this task causes does not cancel it

@@ -43,6 +43,9 @@ log: logging.Logger = logging.getLogger("holdfast")
 CLOSE_SECONDS: Final = 3.0
 """The timeout for closing a session. A session that is not closed expires after its TTL."""
 
+TRANSIT_MS: Final = 1_000
+"""The time allowed for a request that opens a session to reach the lock table."""
+
 
 class SessionPool:
     """Opens, shares and closes the sessions of one client, on one event loop."""
@@ -113,20 +116,28 @@ class SessionPool:
         finally:
             self._opening = None
 
-    async def _open_session(self, ttl: float) -> Session:
-        """Open a session. The request includes the id of the cluster used so far, so that a replaced cluster is detected."""
+    async def _open_session(self, ttl: float, transit_ms: int | None = TRANSIT_MS) -> Session:
+        """Open a session, naming the cluster used so far. Its silence plus `transit_ms` is sent too, unless that is None."""
         if (known := self._settings.known_cluster) is None:
-            return (await self._request_session(ttl, None))[0]
-        named = known.id
+            return (await self._request_session(ttl))[0]
+        silence_ms, named = known.measure_silence_ms(), known.id  # the id last, as threads race
+        silence_ms = None if silence_ms is None or transit_ms is None else silence_ms + transit_ms
         try:
-            session, final = await self._request_session(ttl, named)
+            session, final = await self._request_session(ttl, named, silence_ms)
         except Refused as refusal:
             if named is None or refusal.code not in (Code.BAD_REQUEST, Code.CONFLICT):
                 raise
+            if silence_ms is not None:  # the cluster may be at format level 9
+                return await self._open_session(ttl, None)
             return await self._open_at_older_cluster(ttl, known)
         told = decode_response(final.response.body, ReceivedLease).cluster_id
         session.on_cluster_id = partial(known.learn, named)
-        session.on_cluster_id(told)
+        session.on_cluster_id(told, final.response.sent_at)
+        is_late = silence_ms is not None and silence_ms < (known.measure_silence_ms() or 0)
+        if is_late and told is None and transit_ms:
+            # The request has understated the silence, so a replacement may have taken this client for a stray.
+            session.stop_accepting_acquires()
+            return await self._open_session(ttl, 2 * transit_ms)
         if named is None and known.id is not None and (final.may_have_acted or told != known.id):
             # The endpoints may lead to two clusters, and a hedge may have opened this session at both.
             session.stop_accepting_acquires()
@@ -142,7 +153,7 @@ class SessionPool:
         """
         listing = (await self._send(ListPeriodsBody())).response
         periods = [] if listing.code else decode_response(listing.body, PeriodsView).periods
-        session, final = await self._request_session(ttl, None)
+        session, final = await self._request_session(ttl)
         told = decode_response(final.response.body, ReceivedLease).cluster_id
         deliberate = [each.prefix for each in periods if each.operator != FOUNDER]
         if told is None and "" in deliberate:
@@ -158,13 +169,12 @@ class SessionPool:
         return await self._requester.send_and_retry(request, give_up_at=give_up_at)
 
     async def _request_session(
-        self, ttl: float, cluster_id: str | None
+        self, ttl: float, cluster_id: str | None = None, silence_ms: int | None = None
     ) -> tuple[Session, FinalResponse]:
         self._loop = asyncio.get_running_loop()
         session_id = self._new_session_id()
-        request = OpenSessionBody(
-            round(ttl * MS_PER_SECOND), session_id, self._settings.shown_owner, cluster_id
-        )
+        ttl_ms, owner = round(ttl * MS_PER_SECOND), self._settings.shown_owner
+        request = OpenSessionBody(ttl_ms, session_id, owner, cluster_id, silence_ms)
         final = await self._send(request)
         response = final.response
         if response.code is not None:

@@ -115,7 +115,7 @@ class Session:
         """Whether the session accepts new acquires while its lease lasts."""
         self.is_foreign: bool = False
         """Whether the session is at an unexpected cluster that is too old to refuse `once` attempts, so the client does so."""
-        self.on_cluster_id: Callable[[str | None], None] = lambda _: None
+        self.on_cluster_id: Callable[[str | None, float], None] = lambda *_: None
         """A callback for the cluster's id in each renewal. A cluster may get its id during a session, in an upgrade."""
         self._waits: set[PendingCall] = set()
         """The fast-path acquires that wait at the cluster, to be woken when the session ends."""

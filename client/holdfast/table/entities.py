@@ -243,6 +243,7 @@ class Session(Struct, eq=False):
     requests: AcquireOutcomeCache | None = None
     tasks: dict[str, int] | None = None
     forced: list[int] | None = None
+    is_stray: bool = False  # see `succession.py`
 
 
 Queue = OrderedDict[int, Waiter]

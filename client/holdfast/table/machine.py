@@ -55,6 +55,7 @@ from holdfast.wire import Due
 HANDLERS: Final[dict[type, Callable[[State, Origin, Any, OutcomeList], Steps | None]]] = {
     operations.OpenSession: lock_rules.open_session,
     operations.ReopenSession: lock_rules.open_session,
+    operations.ReopenWithSilence: lock_rules.open_session,
     RenewSession: lock_rules.renew_session,
     operations.CloseSession: lock_rules.close_session,
     operations.Acquire: lock_rules.acquire,
@@ -242,6 +243,7 @@ class Machine:
         """Whether the lock table has a lease, expiry or age to track, so that the leader must keep advancing cluster time."""
         state, closed = self.state, self.state.tally.closed
         has_ages = closed["in_doubt"] and state.level >= levels.DOUBT_DETAILS_LEVEL
+        has_ages = has_ages or state.first_done_ms is not None
         return bool(
             state.sessions or closed["delay"] or has_ages or state.done_count or state.redis.count
         ) or any(each.deadline_ms > state.cluster_time_ms for each in state.periods.values())

@@ -129,6 +129,12 @@ class ReopenSession(OpenSession, tag=31, frozen=True):
     prefixes: tuple[str, ...] = ("",)
 
 
+class ReopenWithSilence(ReopenSession, tag=32, frozen=True):
+    """A `ReopenSession` from a client that last heard from cluster `cluster_id` at most `silence_ms` ago."""
+
+    silence_ms: Integer = INTEGER_64_MAX
+
+
 class RenewSession(_ArrayEncodedStruct, tag=2, frozen=True):
     """An operation that restarts the lease of a session."""
 
@@ -423,6 +429,7 @@ class Malformed(_ArrayEncodedStruct, tag=9, frozen=True):
 Operation = (
     OpenSession
     | ReopenSession
+    | ReopenWithSilence
     | RenewSession
     | CloseSession
     | Acquire

@@ -116,6 +116,7 @@ class State:
         "effort",
         "event_log",
         "evictable",
+        "first_done_ms",
         "generations",
         "history",
         "holds",
@@ -135,6 +136,7 @@ class State:
         "recoveries",
         "redis",
         "sessions",
+        "stray_sessions",
         "tally",
         "totals",
         "waiters",
@@ -162,6 +164,8 @@ class State:
         self.periods: Mapping[str, VerificationPeriod] = {}  # see `verification.py`
         self.cluster_id: str | None = None  # see `succession.py`
         self.predecessors: list[tuple[str, str]] = []  # cluster ids, each with a key prefix
+        self.first_done_ms: int | None = None  # when this incarnation first finished an attempt
+        self.stray_sessions = 0  # all that were ever opened
         self.records = StoredRecords()
         # The remaining done keys of each completed hold, by token; empty from format level 7 on.
         self.done: dict[int, tuple[Closure, ...]] = {}

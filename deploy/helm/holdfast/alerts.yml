@@ -104,6 +104,21 @@ groups:
         annotations:
           summary: "{{ $labels.cluster }} refuses requests for its limit {{ $labels.limit }}."
           runbook: docs/operations/runbook.md#holdfastlimitreached
+      - alert: HoldfastClusterReplaced
+        expr: max by (cluster) (holdfast_replaced) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.cluster }} refuses once, payment and backups, because it may lack the records of an earlier cluster."
+          runbook: docs/operations/runbook.md#holdfastclusterreplaced
+      - alert: HoldfastStrayClient
+        # The count is replicated. `increase` would take a node that replays its journal for new strays.
+        expr: >-
+          max by (cluster) (holdfast_stray_sessions_total)
+          > max by (cluster) (max_over_time(holdfast_stray_sessions_total[15m] offset 15m))
+        labels: {severity: warning}
+        annotations:
+          summary: A client of another cluster has connected to {{ $labels.cluster }}, and its attempts are refused.
+          runbook: docs/operations/runbook.md#holdfaststrayclient
       - alert: HoldfastKeysInDoubt
         # The age decides, because a busy cluster always has a few young doubts. Below format level 8 there is no age, and the alert
         # fires when the count has been above zero for as long.

@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import sys
 from collections import Counter
+from functools import partial
 from subprocess import PIPE
 
 import pytest
@@ -13,10 +14,18 @@ from click.testing import CliRunner
 
 import holdfast
 from holdfast.cli.app import command
-from kit.disasters import found_again, take_data_away
+from kit.disasters import (
+    found_again,
+    pay,
+    port_of,
+    read_metrics,
+    serve_for_a_while,
+    take_data_away,
+    two_clusters,
+)
 from kit.waiting import until
 
-ALARM = "records are missing, and fences began again"
+ALARM = "it lacks those records, and has other fences"
 TOKENS = {"pay": "p" * 40, "mail": "m" * 40}
 ACCESS = "access:\n  identities:\n" + "".join(
     f"    - {{name: {name}, bearer_sha256: [{hashlib.sha256(token.encode()).hexdigest()}],"
@@ -121,6 +130,8 @@ async def test_empty_cluster_refuses_all_workers_until_the_records_are_back(
             "doctor", "--endpoints", cluster.endpoints, succeeds=False
         )
 
+        assert "holdfast_replaced 1.0" in await read_metrics(cluster)
+
         await take_data_away(cluster)
         old.rename(cluster.data_dir("n1").parent)
         await cluster.start(*cluster.names)
@@ -187,7 +198,7 @@ async def test_new_client_trusts_a_new_unprotected_local_cluster(new_cluster):
             await Worker(client, Counter()).deliver()
 
 
-@pytest.mark.parametrize("settings", ["", "format_level_max: 8"])
+@pytest.mark.parametrize("settings", ["", "format_level_max: 8", "format_level_max: 9"])
 async def test_session_from_before_an_upgrade_notices_an_empty_cluster_that_an_operator_then_accepts(
     new_cluster, settings
 ):
@@ -228,3 +239,60 @@ async def test_worker_that_met_an_empty_cluster_goes_on_after_a_restore_without_
         await worker.payment(2)
         await worker.deliver(3)
     assert charges == Counter(range(6))
+
+
+@pytest.mark.parametrize("stream", [True, False])
+async def test_stray_client_is_refused_alone_until_it_returns_to_its_cluster(
+    new_cluster, tmp_path, stream
+):
+    charges = Counter()
+    async with (
+        two_clusters(new_cluster) as (production, drill, address),
+        holdfast.connect(f"http://127.0.0.1:{address.port}", stream=stream) as client,
+        holdfast.connect(production.endpoints) as resident,
+    ):
+        await serve_for_a_while(production)
+        stray = Worker(client, charges)
+        await stray.deliver()
+        for _ in range(2):
+            address.lead_to(port_of(production))
+            async with client.lock("plain"), client.lock("further session", ttl=5):
+                for handler in (*stray.handlers, partial(client.settle, stray.payment)):
+                    with pytest.raises(holdfast.ClusterReplaced, match="only its own attempts"):
+                        await handler(9)
+        assert await pay(resident, 1) == 1
+        await run("backup", "--endpoints", production.endpoints, tmp_path / "the.backup")
+        assert not await resident.verification_periods()
+        assert {"holdfast_replaced 0.0", "holdfast_stray_sessions_total 3.0"} <= set(
+            await read_metrics(production)
+        )
+
+        address.lead_to(port_of(drill))
+        await stray.deliver(3)
+    assert charges == Counter(range(6))
+
+
+async def test_replacement_blocks_although_fresh_workers_have_finished_attempts(new_cluster):
+    async with (
+        new_cluster(nodes=1) as cluster,
+        holdfast.connect(cluster.endpoints, ttl=600) as client,
+    ):
+        worker = Worker(client, Counter())
+        await worker.deliver()
+        await found_again(cluster)
+        await serve_for_a_while(cluster)
+        async with holdfast.connect(cluster.endpoints) as fresh:
+            await worker.expect_refusals()
+            with pytest.raises(holdfast.ClusterReplaced, match="end the block with"):
+                await pay(fresh, 2)
+            await run(
+                "verification",
+                "start",
+                "--reason",
+                "right",
+                "--operator",
+                "olga",
+                "--endpoints",
+                cluster.endpoints,
+            )
+            assert await pay(fresh, 2) == 2

@@ -20,7 +20,8 @@ data of a level that it does not know.
     9      attempts of payments: a doubt has a note and the time of its first grant, and a lookup can reopen a done key;
            the cluster has an id, and notices clients of another cluster (`succession.py`)
     10     no limit on records refuses an attempt whose key already has a record (`attempts.py`);
-           a leader announces commits that its own disk still lacks (raft/core/replication.py)
+           a leader announces commits that its own disk still lacks (raft/core/replication.py);
+           a stray client of another cluster is refused alone (`succession.py`)
 
 An entry of a higher level raises the state to it, before anything else in the entry. The leader's node decides when to write such
 an entry (`peer_levels.py`); docs/operations/upgrading.md gives the release of each level.
@@ -81,6 +82,9 @@ TAKEOVER_AT_LIMIT_LEVEL: Final = 10
 UNSTORED_COMMITS_LEVEL: Final = 10
 """The format level that a follower must support to be told of commits that its leader has not stored."""
 
+STRAY_CLIENTS_LEVEL: Final = 10
+"""The format level from which a cluster tells a stray client from a client of a cluster that it has replaced."""
+
 OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.ForceReleaseWithin: 3,
     operations.SetLease: 3,
@@ -100,6 +104,7 @@ OPERATION_LEVELS: Final[Mapping[type[Operation], int]] = {
     operations.ImportRecords: DOUBT_DETAILS_LEVEL,
     operations.MarkWithNote: PAYMENTS_LEVEL,
     operations.ReopenSession: CLUSTER_ID_LEVEL,
+    operations.ReopenWithSilence: STRAY_CLIENTS_LEVEL,
 }
 """The minimum format level of each operation type that was added after level 1."""
 

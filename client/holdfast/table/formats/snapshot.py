@@ -75,7 +75,8 @@ def encode_state(state: State, stored: StoredPart = "all") -> bytes:
     """Serialize the state as a snapshot, with the given part of its stored records."""
     history, totals, event_log = state.history, state.totals, state.event_log
     knows_levels, has_store = state.level > 1, state.level >= STORED_RECORDS_LEVEL
-    succession = (state.cluster_id, state.predecessors)
+    strays = (state.first_done_ms, state.stray_sessions)
+    succession = (state.cluster_id, state.predecessors, *(strays if strays != (None, 0) else ()))
     return pack(
         [
             VERSION if knows_levels else LEVEL_1_VERSION,
@@ -87,8 +88,8 @@ def encode_state(state: State, stored: StoredPart = "all") -> bytes:
                 history.horizon,
                 event_log.before,
                 event_log.open_first,
-                *(succession if any(succession) else ()),  # older versions expect the level last
-                *((state.level,) if knows_levels else ()),
+                *(succession if succession != (None, []) else ()),
+                *((state.level,) if knows_levels else ()),  # older versions expect the level last
             ],
             dataclasses.astuple(totals),
             *((_encode_limits(state),) if has_store else ()),
@@ -187,7 +188,8 @@ def _decode_sections_in_steps(
     history, counted, event_log = state.history, state.totals, state.event_log
     state.cluster_time_ms, state.last_term, state.last_token = numbers[:3]
     state.next_waiter, history.horizon, event_log.before, event_log.open_first = numbers[3:7]
-    state.cluster_id, predecessors = numbers[7:] or (None, ())
+    state.cluster_id, predecessors = numbers[7:9] or (None, ())
+    state.first_done_ms, state.stray_sessions = numbers[9:] or (None, 0)
     state.predecessors = [(name, prefix) for name, prefix in predecessors]
     counted.grants, counted.releases, counted.expired_holds = totals[:3]
     counted.expired_sessions, counted.wait_timeouts = totals[3:5]
@@ -222,9 +224,10 @@ def _restore_session(
     implicit: bool,
     deadline_ms: int | None,
     forced: list[int] | None,
+    is_stray: bool = False,
 ) -> None:
     session = state.sessions[name] = entities.Session(name, ttl_ms, owner, implicit, deadline_ms)
-    session.forced = forced
+    session.forced, session.is_stray = forced, is_stray
     state.deadlines.schedule_session_expiry(session)
     if state.limits.quotas:
         quotas.adjust_session_usage(state, session, 1)
@@ -462,6 +465,7 @@ def _encode_session(session: entities.Session) -> list[Any]:
         session.implicit,
         session.deadline_ms,
         session.forced or None,
+        *((True,) if session.is_stray else ()),
     ]
 
 

@@ -10,6 +10,7 @@ from holdfast.table.checkpoints import store_checkpoint
 from holdfast.table.containers.steps import Steps, run_first_steps
 from holdfast.table.endings import keys_receiving_result
 from holdfast.table.entities import Closure, Hold
+from holdfast.table.formats.levels import STRAY_CLIENTS_LEVEL
 from holdfast.table.once import doubts
 from holdfast.table.once.attempts import check_result_capacity
 from holdfast.table.operations import (
@@ -56,6 +57,8 @@ def complete(state: State, origin: Origin, operation: Complete, out: OutcomeList
     if refusal is not None:
         out.append((origin, refusal))
         return None
+    if state.first_done_ms is None and attempt is not None and state.level >= STRAY_CLIENTS_LEVEL:
+        state.first_done_ms = state.cluster_time_ms
     session = state.sessions[hold.session]
     result, digest = operation.result, doubts.read_attempt_digest(hold)
     hold.error = wire.stored_error_name(result)

@@ -116,7 +116,7 @@ def open_session(state: State, origin: Origin, operation: OpenSession, out: Outc
         state.deadlines.schedule_session_expiry(session)
         if state.limits.quotas:
             quotas.adjust_session_usage(state, session, 1)
-    cluster_id = succession.compare_cluster_ids(state, operation)
+    cluster_id = succession.compare_cluster_ids(state, operation, created)
     opened = outcomes.SessionOpened(
         session.id, session.ttl_ms, remaining_lease_ms(state, session), created, cluster_id
     )
@@ -131,7 +131,7 @@ def renew_session(state: State, origin: Origin, operation: RenewSession, out: Ou
         return
     if session.deadline_ms is not None:
         session.deadline_ms = state.cluster_time_ms + session.ttl_ms
-    cluster_id = succession.tell_cluster_id(state, session.id)
+    cluster_id = succession.tell_cluster_id(state, session)
     out.append((origin, Renewed(session.ttl_ms, tuple(session.forced or ()), cluster_id)))
 
 
@@ -326,12 +326,8 @@ def _grant_or_enqueue(
 ) -> Refused | None:
     """Grant or queue a new acquire request, or return its refusal."""
     keys, terms = operation.keys, operation.terms
-    if (
-        state.periods
-        and terms.attempt
-        and succession.is_refusing_attempts(state, terms.attempt.key)
-    ):
-        return succession.REFUSAL
+    if terms.attempt and (refusal := succession.check_attempt(state, session, terms.attempt.key)):
+        return refusal
     owner = operation.owner
     if owner is None and session is not None:
         owner = session.owner

@@ -1,6 +1,7 @@
 // A client's memory of its cluster, which it names whenever it opens a session. Another cluster then refuses attempts.
 
 import { warn } from "../errors.js";
+import { now } from "./clock.js";
 
 const SHARED_MEMORIES_MAX = 256;
 const LOCAL_PLAINTEXT = /^http:\/\/(localhost|127[.\d]+|\[::1\])[:/]/;
@@ -9,10 +10,18 @@ const shared = new Map<string, KnownCluster>();
 export class KnownCluster {
   id: string | undefined;
   #reportedId: string | undefined;
+  #heardAt = { monotonic: 0, wall: 0 };
+
+  /** Return the time since the cluster last told its id. The wall clock covers a suspension that `now` misses. */
+  measureSilenceMs(): number {
+    return Math.ceil(Math.max(now() - this.#heardAt.monotonic, Date.now() - this.#heardAt.wall));
+  }
 
   /** Remember the id that a cluster has `told` to a session, if that session has `named` the known one to it. */
-  learn(named: string | undefined, told: string | undefined): void {
-    if (!told || told === named || named !== this.id) return;
+  learn(named: string | undefined, told: string | undefined, sentAt: number): void {
+    if (!told || (told !== this.id && (told === named || named !== this.id))) return;
+    this.#heardAt = { monotonic: sentAt, wall: Date.now() - (now() - sentAt) };
+    if (told === this.id) return;
     this.id = told;
     if (named)
       warn(
@@ -24,7 +33,7 @@ export class KnownCluster {
     if (this.#reportedId === this.id) return;
     this.#reportedId = this.id;
     warn(
-      "this is not the cluster that this process has used before: its records are missing, and fences began again. Locks work, but once is refused. Check the endpoints, and run `holdfast doctor`",
+      "this is not the cluster that this process has used before: it lacks those records, and has other fences. Locks work, but once is refused. Check the endpoints, and run `holdfast doctor`",
     );
   }
 }

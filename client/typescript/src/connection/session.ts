@@ -32,11 +32,13 @@ const IDLE_MS_MAX = 10_000;
 /** The cluster stores 10,000 outcomes of a session, and frees none that follow a waiting acquire. */
 const UNSETTLED_IDS_MAX = 1_000;
 const RETRY_PAUSE_MS = 200;
+/** The time allowed for a request that opens a session to reach the lock table. */
+const TRANSIT_MS = 1_000;
 const FOREIGN_CLUSTER: wire.Problem = {
   code: "cluster_replaced",
   status: 409,
   detail:
-    "this process has used another cluster at this address, whose records this one lacks, so finished work could happen again. Do not restart this worker: the nodes are too old to refuse the next one. Check the endpoints, and start the nodes on their earlier data; if that is lost, use `holdfast restore`. To go on without those records, run `holdfast verification start`",
+    "this process has used another cluster at this address, whose records this one lacks, so finished work could happen again. Do not restart this worker: the nodes are too old to refuse the next one. If data is missing, start the nodes on their earlier data, or restore it. If this is the right cluster, end the block with `holdfast verification start --reason TEXT --operator NAME`",
 };
 
 export interface AcquireRequest {
@@ -69,13 +71,18 @@ export class Session {
   ) {}
 
   /** Return an open session. Every cluster that has it was told of the known cluster. */
-  async open(owner: string, queuedAt?: number): Promise<Session> {
+  async open(owner: string, queuedAt?: number, transitMs = TRANSIT_MS): Promise<Session> {
     const { known, transport, ttlMs } = this;
     const body = () => ({ session: this.id, ttl_ms: ttlMs, owner, cluster_id: this.#namedCluster });
     const options = { isAdmitted: true, queuedAt };
     const named = (this.#namedCluster = known.id);
-    let response = await transport.post<wire.Lease>("sessions", body, options);
-    if (named && ["bad_request", "conflict"].includes(response.problem?.code ?? "")) {
+    const silence_ms = named ? known.measureSilenceMs() + transitMs : undefined;
+    const timedBody = () => ({ ...body(), silence_ms });
+    let response = await transport.post<wire.Lease>("sessions", timedBody, options);
+    const isLate = silence_ms && !response.problem && silence_ms < known.measureSilenceMs();
+    const isTooOld = () => ["bad_request", "conflict"].includes(response.problem?.code ?? "");
+    if (named && isTooOld()) response = await transport.post<wire.Lease>("sessions", body, options);
+    if (named && isTooOld()) {
       // The node is too old for the id. A period on all keys shows a restore or an operator's consent.
       const listed = await transport.post<wire.Periods>("verification", () => undefined, options);
       const isAccepted = listed.data?.periods.some(
@@ -93,10 +100,12 @@ export class Session {
     const retireIfIdle = () => void (this.#isIdle() && this.retire(true));
     this.#idleTimer = setTimeout(retireIfIdle, Math.min(ttlMs, IDLE_MS_MAX)).unref();
     this.#keepRenewing(sentAt).catch((cause) => this.#end("the renewal failed", cause));
-    if (!named && known.id && (mayHaveActed || data.cluster_id !== known.id)) {
-      // The endpoints may lead to two clusters, and a hedge may have opened this session at both.
+    // The endpoints may lead to two clusters, and a hedge may have opened this session at both.
+    const mayBeShared = !named && known.id && (mayHaveActed || data.cluster_id !== known.id);
+    // A late request has understated the silence, so a replacement may have taken this client for a stray.
+    if (mayBeShared || (isLate && !data.cluster_id)) {
       void this.retire();
-      return new Session(transport, ttlMs, known).open(owner);
+      return new Session(transport, ttlMs, known).open(owner, undefined, 2 * transitMs);
     }
     if (this.#isForeign || (this.#namedCluster && !data.cluster_id)) known.reportReplacement();
     return this;
@@ -263,7 +272,7 @@ export class Session {
       throw new HoldfastError(
         "the response has no lease; check that the endpoints are Holdfast nodes",
       );
-    this.known.learn(this.#namedCluster, renewed.cluster_id);
+    this.known.learn(this.#namedCluster, renewed.cluster_id, sentAt);
     if (sentAt > this.#renewedAt) {
       this.#renewedAt = sentAt;
       this.#deadline = sentAt + renewed.remaining_ms * LEASE_FRACTION;

@@ -23,6 +23,7 @@ from prometheus_client.utils import floatToGoString
 from holdfast import wire
 from holdfast._version import __version__
 from holdfast.protocol.cluster.node_report import BackupSummary, LimitUsage, ReconcilerSummary
+from holdfast.table.once.succession import is_replacing_another
 from holdfast.wire import DoubtSummary
 from holdfast_coordinator.node.diagnostics import usage
 
@@ -326,7 +327,7 @@ class _NodeMetricsCollector(Collector):
             age = float("inf") if backups.age_ms is None else backups.age_ms / wire.MS_PER_SECOND
             text = "Time since the last verified and delivered backup; +Inf without one."
             yield GaugeMetricFamily("holdfast_backup_age_seconds", text, age)
-        yield _build_verification_metric(self._node.machine)
+        yield from _collect_loss_metrics(self._node.machine)
         counters = (
             ("raft_leader_changes", "Leader changes observed by this node.", status.leader_changes),
             (
@@ -394,11 +395,15 @@ def _collect_backlog_metrics(report: NodeReport) -> Iterator[Metric]:
     yield _build_labelled(CounterMetricFamily, "throttled", text, "action", counts)
 
 
-def _build_verification_metric(machine: Machine) -> Metric:
-    now_ms = machine.cluster_time_ms
-    left_ms = max([0, *(each.deadline_ms - now_ms for each in machine.state.periods.values())])
+def _collect_loss_metrics(machine: Machine) -> Iterator[Metric]:
+    state, now_ms = machine.state, machine.cluster_time_ms
+    left_ms = max([0, *(each.deadline_ms - now_ms for each in state.periods.values())])
     text = "Time until the last verification period ends; 0 without one."
-    return GaugeMetricFamily("holdfast_verification_remaining_seconds", text, value=left_ms / 1000)
+    yield GaugeMetricFamily("holdfast_verification_remaining_seconds", text, value=left_ms / 1000)
+    text = "1 while attempts are refused because this cluster has replaced another."
+    yield GaugeMetricFamily("holdfast_replaced", text, int(is_replacing_another(state)))
+    text = "Sessions opened by clients of another running cluster."
+    yield CounterMetricFamily("holdfast_stray_sessions", text, state.stray_sessions)
 
 
 def _collect_closed_key_metrics(delayed: int, done: int, doubts: DoubtSummary) -> Iterator[Metric]:

@@ -293,7 +293,7 @@ class StreamConnection:
             tracked = _TrackedSession(derive_scoped_session_id(identity, name))
             if len(self._sessions) < TRACKED_SESSIONS_MAX:
                 self._sessions[name] = tracked
-        if type(operation) is ReopenSession:
+        if isinstance(operation, ReopenSession):
             operation = scope_session_id(identity, operation)
         elif tracked.session != name:
             operation = replace(operation, session=tracked.session)

@@ -123,6 +123,9 @@ def apply_new_request(
     attempt = op.terms.attempt
     period = None if attempt is None else period_of(table.orders, attempt.key, table.now)
     is_replaced = period is not None and period.cause == "replaced"
+    if attempt is not None and session is not None and session.is_stray:
+        table.count("attempt of a stray refused")
+        is_replaced = True
     for key in () if is_replaced else op.keys:
         table.delete_lapsed_record(key)
     queued = any(table.queue(key) for key in op.keys)

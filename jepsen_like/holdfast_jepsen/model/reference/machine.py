@@ -31,6 +31,7 @@ from holdfast.table.operations import (
     ReleaseWithOutcome,
     RenewSession,
     ReopenSession,
+    ReopenWithSilence,
     ReplaceHold,
     Resolve,
     ResolveDone,
@@ -91,6 +92,8 @@ ATTEMPTS_LEVEL = 5
 def required_format_level(op: Operation) -> int:
     """Return the lowest format level (the cluster-wide version of the log format) that supports the operation."""
     attempt = op.terms.attempt if isinstance(op, Acquire) else None
+    if isinstance(op, ReopenWithSilence):
+        return succession.STRAY_LEVEL
     if isinstance(op, MarkWithNote | ReopenSession) or (
         attempt and (attempt.payment or attempt.reopen)
     ):
@@ -421,6 +424,8 @@ class ReferenceModel(Table):
         else:
             self.count("completed all keys" if keys == request.work_keys else "completed some keys")
             request.error = doubts.read_error_class(op.result)
+            if request.terms.attempt is not None:
+                succession.note_finished_attempt(self)
             self.end(request, "completed", done=keys)
             self.remove_if_implicit(request, "completed")
             self.emit(origin, Completed(op.token, op.retain_ms))

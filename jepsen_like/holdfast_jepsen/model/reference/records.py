@@ -23,6 +23,7 @@ class ModelSession:
     owner: str | None = None
     settled: int = -1
     forced: list[int] = field(default_factory=list)
+    is_stray: bool = False
 
 
 @dataclass(eq=False)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from holdfast.table.entities import VerificationPeriod
-from holdfast.table.operations import OpenSession, RenewSession, ReopenSession
+from holdfast.table.operations import OpenSession, RenewSession, ReopenSession, ReopenWithSilence
 from holdfast.table.outcomes import Outcome, Renewed, SessionOpened
 from holdfast_jepsen.model.reference import periods
 
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from holdfast_jepsen.model.reference.table import Table
 
 LEVEL: Final = 9
+STRAY_LEVEL: Final = 10
 
 
 def add_cluster_id(table: Table, op: OpenSession | RenewSession, outcome: Outcome) -> Outcome:
@@ -24,13 +25,34 @@ def add_cluster_id(table: Table, op: OpenSession | RenewSession, outcome: Outcom
         return outcome
     seed = f"{table.wall} {table.token} {op.session}".encode(errors="replace")
     table.cluster_id = table.cluster_id or blake2b(seed, digest_size=16).hexdigest()
+    session = table.session(op.session)
+    assert session is not None
     if isinstance(op, ReopenSession):
         if op.cluster_id == table.cluster_id:
             return replace(outcome, cluster_id=table.cluster_id)
-        _note_predecessor(table, op)
+        is_new = isinstance(outcome, SessionOpened) and outcome.created
+        if (is_new or session.is_stray) and _ran_side_by_side(table, op):
+            session.is_stray = True
+        else:
+            _note_predecessor(table, op)
     running = periods.list_periods(table.orders, table.now).values()
     is_refusing = any(each and each.cause == "replaced" for each in running)
-    return replace(outcome, cluster_id=None if is_refusing else table.cluster_id)
+    return replace(
+        outcome, cluster_id=None if is_refusing or session.is_stray else table.cluster_id
+    )
+
+
+def note_finished_attempt(table: Table) -> None:
+    """Remember the time of the cluster's first completed attempt."""
+    if table.level >= STRAY_LEVEL and table.first_done is None:
+        table.first_done = table.now
+
+
+def _ran_side_by_side(table: Table, op: ReopenSession) -> bool:
+    """Return whether the client heard from its cluster after this one had finished an attempt, with 0.2 % left for drift."""
+    if not isinstance(op, ReopenWithSilence) or table.first_done is None:
+        return False
+    return 0 < (op.silence_ms + 1) * 500 <= (table.now - table.first_done) * 499
 
 
 def _note_predecessor(table: Table, op: ReopenSession) -> None:

@@ -76,6 +76,8 @@ class Table:
     was_restored: bool = False
     cluster_id: str | None = None
     predecessors: tuple[tuple[str, str], ...] = ()
+    first_done: int | None = None
+    """When the first attempt since the last restore was completed, from format level 10 on."""
     revisions_skipped: int = 0
     """The revision after which `event_log` begins."""
     notes: dict[str, StoredCheckpoint] = field(default_factory=dict)
@@ -193,10 +195,10 @@ class Table:
         """Return whether the passage of time can change the table, because it has something to expire or delete.
 
         That is any session, Redis key, key that is blocked until a deadline, or expired result that is not yet deleted. The age
-        of a doubt and a verification period also need the time.
+        of a doubt, the age of the first completed attempt and a verification period also need the time.
         """
         timed = any(closure.deadline is not None or closure.ends for closure in self.closures)
-        timed |= bool(periods.list_periods(self.orders, self.now))
+        timed |= bool(periods.list_periods(self.orders, self.now)) or self.first_done is not None
         return bool(self.sessions or self.lapsed) or timed or any(r.redis for r in self.held())
 
     def holder(self, r: ModelRequest) -> Holder:

@@ -144,8 +144,10 @@ def _probe_lookup(situation: str, *outcomes: str) -> Probe:
 
 # fmt: off
 PROBES: Final[tuple[Probe, ...]] = (
-    Probe("a cluster refuses an attempt because it has replaced another", succession, "is_refusing_attempts",
-          after=lambda is_refusing, *_: is_refusing),
+    Probe("a cluster refuses an attempt because it has replaced another", succession, "check_attempt",
+          after=lambda refusal, _, session, __: refusal is not None and not (session and session.is_stray)),
+    Probe("a cluster refuses the attempt of a stray client", succession, "check_attempt",
+          after=lambda refusal, _, session, __: refusal is not None and session and session.is_stray),
     Probe("a request is hedged a second time", Hedger, "try_hedge",
           after=lambda is_hedged, _, tries, since: is_hedged and tries.state.hedges == 2),
     Probe("an earlier try responds after its hedge was sent", Requester, "_conclude",
