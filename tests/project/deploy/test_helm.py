@@ -445,22 +445,23 @@ def test_prometheus_verifies_each_node_under_its_host_name() -> None:
     assert scrape_endpoint({"access": ACCESS})["scheme"] == "http"
 
 
-@pytest.mark.parametrize(("key", "token"), [("admin", "stored"), ("", "TOKEN")])
+@pytest.mark.parametrize(("key", "token"), [("admin", "stored"), ("", "TOKEN"), ("", "unset")])
 def test_helm_notes_command_passes_credentials_and_ca(key: str, token: str, tmp_path: Path) -> None:
     """The shell runs it with stand-ins for kubectl and holdfast. The token is on no command line, and kubectl chooses the pod."""
     values = {**GIVEN, "members": {**EVERYTHING["members"], "tokenKey": key}}
     notes = rendered_files(values)["holdfast/templates/NOTES.txt"]
     script = re.search(r"hf\(\) \{.*?hf status", notes, re.DOTALL)
     assert script is not None
+    commands = script[0].replace("HOLDFAST_BEARER=TOKEN ", "") if token == "unset" else script[0]  # noqa: S105 - no token
     for program, text in {
         "kubectl": '[ "$3" = get ] && exec printf stored; [ "$5" = statefulset/locks-holdfast ] || exit; '
         'shift 6; exec env -i PATH="$PATH" "$@"',
-        "holdfast": 'echo "$@" $HOLDFAST_BEARER $HOLDFAST_CA_FILE ${HOLDFAST_ENDPOINTS%%,*}',
+        "holdfast": 'echo "$@" ${HOLDFAST_BEARER-unset} $HOLDFAST_CA_FILE ${HOLDFAST_ENDPOINTS%%,*}',
     }.items():
         (tmp_path / program).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / program).chmod(0o700)
     said = subprocess.check_output(  # noqa: S603 - the chart's own notes
-        ["/bin/sh", "-c", script[0]], env={"PATH": f"{tmp_path}:{os.defpath}"}, text=True
+        ["/bin/sh", "-c", commands], env={"PATH": f"{tmp_path}:{os.defpath}"}, text=True
     )
     first = "https://locks-holdfast-0.locks-holdfast-nodes.prod.svc.cluster.local:7601"
     assert said.split() == ["status", token, "/etc/ca.pem", first]
