@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol
 from unittest import mock
@@ -353,6 +354,8 @@ class Worker:
                     older_than=OLDER_THAN_LIFETIMES * self._lifetime,
                     reopen_after=REOPEN_AFTER_LIFETIMES * self._lifetime,
                     rerun=self._reruns,
+                    # This age includes a difference of wall clocks, which differ by days between simulated nodes.
+                    rerun_within=math.inf,
                     concurrency=self._client.rng.choice((1, 1, 3)),
                     on_progress=self._check_failure,
                 )
