@@ -37,6 +37,8 @@ ALLOWED = {
     "cli/commands/records.py": ("summary", "the command's own output"),
     "cli/records/pass_report.py": ("row", "the command's own output"),
     "cli/records/record_file.py": ("fields", "the lines of a file"),
+    "connection/connect_errors.py": ("paths", "the files of a TLS context"),
+    "connection/credentials.py": ("paths", "the files of a TLS context"),
     "connection/sse_feed.py": ("fields", "the framing of server-sent events"),
     "connection/stream/stream_frames.py": ("given terms", "a request"),
     "health/diagnosis.py": ("settings", "a field that is declared as a mapping"),
