@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.nemesis.schedule import (
+    DYING_DISKS,
     LIMIT_CHANGE,
     MEMBERSHIP_KINDS,
     MOVE,
@@ -42,6 +43,9 @@ OVERLAP_SHARE: Final = 0.15
 PROXY_SHARE: Final = 0.4
 MOVE_SHARE: Final = 0.2
 MOVE_DURATION_NS: Final = 9 * SECOND
+DYING_MS: Final = (6_000, 9_000)
+DYING_GAP_NS: Final = 6_500 * MILLISECOND
+"""The time after a dying disk, in which its node comes to count as healthy again."""
 SCRIPT_ROUNDS: Final = 3
 """How often each script is scheduled. The rounds last longer than the fault phase."""
 LEADER_FAULTS: Final = ("isolate-leader", "kill-leader", "hand-over", "one-way")
@@ -127,7 +131,8 @@ def draw_short_outages(rng: Rng, *, begin: int, end: int, pace: int) -> list[Fau
 def draw_outages(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...] = ()) -> list[Fault]:
     """Draw a schedule of outages that last several seconds and rarely overlap.
 
-    If `kinds` is empty, all outage kinds are used, and the seed may add a reverse proxy or a move of the cluster's members.
+    If `kinds` is empty, all of `OUTAGES` are used, and the seed may add a reverse proxy or a move of the cluster's members.
+    Each of the `DYING_DISKS` in `kinds` occurs once, before the other outages.
     """
     if not kinds:
         kinds = (*OUTAGES, *ORDINARY_OUTAGE_KINDS)
@@ -141,7 +146,11 @@ def draw_outages(rng: Rng, *, begin: int, end: int, kinds: tuple[str, ...] = ())
     if MOVE in kinds:
         faults.append(Fault(at, MOVE, MOVE_DURATION_NS, rng.bits()))
         at += MOVE_DURATION_NS
-    repeated = [kind for kind in kinds if kind not in (*PROXY_KINDS, MOVE)]
+    for kind in kinds:
+        if kind in DYING_DISKS and at < end:
+            faults.append(Fault(at, kind, rng.between(*DYING_MS) * MILLISECOND, rng.bits()))
+            at += faults[-1].duration + DYING_GAP_NS
+    repeated = [kind for kind in kinds if kind not in (*PROXY_KINDS, *DYING_DISKS, MOVE)]
     while repeated and at < end:
         duration = rng.between(*DURATION_MS) * MILLISECOND
         faults.append(Fault(at, rng.choice(repeated), duration, rng.bits()))

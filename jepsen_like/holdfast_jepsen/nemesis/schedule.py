@@ -57,12 +57,16 @@ OUTAGES = (
 )  # fmt: skip
 MOVE = "move-members"
 PROXY_KINDS = ("nginx", "haproxy")
-OUTAGE_KINDS = (*OUTAGES, MOVE, *PROXY_KINDS)
+DYING_DISKS = ("dying-leader-disk", "dying-disk", "slowing-disks")
+"""The outages in which syncs slow down gradually: on the leader, on any one node, or on all. No other fault overlaps them."""
+OUTAGE_KINDS = (*OUTAGES, *DYING_DISKS, MOVE, *PROXY_KINDS)
 """The fault kinds that `sim.nemesis.outages` injects. Selecting any of them gives the run a schedule of long outages."""
 STEERED_KINDS = ("divergent-logs", "figure-8", "truncated-members")
 """The fault kinds for the scripted Raft scenarios in `sim.nemesis.steering`."""
 PREMATURE_CHANGE = "premature-change"
 """A further script of `sim.nemesis.steering`, which only a scenario selects."""
+JOIN_DURING_WRITE = "join-during-write"
+"""The script of `sim.nemesis.membership`, which only a scenario selects."""
 LEADERSHIP_SCRIPTS = (
     "late-acks", "late-acks-after-election", "late-acks-in-newer-term", "lost-followers", "transfer-under-load",
     "transfer-and-return", "early-election", "re-election",

@@ -59,14 +59,9 @@ class Founding:
     def __init__(self, world: World, seed: int) -> None:
         self._world = world
         self._rng = rng = Rng(seed, "founding")
-        self._cluster = Cluster(
-            world,
-            seed,
-            size=rng.choice((3, 3, 3, 5)),
-            settings=NodeSettings(engine_class=StreamEngine),
-            mix=catalog.make("hot-key", rng),
-            carry=None,
-        )
+        size, mix = rng.choice((3, 3, 3, 5)), catalog.make("hot-key", rng)
+        settings = NodeSettings(engine_class=StreamEngine)
+        self._cluster = Cluster(world, seed, size=size, settings=settings, mix=mix, carry=None)
         self._report = self._cluster.invariants.report_violation
         self._intact = set(self._cluster.names)
         """The nodes that still have their first disk."""
@@ -85,7 +80,10 @@ class Founding:
         for step in range(steps):
             server = rng.choice(cluster.servers)
             if step == loss_step:
-                self._lose_disk(server)
+                server.kill()
+                server.lose_disk()
+                server.is_newcomer = False  # so it keeps `--bootstrap`
+                self._intact.remove(server.name)
             self._disturb(server)
             world.run(world.now + rng.below(rng.choice(PAUSES_MS) * MILLISECOND))
         cluster.heal()
@@ -116,12 +114,6 @@ class Founding:
             link = server.name, rng.choice(server.peers)
             (network.unblock if network.is_blocked(*link) else network.block)(*link)
 
-    def _lose_disk(self, server: Server) -> None:
-        server.kill()
-        server.lose_disk()
-        server.is_newcomer = False  # so it keeps `--bootstrap`
-        self._intact.remove(server.name)
-
     def _poll(self) -> None:
         self._world.after(POLL_INTERVAL, self._poll)
         for server in self._cluster.servers:
@@ -143,7 +135,6 @@ class Founding:
             if self._holder is not None:
                 self._report(f"{name} granted the lock that {self._holder} had granted")
             self._holder = name
-        if isinstance(outcome, Granted) or (
-            isinstance(outcome, Refused) and outcome.code == "held"
-        ):
-            self._serving.add(name)
+        elif not (isinstance(outcome, Refused) and outcome.code == "held"):
+            return
+        self._serving.add(name)

@@ -88,6 +88,11 @@ class Nodes:
         leaders = [each for each in self.servers if each.engine and each.engine.is_leader]
         return max(leaders, key=lambda each: each.engine.term, default=None)  # type: ignore[union-attr]
 
+    @property
+    def highest_term(self) -> int:
+        """Return the highest Raft term of any running node."""
+        return max((each.engine.term for each in self.servers if each.engine), default=0)
+
     def _perform_handshake(self, one: str, other: str) -> bool:
         """Perform the peer handshake between two nodes, and return whether both accept it."""
         by_name = self.gateway.servers

@@ -80,7 +80,9 @@ NEEDS_OLD_VERSIONS = ("upgrade",)
 """Faults that need a node which runs an older version."""
 NEEDS_MESSAGES = ("lost-chunks", "duplicates", *schedule.STEERED_KINDS)
 """The faults that act on individual messages, and so cannot run on a network of byte streams."""
-NEEDS_CHANGES = (*schedule.MEMBERSHIP_KINDS, schedule.MOVE, "truncated-members", DISASTERS)
+NEEDS_CHANGES = (
+    *schedule.MEMBERSHIP_KINDS, schedule.MOVE, schedule.JOIN_DURING_WRITE, "truncated-members", DISASTERS,
+)  # fmt: skip
 """Faults that need a cluster whose members can change."""
 STREAM_ENGINE_SHARE = 0.5
 """The share of the runs that use the product's Raft driver and transport on byte streams, if their faults allow it."""
@@ -332,7 +334,7 @@ def _run_phases(
         run_options.on_start(cluster, Rng(seed, "scenario"))
         cluster.start()
         if is_outage:
-            availability.start()
+            availability.start(ties_clients=any(it.kind in schedule.DYING_DISKS for it in plan))
         for until in (warm_up, warm_up + faults):
             world.run(until)
             phases.append(cluster.completed_operations)

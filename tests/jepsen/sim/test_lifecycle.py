@@ -8,12 +8,18 @@ from unittest import mock
 
 import pytest
 
+from holdfast_coordinator.node.node import Node
+from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
 from holdfast_coordinator.raft.engine_config import EngineConfig
 from holdfast_coordinator.raft.membership.peers import PeerRegistry
+from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
+from holdfast_jepsen.nemesis.schedule import DYING_DISKS
 from holdfast_jepsen.sim import reach
 from holdfast_jepsen.sim.founding import Founding, check_foundings
 from holdfast_jepsen.sim.node import stream_engine
+from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.run import run
 from holdfast_jepsen.sim.world import World
 from holdfast_jepsen.workload.once import PAYMENT
 
@@ -26,7 +32,7 @@ def find_founding_violations() -> str:
 
 def test_several_default_seeds_run_the_payment_workload():
     scenarios = filter(None, map(reach.choose_scenario, range(reach.SEEDS_PER_ROUND)))
-    assert sum(reach.SCENARIOS[each].workload == PAYMENT for each in scenarios) >= 2
+    assert sum(reach.SCENARIOS[each].workload == PAYMENT for each in scenarios) >= 4
 
 
 def test_founder_dials_again_if_its_connection_is_reset_before_the_dial_returns():
@@ -65,3 +71,44 @@ def test_founding_reports_a_false_refusal_if_a_restart_ends_the_bootstrap():
 
     with mock.patch.object(PeerRegistry, "_load", load_as_member):
         assert "refuses the intact data directory" in find_founding_violations()
+
+
+@pytest.mark.slow
+def test_client_of_one_follower_starves_if_a_dying_leader_announces_only_stored_commits():
+    options = RunOptions(size=3, workload="hot-key", kinds=DYING_DISKS[:1])
+    assert run(0, run_options=options, fault_seconds=4.0).reasons == []
+    with BY_NAME["commits-capped"].run_options().around():
+        reasons = run(0, run_options=options, fault_seconds=4.0).reasons
+    assert "alone) got no grant" in str(reasons)
+
+
+@pytest.mark.slow
+def test_equally_slow_disks_report_churn_if_every_slow_leader_hands_over():
+    def hand_over_if_slow(rule):
+        if rule._syncs.has_slow_syncs and not rule._transfer.is_in_progress:
+            rule._transfer.begin(min(rule._replica.voter_set.other_voters))
+
+    options = RunOptions(size=3, workload="hot-key", kinds=DYING_DISKS[-1:])
+    assert run(0, run_options=options, fault_seconds=5.0).reasons == []
+    with mock.patch.object(SlowLeaderTransfer, "advance", hand_over_if_slow):
+        reasons = run(0, run_options=options, fault_seconds=5.0).reasons
+    assert "terms began on equally slow disks" in str(reasons)
+
+
+@pytest.mark.slow
+def test_join_reports_no_leader_if_a_promoted_learner_never_hears_that_it_was_admitted():
+    promote = Membership.promote_learner_if_ready
+
+    def promote_before_admission_is_stored(membership):
+        with mock.patch.object(membership._replica.journal, "durable_index", 1 << 62):
+            promote(membership)
+
+    options = RunOptions(scenario="joins")
+    with (
+        mock.patch.object(Node, "accepts_unstored_commits", return_value=False),
+        mock.patch.object(
+            Membership, "promote_learner_if_ready", promote_before_admission_is_stored
+        ),
+    ):
+        reasons = (run(seed, run_options=options, fault_seconds=10.0).reasons for seed in range(3))
+        assert any("elected no leader" in str(each) for each in reasons)

@@ -120,5 +120,7 @@ def test_checker_tolerates_a_late_grant_only_if_it_saw_the_client_use_a_dead_nod
 def test_fault_plans_cover_all_outages_but_never_mix_proxy_faults_with_node_relocation() -> None:
     plans = [draw_outages(Rng(seed), begin=0, end=40 * SECOND) for seed in range(100)]
     drawn = [{each.kind for each in faults} for faults in plans]
-    assert set().union(*drawn) == {*schedule.OUTAGE_KINDS, *ORDINARY_OUTAGE_KINDS}
+    assert set().union(*drawn) == {*schedule.OUTAGE_KINDS, *ORDINARY_OUTAGE_KINDS} - {
+        *schedule.DYING_DISKS
+    }
     assert all(len(kinds & {schedule.MOVE, *schedule.PROXY_KINDS}) <= 1 for kinds in drawn)

@@ -177,7 +177,7 @@ def test_provider_loses_the_requests_of_an_unreachable_order_until_it_is_healed(
 
 @pytest.mark.slow
 def test_payments_agree_with_the_provider_after_an_older_backup_is_restored() -> None:
-    """The default seeds run `payment` without the reference model (`test_reach.py`)."""
+    """The default seeds run the scenario without a restore (`test_reach.py`)."""
     run_options = replace(
         SCENARIOS[CHANGING_PAYMENTS],
         plan=(),

@@ -32,7 +32,6 @@ from holdfast_coordinator.raft.transport import frames
 from holdfast_jepsen.doubles.memory_disk import MemoryFile
 from holdfast_jepsen.mutation.scoreboard import repair_mutants, store_mutants, table_mutants
 from holdfast_jepsen.mutation.scoreboard.client_mutants import CLIENT_MUTANTS
-from holdfast_jepsen.mutation.scoreboard.lifecycle_mutants import LIFECYCLE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.member_mutants import MEMBERSHIP_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.once_mutants import ONCE_MUTANTS
 from holdfast_jepsen.mutation.scoreboard.outage_mutants import OUTAGE_MUTANTS
@@ -114,6 +113,12 @@ def _count_votes(voters: message_filter.VoteTally, term: int, name: str) -> bool
     return True
 
 
+def _accept_without_saving(book: PeerRegistry, *handshake: Any) -> None:
+    with _patched(PeerRegistry, "_save", lambda _: None):
+        _on_peer_accepted(book, *handshake)
+
+
+_on_peer_accepted = PeerRegistry.on_peer_accepted
 _replay_segment = JournalFiles._replay_segment
 
 
@@ -364,6 +369,10 @@ MUTANTS: tuple[Mutant, ...] = (
                   kinds=DEPOSED, workload="implicit")),
     Mutant("boots-again", "D15", "a node on a replaced disk counts its boots from 1 again",
            _patch(PeerRegistry, "boot_id", lambda book, opened: opened, kinds=("truncate", "kill-leader"))),
+    Mutant("founder-votes-early", "members", "a founder votes before it has met every other founder",
+           _patch(PeerRegistry, "may_vote", lambda book, term: book.is_self_admitted, scenario="foundings")),
+    Mutant("founders-forgotten", "members", "a founder does not store the directory ids of the others",
+           _patch(PeerRegistry, "on_peer_accepted", _accept_without_saving, scenario="foundings")),
     Mutant("deadline-from-receipt", "G3", "a client's lease counts from the response",
            _client(DeadlineFromReceipt, kinds=STALLS)),
     Mutant("hopeful-renewals", "G3", "a client trusts a renewal without a response",
@@ -384,7 +393,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *[Mutant(each.name, area, each.description, _patch(each.owner, each.attribute, each.value, scenario=each.scenario))
       for area, group in (("Raft", SCENARIO_MUTANTS), ("client", CLIENT_MUTANTS), ("store", store_mutants.IN_SCENARIOS),
                           ("store", repair_mutants.IN_SCENARIO + repair_mutants.IN_DISASTERS),
-                          ("members", LIFECYCLE_MUTANTS), ("table", table_mutants.TABLE_MUTANTS)) for each in group],
+                          ("table", table_mutants.TABLE_MUTANTS)) for each in group],
     *[Mutant(each.name, "outages", each.description, each.run_options) for each in OUTAGE_MUTANTS],
 )  # fmt: skip
 

@@ -10,6 +10,7 @@ from unittest import mock
 from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.hedging import HedgePolicy
 from holdfast_coordinator.node.leader_loss import LeaderLoss
+from holdfast_coordinator.node.node import Node
 from holdfast_coordinator.raft.core.kernel import Kernel
 from holdfast_coordinator.raft.core.slow_leader import SlowLeaderTransfer
 from holdfast_coordinator.raft.core.timeouts import AdaptiveTimeouts
@@ -66,6 +67,9 @@ OUTAGE_MUTANTS: Final = (
               ("nginx", "hung-follower-disk"), ((StallDetector, "record_sample", lambda *_: None),)),
     OutageMutant("slow-leader-stays", "a leader with a slow disk keeps leading",
               ("slow-leader-disk",), ((SlowLeaderTransfer, "advance", lambda _: None),)),
+    OutageMutant("commits-capped", "a leader with a dying disk keeps leading, and announces only the commits that it has stored",
+              ("dying-leader-disk",), ((SlowLeaderTransfer, "advance", lambda _: None),
+                                       (Node, "accepts_unstored_commits", lambda *_: False))),
     OutageMutant("fixed-timeouts", "election timeouts do not back off when all disks are slow",
               ("slow-disks",), ((Kernel, "_on_written", lambda *_: None),
                                 (Kernel, "_on_late_ack", lambda *_: None),

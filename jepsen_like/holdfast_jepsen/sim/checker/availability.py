@@ -4,7 +4,7 @@ A node is *working* if its process runs, and its disk is not hung and syncs with
 its disk has not been slow during the last `RECOVERY`, which a hang within that time restarts. A client *reaches a quorum* if a
 majority of the voters are working and linked to each other, and no packet between the client and any of them is dropped. Behind a
 proxy, they must all be among the proxy's active backends. A plain HTTP client learns no addresses, so they must all be among its
-configured endpoints.
+configured endpoints. A client that is *tied* to one node knows no other address, so that node must be one of them.
 
 The same quorum must meet these conditions throughout a rule's period, and for `WARM_UP` before it:
 
@@ -79,9 +79,12 @@ class Probe:
     term: int = 0
     """The highest Raft term at the time when the current wait for a grant began."""
     slow_grants: int = 0
+    tied_to: str = ""
+    """The only node that the client knows, if any."""
 
     def __str__(self) -> str:
-        return f"{self.client.name} ({'stream' if self.client.uses_stream else 'plain HTTP'})"
+        route = "stream" if self.client.uses_stream else "plain HTTP"
+        return f"{self.client.name} ({route}{self.tied_to and f' to {self.tied_to} alone'})"
 
 
 class AvailabilityChecker:
@@ -99,16 +102,20 @@ class AvailabilityChecker:
         """When a member or a link last had a fault other than a hung disk."""
         self._is_over = False
 
-    def start(self) -> None:
-        """Start the periodic checks, and two clients that measure availability: one on the stream protocol, one on plain HTTP."""
+    def start(self, *, ties_clients: bool = False) -> None:
+        """Start the periodic checks, and two clients that measure availability: one on the stream protocol, one on plain HTTP.
+
+        With `ties_clients` and no proxy, two clients use plain HTTP. Each is tied to another node, so one outlives any one disk.
+        """
         cluster = self._cluster
         mix = replace(cluster.mix, attempts=1, timeout_ns=int(TIMEOUT_SECONDS * SECOND))
-        for uses_stream in (True, False):
+        ties = cluster.names[:2] if ties_clients and cluster.proxy is None else ("",)
+        for uses_stream, node in ((True, ""), *((False, each) for each in ties)):
             client = cluster.new_client(mix)
             client.uses_stream = uses_stream
             if cluster.proxy is None:
-                client.endpoints = tuple(map(url_of, cluster.names))
-            self._probes.append(probe := Probe(client))
+                client.endpoints = tuple(map(url_of, (node,) if node else cluster.names))
+            self._probes.append(probe := Probe(client, tied_to=node))
             client.start(partial(self._work, probe))
         self._poll()
 
@@ -122,7 +129,7 @@ class AvailabilityChecker:
         """Restart the time limits of the availability rules, because a new fault begins."""
         self._fault_at = self._world.now
         for probe in self._probes:
-            probe.term = self._highest_term()
+            probe.term = self._cluster.highest_term
 
     # The clients.
 
@@ -151,7 +158,7 @@ class AvailabilityChecker:
 
         async def record_grant(asked_at: int, _: Hold) -> None:
             now = self._world.now
-            probe.granted_at, probe.term = now, self._highest_term()
+            probe.granted_at, probe.term = now, self._cluster.highest_term
             probe.slow_grants = probe.slow_grants + 1 if now - asked_at > FAST_GRANT else 0
 
         while True:
@@ -179,7 +186,7 @@ class AvailabilityChecker:
         now, began = self._world.now, max(probe.granted_at, self._fault_at)
         if now - began <= GRANT_WITHIN:
             return
-        split_votes = min(max(self._highest_term() - probe.term - 1, 0), SPLIT_VOTES_MAX)
+        split_votes = min(max(self._cluster.highest_term - probe.term - 1, 0), SPLIT_VOTES_MAX)
         election = int(self._cluster.servers[0].settings.election_s[1] * SECOND)
         misrouted = max(self._count_misrouted(probe, began) - MISROUTED_FREE, 0)
         for healthy, limit in (
@@ -271,7 +278,8 @@ class AvailabilityChecker:
         client, found = probe.client, {}
         learns_addresses = client.uses_stream or self._cluster.proxy is not None
         for quorum in combinations(voters, len(voters) // 2 + 1):
-            if learns_addresses or all(url_of(name) in client.endpoints for name in quorum):
+            knows_all = all(url_of(name) in client.endpoints for name in quorum)
+            if learns_addresses or knows_all or probe.tied_to in quorum:
                 parts = [*combinations(quorum, 1), *combinations(quorum, 2)]
                 times = [self._failed_at.get(part, 0) + WARM_UP for part in parts]
                 if healthy:
@@ -295,9 +303,6 @@ class AvailabilityChecker:
             at >= since and client == probe.client.name and node not in healthy
             for at, client, node in proxy.routes
         )
-
-    def _highest_term(self) -> int:
-        return max((each.engine.term for each in self._cluster.servers if each.engine), default=0)
 
 
 def _raise(error: AvailabilityViolation) -> None:

@@ -6,23 +6,34 @@ phase ends. Changes have their own random number generator, so enabling them doe
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, cast
 
-from holdfast_jepsen.nemesis.schedule import Fault
+from holdfast_jepsen.nemesis.schedule import JOIN_DURING_WRITE, Fault
 from holdfast_jepsen.sim.membership import ChangingCluster
+from holdfast_jepsen.sim.nemesis.scripts import Step
+from holdfast_jepsen.sim.node.message_engine import member_of
+from holdfast_jepsen.units import MILLISECOND, SECOND
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from holdfast_jepsen.rng import Rng
     from holdfast_jepsen.sim.nemesis.context import FaultContext
+    from holdfast_jepsen.sim.nemesis.scripts import Script, ScriptRunner
+    from holdfast_jepsen.sim.node.stream_engine import StreamEngine
+
+HELD_ACKS: Final = 550 * MILLISECOND
+"""The delay of the entry that adds a learner. Its admission then comes just before the leader dials the refused learner again."""
+LONG_WRITE_MS: Final = (250, 390)  # below the shortest election timeout
+ELECTS_WITHIN: Final = 5 * SECOND
 
 
 class MembershipFaults:
     """Injects membership changes. They have no effect unless the cluster is a `ChangingCluster`."""
 
-    def __init__(self, context: FaultContext) -> None:
+    def __init__(self, context: FaultContext, runner: ScriptRunner) -> None:
         self._context = context
+        self._runner = runner
 
     @property
     def actions(self) -> dict[str, Callable[[Fault, Rng], bool | None]]:
@@ -30,6 +41,7 @@ class MembershipFaults:
         return {
             "add-member": lambda f, r: self._begin(f, r, adds=True),
             "remove-member": lambda f, r: self._begin(f, r, adds=False),
+            JOIN_DURING_WRITE: lambda _, r: self._runner.submit(self._join_during_write(r)),
         }
 
     def _begin(self, fault: Fault, rng: Rng, *, adds: bool) -> bool | None:
@@ -39,3 +51,36 @@ class MembershipFaults:
         cluster.on_changed = lambda: self._context.count(fault.kind)
         cluster.begin_change(rng.choice(cluster.spares if adds else cluster.servers), adds=adds)
         return None
+
+    def _join_during_write(self, rng: Rng) -> Script:
+        """Add a node while the leader's writes lag behind its commits, and cut the leader's power as soon as that node is a voter.
+
+        The cluster is first reduced to three members, so that the election needs the vote of the new one.
+        """
+        cluster = self._context.cluster
+        assert isinstance(cluster, ChangingCluster)
+        while len(cluster.servers) > 3:
+            yield lambda: cluster.may_change(adds=False)
+            cluster.begin_change(rng.choice(cluster.servers), adds=False)
+            yield lambda: not cluster.is_changing
+        yield lambda: cluster.may_change(adds=True)
+        leader, joiner = cluster.leader, rng.choice(cluster.spares)
+        assert leader is not None
+        try:
+            for name in sorted(set(cluster.names) - {leader.name}):
+                cluster.network.block(name, leader.name)
+            cluster.begin_change(joiner, adds=True)
+            cast("StreamEngine", leader.engine).change_membership(member_of(joiner.name), adds=True)
+            yield HELD_ACKS
+            cluster.network.heal()
+            write_ns = rng.between(*LONG_WRITE_MS) * MILLISECOND * cluster.world.pace
+            leader.sync_slowdown = write_ns // leader.settings.sync_ns
+            yield lambda: joiner.name in cluster.invariants.configurations.voters
+            if cluster.leader is leader:
+                self._context.count(JOIN_DURING_WRITE)
+                leader.lose_power(rng)
+                failure = f"the healthy majority with the new voter {joiner.name} elected no leader"
+                yield Step(lambda: cluster.leader, ELECTS_WITHIN, failure)
+        finally:
+            leader.sync_slowdown = 1
+            leader.start()

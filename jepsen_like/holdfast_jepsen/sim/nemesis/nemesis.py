@@ -83,15 +83,12 @@ class Nemesis(FaultContext):
             "reset": lambda f, r: self._connection(cluster.network.reset, r),
             "supersede": lambda f, r: self._connection(cluster.network.supersede, r),
         }
-        self._actions |= (
-            MachineFaults(self).actions
-            | MembershipFaults(self).actions
-            | LimitChanges(self).actions
-        )
+        self._actions |= MachineFaults(self).actions | LimitChanges(self).actions
         damage = DamageFaults(self)
         self._actions |= Outages(self).actions | damage.actions
         self._scripts = ScriptRunner(self)
         self._actions |= Disasters(self, self._scripts, damage).actions
+        self._actions |= MembershipFaults(self, self._scripts).actions
         self._actions |= Steering(self, self._scripts).actions
         self._actions |= LeadershipScripts(self, self._scripts).actions
         for fault in plan:

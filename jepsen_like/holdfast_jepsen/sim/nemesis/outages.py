@@ -6,9 +6,11 @@ A run with such a fault uses the product's default timeouts and size limits, and
 from __future__ import annotations
 
 import functools
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from holdfast_jepsen.nemesis.schedule import MOVE, PROXY_KINDS, Fault
+from holdfast_jepsen.sim.checker.availability import SLOW_SYNC_MAX
 from holdfast_jepsen.sim.membership import ChangingCluster
 from holdfast_jepsen.units import MILLISECOND, SECOND
 
@@ -23,6 +25,12 @@ MOVE_STEP: Final = SECOND
 ONE_SLOW_DISK_MS: Final = (50, 100, 200, 350, 500)
 ALL_SLOW_DISKS_MS: Final = (100, 250, 500, 500)
 """The durations of one fsync to draw from when every node's disk is slow."""
+FIRST_SYNCS_MS: Final = (30, 330)
+GROWTH_FACTORS: Final = (1.2, 1.5, 2.0, 4.0, 4.5)
+LAST_SYNCS_MS: Final = (1_000, 4_000)
+"""The range of the longest sync of a dying disk, after which the disk hangs or recovers."""
+HANG_SHARE: Final = 0.7
+TERMS_WHILE_SLOWING_MAX: Final = 1
 
 
 class Outages:
@@ -46,6 +54,9 @@ class Outages:
             "slow-disks": lambda f, r: self._slow(self._cluster.servers, ALL_SLOW_DISKS_MS, f, r),
             "hung-leader-disk": lambda f, r: self._hang(self._leader(), f),
             "hung-follower-disk": lambda f, r: self._hang(self._follower(r), f),
+            "dying-leader-disk": lambda f, r: self._wear_out(self._leader(), f, r),
+            "dying-disk": lambda f, r: self._wear_out([self._context.any_server(r)], f, r),
+            "slowing-disks": self._slow_down_together,
             "power-leader": self._power_off_leader,
             "cut-leader-clients": self._cut_leader_from_clients,
             MOVE: self._move,
@@ -70,6 +81,44 @@ class Outages:
                 fault.duration, ("sync", server.name), server.delay_syncs, delay, 0
             )
         return bool(servers)
+
+    def _wear_out(self, servers: list[Server], fault: Fault, rng: Rng) -> bool:
+        """Let the syncs of `servers` grow, until their disks recover or hang for the rest of the fault."""
+        longest = rng.between(*LAST_SYNCS_MS) * MILLISECOND
+        elapsed = self._grow_syncs(servers, fault, longest, rng)
+        if rng.chance(HANG_SHARE):
+            rest = replace(fault, duration=fault.duration - elapsed)
+            self._context.after(elapsed, self._hang, servers, rest)
+        self._context.after(elapsed, self._delay_syncs, servers, 0)
+        return bool(servers)
+
+    def _slow_down_together(self, fault: Fault, rng: Rng) -> bool:
+        """Let the syncs of all nodes grow alike, and check that leadership does not churn, since no node is a better leader."""
+        cluster, term = self._cluster, self._cluster.highest_term
+        duration = min(fault.duration, self._context.ends_at - cluster.world.now - 1)
+
+        def finish() -> None:
+            self._delay_syncs(cluster.servers, 0)
+            if (terms := cluster.highest_term - term) > TERMS_WHILE_SLOWING_MAX:
+                cluster.invariants.report_violation(f"{terms} terms began on equally slow disks")
+
+        self._grow_syncs(cluster.servers, fault, SLOW_SYNC_MAX, rng)
+        self._context.after(duration, finish)
+        return True
+
+    def _grow_syncs(self, servers: list[Server], fault: Fault, longest: int, rng: Rng) -> int:
+        """Make each sync longer than the last by one factor, up to `longest`. Return the time that this takes within `fault`."""
+        delay, factor = rng.between(*FIRST_SYNCS_MS) * MILLISECOND, rng.choice(GROWTH_FACTORS)
+        elapsed, end = 0, self._cluster.world.now + fault.duration
+        while elapsed < fault.duration and delay < longest * factor:
+            self._context.after(elapsed, self._delay_syncs, servers, min(delay, longest), end)
+            elapsed, delay = elapsed + min(delay, longest), int(delay * factor)
+        return min(elapsed, fault.duration)
+
+    def _delay_syncs(self, servers: list[Server], delay: int, until: int | None = None) -> None:
+        for server in servers:
+            self._cluster.world.note(f"{server.name} syncs in {delay // MILLISECOND} ms")
+            server.delay_syncs(delay, until)
 
     def _hang(self, servers: list[Server], fault: Fault) -> bool:
         for server in servers:

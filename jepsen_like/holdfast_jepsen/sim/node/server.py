@@ -194,6 +194,8 @@ class Server:
         self.sync_slowdown = 1
         self.sync_delay = 0
         """The nanoseconds that each sync of a slow disk takes."""
+        self.slow_until: int | None = None
+        """The time after which a write's further syncs are fast again, if that is known."""
         self.writer_syncs: int | None = None
         """While the journal's writer runs a write, the number of its syncs on a slow disk. They do not block the process."""
         self.disk_hung_until = 0
@@ -424,9 +426,9 @@ class Server:
         if self.http_port is not None:
             self.http_port.close(silently=silently)
 
-    def delay_syncs(self, delay: int) -> None:
-        """Make each sync take `delay` nanoseconds; 0 ends the fault."""
-        self.sync_delay = delay
+    def delay_syncs(self, delay: int, until: int | None = None) -> None:
+        """Make each sync take `delay` nanoseconds; 0 ends the fault, which the caller may announce with `until`."""
+        self.sync_delay, self.slow_until = delay, until
         self._update_disk_hook()
 
     def hang_disk(self, until: int) -> None:

@@ -67,6 +67,8 @@ class SimulatedWriter:
         if isinstance(write.error, Crashed):
             raise write.error
         write.has_ended = False
+        if server.slow_until is not None:
+            syncs = min(syncs, 1 + (server.slow_until - self._started_at) // server.sync_delay)
         self._ends_at = self._started_at + server.write_ns + syncs * server.sync_delay
         # The syncs have run at one instant, so the node gets to time only the last one.
         write.sync_started_at = began + max(syncs - 1, 0) * server.sync_delay / SECOND

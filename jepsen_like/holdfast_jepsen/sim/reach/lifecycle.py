@@ -1,23 +1,28 @@
-"""Coverage counters for the turns in a cluster's life, such as its founding, and the presets that provoke them.
-
-The presets that leave the workload free run `payment`, so that its rare situations do not depend on one seed.
-"""
+"""Coverage counters for the turns in a cluster's life (its founding, a join, a dying disk), and the presets that provoke them."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from holdfast_coordinator.raft.membership.peers import FOUNDER, PeerRegistry
+from holdfast_coordinator.raft.membership.reconfiguration import Membership
+from holdfast_jepsen.nemesis import generators, schedule
 from holdfast_jepsen.sim.founding import check_foundings
 from holdfast_jepsen.sim.node.server import Server
+from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 from holdfast_jepsen.sim.options import RunOptions
+from holdfast_jepsen.sim.pace import STRETCH
 from holdfast_jepsen.sim.probes import Probe
 from holdfast_jepsen.sim.reach import payments
+from holdfast_jepsen.sim.sizes import SHIPPED, SIZES
+from holdfast_jepsen.units import MILLISECOND
 
+THREADED_WRITE_NS: Final = 2 * MILLISECOND * STRETCH  # just too long to run in place
 _PAYMENTS: Final = replace(
     payments.SCENARIOS[payments.CHANGING_PAYMENTS],
-    parameters=lambda drawn, _: replace(drawn, clients=3),
+    parameters=lambda drawn, _: replace(drawn, clients=2),
 )
 
 
@@ -33,9 +38,23 @@ PROBES: Final[tuple[Probe, ...]] = (
           before=lambda server, _: _is_founding(server)),
     Probe("a founder with a new disk meets the cluster", PeerRegistry, "_record_refusal",
           before=lambda registry, peer, theirs: theirs.state == FOUNDER and peer in registry.known),
+    Probe("a learner connects before the leader has stored its admission", Membership, "on_peer_connected",
+          before=lambda it, peer: it._replica.raft.is_leader and it._history[-1].learner and peer in it._registry.known
+          and it._registry.known[peer].admission > it._replica.journal.durable_index),
+    Probe("a leader's slow syncs grow longer", Server, "delay_syncs",
+          before=lambda server, delay, *_: 0 < server.sync_delay < delay and server.engine and server.engine.is_leader),
 )
-# fmt: on
 
 SCENARIOS: Final[dict[str, RunOptions]] = {
-    "foundings": replace(_PAYMENTS, older_backup_share=1.0, also_check=check_foundings),
+    "foundings": replace(_PAYMENTS, also_check=check_foundings),
+    "joins": replace(
+        _PAYMENTS,
+        plan=None,
+        kinds=("skew",),
+        settings=lambda drawn: replace(drawn, engine_class=StreamEngine, sync_ns=THREADED_WRITE_NS, uncommitted_max=1024),
+        thresholds={name: SHIPPED for _, name, _ in SIZES},
+        more_faults=partial(generators.draw_scripts, kinds=(schedule.JOIN_DURING_WRITE,) * 2),
+    ),
+    "dying-disks": RunOptions(size=3, workload="hot-key", kinds=schedule.DYING_DISKS,
+                              parameters=lambda drawn, _: replace(drawn, clients=1)),
 }
