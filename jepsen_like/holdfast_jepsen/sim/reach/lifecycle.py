@@ -55,6 +55,5 @@ SCENARIOS: Final[dict[str, RunOptions]] = {
         thresholds={name: SHIPPED for _, name, _ in SIZES},
         more_faults=partial(generators.draw_scripts, kinds=(schedule.JOIN_DURING_WRITE,) * 2),
     ),
-    "dying-disks": RunOptions(size=3, workload="hot-key", kinds=schedule.DYING_DISKS,
-                              parameters=lambda drawn, _: replace(drawn, clients=1)),
+    "dying-disks": RunOptions(size=3, workload="hot-key", kinds=schedule.DYING_DISKS),
 }
