@@ -58,7 +58,7 @@ class KnownCluster:
             self._reported_id = self.id
             log.error(
                 "%s is not the cluster that this process has used before: it lacks those records, and has other fences. "
-                "Locks work, but once and payment are refused. Check the endpoints, and run `holdfast doctor`",
+                "Locks work, but once and payment are refused. Check the endpoints; a refused call names the remedy",
                 endpoint,
             )
 

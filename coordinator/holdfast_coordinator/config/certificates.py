@@ -180,7 +180,7 @@ class CertificateReloader(FileReloader[T]):
     def contexts(self) -> T:
         """Return the last good TLS contexts for a new connection."""
         if self.value is not self.read():
-            log.warning("%s has read its new certificate", self.owner)
+            log.info("%s has read its new certificate", self.owner)
         return self.value
 
 

@@ -4,8 +4,8 @@
 # changed while the cluster serves (docs/operations/deployment.md).
 replicas: 3
 
-# serve: the nodes run. stopped: there are no pods; unlike `kubectl scale`, this lasts through `helm upgrade`. restore: the pods mount their
-# volumes and run no node (docs/operations/restoring-on-kubernetes.md). Go through `stopped` before and after `restore`.
+# serve: the nodes run. stopped: there are no pods; use it instead of `kubectl scale`, which `helm upgrade` undoes. restore: the pods mount
+# their volumes and run no node (docs/operations/restoring-on-kubernetes.md). Go through `stopped` before and after `restore`.
 mode: serve
 
 # true: upgrade although a node is down, because this upgrade repairs it. The cluster may pause (docs/operations/deployment.md).

@@ -33,7 +33,7 @@ export class KnownCluster {
     if (this.#reportedId === this.id) return;
     this.#reportedId = this.id;
     warn(
-      "this is not the cluster that this process has used before: it lacks those records, and has other fences. Locks work, but once is refused. Check the endpoints, and run `holdfast doctor`",
+      "this is not the cluster that this process has used before: it lacks those records, and has other fences. Locks work, but once and payment are refused. Check the endpoints; a refused call names the remedy",
     );
   }
 }
