@@ -16,7 +16,7 @@ from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_jepsen.mutation.scoreboard.mutants import BY_NAME
 from holdfast_jepsen.nemesis.schedule import DYING_DISKS
 from holdfast_jepsen.sim import reach
-from holdfast_jepsen.sim.founding import Founding, check_foundings
+from holdfast_jepsen.sim.nemesis.founding import Founding, check_foundings
 from holdfast_jepsen.sim.node import stream_engine
 from holdfast_jepsen.sim.options import RunOptions
 from holdfast_jepsen.sim.run import run

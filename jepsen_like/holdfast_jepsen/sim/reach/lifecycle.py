@@ -9,7 +9,7 @@ from typing import Final
 from holdfast_coordinator.raft.membership.peers import FOUNDER, PeerRegistry
 from holdfast_coordinator.raft.membership.reconfiguration import Membership
 from holdfast_jepsen.nemesis import generators, schedule
-from holdfast_jepsen.sim.founding import check_foundings
+from holdfast_jepsen.sim.nemesis.founding import check_foundings
 from holdfast_jepsen.sim.node.server import Server
 from holdfast_jepsen.sim.node.stream_engine import StreamEngine
 from holdfast_jepsen.sim.options import RunOptions
