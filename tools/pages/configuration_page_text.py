@@ -37,10 +37,8 @@ An even number of nodes tolerates no more losses than the odd number below it, a
 With `HOLDFAST_LISTEN_ON_LOOPBACK=1`, a node also opens its HTTP and Redis ports on 127.0.0.1, with the same TLS and access rules.
 The Helm chart sets it for `kubectl port-forward`.
 
-With `HOLDFAST_LISTEN_ON_LOOPBACK=1`, a node also opens its HTTP and Redis ports on 127.0.0.1, with the same TLS and access rules.
-The Helm chart sets it for `kubectl port-forward`.
-
 TLS private keys can only be given as files. Secrets never appear in output, logs or errors.
+Clients have [variables of their own](../operations/security.md#credentials-of-a-client), and read those files again while they run.
 
 ## Empty settings
 
