@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Generic, TypeVar
 
-log = logging.getLogger(__name__)
+log: logging.Logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -15,12 +15,15 @@ T = TypeVar("T")
 class FileReloader(Generic[T]):
     """The last good value of some files. `load` builds it, given the former one. Only its first failure is raised."""
 
-    retries_unchanged_files = True
+    retries_unchanged_files: bool = True
 
     def __init__(self, paths: Iterable[Path], load: Callable[[T | None], T], owner: str) -> None:
-        self.paths, self._load, self.owner = tuple(paths), load, owner
+        self.paths: tuple[Path, ...] = tuple(paths)
+        self.owner: str = owner
+        self._load = load
         # Versions are taken before loading, so that a change in between causes another load.
-        self._versions, self.value = self._read_versions(), load(None)
+        self._versions = self._read_versions()
+        self.value: T = load(None)
         self.failed_versions: object = None
         if not all(path.is_file() for path in self.paths):
             self.paths = ()  # a pipe cannot be read again
