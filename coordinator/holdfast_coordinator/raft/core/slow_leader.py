@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from holdfast_coordinator.raft.core import message_filter
+from holdfast_coordinator.raft.core import message_filter, sync_history
 
 if TYPE_CHECKING:
     from holdfast_coordinator.raft.core.leadership_transfer import LeadershipTransfer
@@ -63,7 +63,10 @@ class SlowLeaderTransfer:
             return
         sync_seconds = now - write.sync_started_at
         if sync_seconds <= replica.config.election_s[0]:
-            sync_seconds = self._syncs.slow_disk_seconds
+            is_still_slow = (
+                self._syncs.latest_seconds or sync_seconds >= sync_history.SLOW_SYNC_SECONDS
+            )
+            sync_seconds = self._syncs.slow_disk_seconds if is_still_slow else 0.0
         commit_seconds = max(self._slowest_commit, self._previous_slowest_commit)
         may_transfer = now >= self._held_down_until and not self._transfer.is_in_progress
         if may_transfer and sync_seconds > SPEEDUP_MIN * commit_seconds:

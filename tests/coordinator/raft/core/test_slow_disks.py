@@ -17,7 +17,7 @@ from holdfast_coordinator.raft.core.messages import (
     Vote,
     VoteRequest,
 )
-from holdfast_coordinator.raft.core.slow_leader import HOLD_DOWN_SECONDS
+from holdfast_coordinator.raft.core.slow_leader import COMMIT_PERIOD_SECONDS, HOLD_DOWN_SECONDS
 
 
 class TestSlowLeader:
@@ -127,6 +127,19 @@ class TestSlowLeader:
             longest_gap = max(longest_gap, cluster.now - applied_at)
         assert cluster.leader not in (dying, None)
         assert longest_gap < 0.9
+
+    def test_leader_whose_disk_has_just_recovered_does_not_hand_over(self) -> None:
+        cluster = SlowCluster(interval=0.05)
+        node, term = cluster.roles()[0], cluster.term
+        cluster.set_disks(0.1)
+        cluster.run_for(0.5)
+        cluster.set_disks(FAST, *cluster.roles()[1:])
+        cluster.run_for(node.kernel._slow_leader._period_ends_at - cluster.now)
+        cluster.run_for(COMMIT_PERIOD_SECONDS - 1)  # the slow commits count for one more second
+        cluster.set_disks(0.005, node)
+        assert node.kernel.timing.slow_sync_ms == 100
+        cluster.run_for(5)
+        assert cluster.term == term
 
     def test_slow_leader_resumes_within_a_second_if_its_chosen_successor_falls_silent(self) -> None:
         cluster = SlowCluster(5, interval=0.05)
