@@ -1,15 +1,15 @@
-// What a client sends when it has more calls than places, against scripted nodes on loopback.
+// What a client sends when it has more calls than places, against scripted nodes in virtual time.
 
 import assert from "node:assert/strict";
 import { getEventListeners, once } from "node:events";
 import { test } from "node:test";
-import { setImmediate as nextTurn } from "node:timers/promises";
 import { Admission } from "../dist/connection/admission.js";
 import { Gate } from "../dist/connection/gate.js";
 import { warn } from "../dist/errors.js";
 import { connect } from "../dist/index.mjs";
 import { watchWarnings } from "./kit.mjs";
 import { HEALTHY, problem, SILENT, startNode } from "./nodes.mjs";
+import { sleep } from "./time.mjs";
 
 const [PLACES, SLOTS, TURNS] = [128, 512, 8];
 const HELD = { problem: { code: "held" } };
@@ -20,8 +20,7 @@ const listKeys = (node) => node.received("locks/acquire").map((each) => each.key
 const listWaiting = (node) => node.received("locks/acquire").filter((each) => each.wait_ms > 0);
 
 async function waitForAcquires(node, isEnough) {
-  const signal = AbortSignal.timeout(60_000);
-  while (!isEnough()) await once(node.server, "locks/acquire", { signal });
+  while (!isEnough()) await once(node.server, "locks/acquire");
 }
 
 /** Start a client whose places are all taken by acquires that the node answers only after `resume`. */
@@ -179,19 +178,14 @@ for (const [isPatient, isMoving, granted] of [
   [false, true, 10],
   [true, false, 0],
 ]) {
-  test(`waiters outlast their wait in a queue only if it moves (${isMoving}) and they are patient (${isPatient})`, async (t) => {
-    t.mock.timers.enable({ apis: ["setTimeout"] });
-    const clock = t.mock.method(performance, "now", () => 0);
+  test(`waiters outlast their wait in a queue only if it moves (${isMoving}) and they are patient (${isPatient})`, async () => {
     const [admission, asking] = [new Admission(15_000), []];
     const ask = ({ waitUntil }) =>
       new Promise((answer) => (waitUntil ? asking.push(answer) : answer(HELD)));
     const terms = { subject: "k", line: "k", waitMs: 30_000, isPatient, signals: [] };
     const calls = range(12, () => admission.acquire(terms, ask));
     for (let step = 1; step <= 14; step++) {
-      await nextTurn();
-      clock.mock.mockImplementation(() => step * 11_000);
-      t.mock.timers.tick(11_000);
-      await nextTurn();
+      await sleep(11_000);
       if (isMoving || step > 2) asking.shift()?.(isMoving ? { hold: step } : HELD);
     }
     assert.equal((await Promise.all(calls)).filter((each) => each.hold).length, granted);

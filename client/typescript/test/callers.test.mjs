@@ -3,8 +3,9 @@
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { after, test } from "node:test";
-import { connect, LockLost } from "../dist/index.mjs";
-import { post, watchWarnings } from "./kit.mjs";
+import { LockLost } from "../dist/index.mjs";
+import { connect, post } from "./cluster.mjs";
+import { watchWarnings } from "./kit.mjs";
 
 const other = connect();
 after(() => other.close());

@@ -5,9 +5,11 @@ import { randomUUID } from "node:crypto";
 import { EventEmitter, once } from "node:events";
 import { after, test } from "node:test";
 import * as holdfast from "../dist/index.mjs";
-import { post, watchWarnings } from "./kit.mjs";
+import { connect, post } from "./cluster.mjs";
+import { watchWarnings } from "./kit.mjs";
+import { block, sleep } from "./time.mjs";
 
-const { connect, done, NOT_DONE, Pending } = holdfast;
+const { done, NOT_DONE, Pending } = holdfast;
 const hf = connect();
 const other = connect();
 const NOW = { olderThanMs: 0, reopenAfterMs: 0 };
@@ -110,10 +112,10 @@ test("acquireLock excludes others until releaseLock", async (t) => {
   const key = randomUUID();
   assert.equal(await hf.acquireLock(key), true);
   const grant = hf.grantOf(key);
-  assert.deepEqual(
-    [await hf.acquireLock(key), await other.acquireLock(key, { waitMs: 20 })],
-    [false, false],
-  );
+  const waiting = other.acquireLock(key, { waitMs: 20 });
+  await sleep(0);
+  block(20);
+  assert.deepEqual([await hf.acquireLock(key), await waiting], [false, false]);
   assert.deepEqual(
     [await other.releaseLock(key), await hf.releaseLock(key), await hf.releaseLock(key)],
     [false, true, false],
@@ -311,10 +313,7 @@ test("pending work is only looked up, until settle finds its result", async () =
 });
 
 test("passes of reconcile share one heartbeat, which covers their keys", async () => {
-  const readReconcilers = async () => {
-    const url = `${process.env.HOLDFAST_ENDPOINTS.split(",")[0]}/v1/cluster/node`;
-    return (await (await fetch(url)).json()).reconcilers;
-  };
+  const readReconcilers = async () => (await post("cluster/node")).reconcilers;
   const { call, reconcile, prefix } = script([timeout()]);
   await assert.rejects(call(ARGS), /timeout/);
   const before = await readReconcilers();

@@ -3,8 +3,9 @@
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { after, test } from "node:test";
-import { connect, InDoubt, LockLost, NOT_DONE, PayloadMismatch } from "../dist/index.mjs";
-import { post, watchWarnings } from "./kit.mjs";
+import { InDoubt, LockLost, NOT_DONE, PayloadMismatch } from "../dist/index.mjs";
+import { connect, post } from "./cluster.mjs";
+import { watchWarnings } from "./kit.mjs";
 
 const hf = connect();
 after(() => hf.close());

@@ -19,6 +19,8 @@ import type { Target } from "./standby.js";
 export const SILENCE_MS = 1_000;
 /** Repeats a waiting acquire before its 30 s at the cluster are over, which keeps its place in the queue. */
 export const SILENCE_MS_MAX = 10_000;
+/** The least time for which open tries outlast a timeout. After a blocked event loop, timers fire before responses are read. */
+const READ_MS = 50;
 const OPEN_TRIES_MAX = 8;
 /** The time after which an unused connection is closed. */
 const IDLE_SOCKET_MS = 5_000;
@@ -156,6 +158,7 @@ export class Transport {
     let { silenceMs = SILENCE_MS } = options;
     let latest: Exchange | undefined;
     let nextTryAt = 0;
+    let cutOffAt: number | undefined;
     let failures = 0;
     let mayHaveActed = false;
     let cause: Error | undefined;
@@ -193,9 +196,14 @@ export class Transport {
           nextTryAt = now() + (problem?.retry_after_ms ?? 0) + backoff * Math.random();
         }
         for (const signal of signals) signal?.throwIfAborted();
-        const giveUpAt = findDeadline();
+        const [oldest] = open;
+        let giveUpAt = findDeadline();
+        // To cut off a try that has had no time for its response would turn `Unreachable` into `UnknownOutcome`.
+        const silentAt = (oldest?.sentAt ?? 0) + Math.min(this.timeoutMs, SILENCE_MS);
+        if (latest && now() >= giveUpAt) cutOffAt ??= Math.max(silentAt, now() + READ_MS);
+        if (cutOffAt) [giveUpAt, nextTryAt] = [oldest ? cutOffAt : 0, Infinity];
         const isWrongAddress = failures >= count && !this.#hasResponded && !isUncertain();
-        if (latest && (now() >= giveUpAt || isWrongAddress)) {
+        if ((cutOffAt && now() >= giveUpAt) || isWrongAddress) {
           throw buildFailure(path, isUncertain(), cause);
         }
         if (
@@ -210,7 +218,6 @@ export class Transport {
             silenceMs = Math.min(2 * silenceMs, SILENCE_MS_MAX);
             needsNewConnection = true;
           }
-          const [oldest] = open;
           if (oldest && open.size >= OPEN_TRIES_MAX) {
             mayHaveActed ||= oldest.isSent;
             open.delete(oldest);
