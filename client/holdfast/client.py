@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import threading
 import weakref
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, Unpack, cast, overload
@@ -25,7 +26,15 @@ from holdfast.keys.key_validation import to_key_tuple
 from holdfast.lock import Lock
 from holdfast.locking.cluster_calls import ClusterCalls
 from holdfast.locking.core import ClientCore
-from holdfast.locking.decorator import OnHeld, P, R, call_locked, locked_options, warn_if_in_doubt
+from holdfast.locking.decorator import (
+    OnHeld,
+    P,
+    R,
+    call_locked,
+    lock_async_context_manager,
+    locked_options,
+    warn_if_in_doubt,
+)
 from holdfast.locking.flows import Call, run_flow
 from holdfast.once import (
     CLIENT_ATTRIBUTE,
@@ -51,16 +60,14 @@ from holdfast.options import (
 from holdfast.payments.function import PaymentFunction, PaymentKeywords
 from holdfast.payments.outcomes import Outcome
 from holdfast.runtime import forks
-from holdfast.runtime.contexts import ThreadHolderIdentity
 from holdfast.runtime.durations import Duration
-from holdfast.runtime.functions import function_name
+from holdfast.runtime.functions import find_context_manager_kind, function_name
 from holdfast.runtime.mistakes import (
     LockDecorator,
-    UnawaitedCall,
+    begins_when_called,
     guard_unawaited_calls,
     refuse_plain_with,
 )
-from holdfast.sessions.caller_requests import AcquireRecord, record_acquire
 from holdfast.sessions.hold import MANUAL, ClientHold
 from holdfast.sessions.holds import log_nothing_released
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
@@ -78,6 +85,7 @@ if TYPE_CHECKING:
     from holdfast.locking.flows import Flow
     from holdfast.once import NotDone
     from holdfast.results.reconciliation import Reconciliation
+    from holdfast.sessions.hold import AcquireRecord
 
 __all__ = [
     "TIMEOUT_SECONDS",
@@ -170,7 +178,6 @@ class AsyncClient(ClusterCalls):
         self._ports = ports or Ports()
         self._is_closed = False
         self._make_grant = make_grant
-        self._taskless_holder = ThreadHolderIdentity()  # for calls from outside of any task
         self._start_core(is_lazy=False)
         forks.register_for_fork_reset(self)
 
@@ -320,7 +327,8 @@ class AsyncClient(ClusterCalls):
         """Decorate an `async def` so that each call runs under a lock.
 
         Inside the function, `holdfast.current_grant()` returns the grant. A call whose arguments produce an invalid key
-        raises `ValueError`.
+        raises `ValueError`. Over `contextmanager` or `asynccontextmanager`, the lock is held for the whole `with` block; a
+        block cannot be skipped, so it raises `NotAcquired` also with `on_held="skip"`.
 
         Args:
             templates: One or more keys with `{argument}` or `{argument.attribute}` placeholders, rendered with `str()`.
@@ -340,6 +348,12 @@ class AsyncClient(ClusterCalls):
         def decorate(
             function: Callable[P, Awaitable[R]],
         ) -> Callable[P, Coroutine[Any, Any, Any]]:
+            if find_context_manager_kind(function) == "async":
+                return lock_async_context_manager(
+                    function,
+                    KeyTemplates(function, templates),
+                    lambda keys: Lock(self, keys, options),
+                )
             _require_coroutine_function(function)
             keys_for = KeyTemplates(function, templates)
 
@@ -534,6 +548,7 @@ class AsyncClient(ClusterCalls):
             async with AsyncClient(self._settings, self._given_ports) as client:
                 await run_flow(flow, client)
 
+    @begins_when_called
     def acquire_lock(
         self, key: str, wait: Duration | None = 0.0, *, max_hold: Duration | None = None
     ) -> Coroutine[Any, Any, bool]:
@@ -554,11 +569,11 @@ class AsyncClient(ClusterCalls):
             Refused: The request is invalid or not allowed.
             Unreachable: No node responded in time.
         """
-        client, holder = self._current_core().holds.client, self._task_holder()
-        record = record_acquire(client, to_key_tuple(key), holder)
-        call = self._acquire_lock(record, wait, max_hold, holder)
-        return UnawaitedCall(call, "acquire_lock")
+        keys, holder = to_key_tuple(key), self._task_holder()
+        record = self._current_core().holds.begin_manual_acquire(keys[0], holder)
+        return self._acquire_lock(keys, record, wait, max_hold, holder)
 
+    @begins_when_called
     def release_lock(self, key: str | Grant, *, failed: bool = False) -> Coroutine[Any, Any, bool]:
         """Release a lock that `acquire_lock` acquired, from any task. This method never raises.
 
@@ -570,14 +585,14 @@ class AsyncClient(ClusterCalls):
             failed: Whether to record the work as failed and keep its checkpoint, as an exception in a `with` block does.
 
         Returns:
-            True if the cluster acknowledged the release. False if there was nothing to release, which is logged, or if the
-            release is still being retried in the background.
+            True if the cluster acknowledged the release. False if the lock was lost or not the caller's, which is logged, or
+            if the release is still being retried in the background.
         """
         core = self._current_core()
         found = core.holds.find_hold_to_release(key, self._task_holder())
         if failed and not isinstance(found, str):
             found.mark_failed()
-        return UnawaitedCall(self._release_lock(key, found), "release_lock")
+        return self._release_lock(key, found)
 
     def grant_of(self, key: str) -> AsyncGrant | None:
         """Look up the caller's grant from `acquire_lock`, for example to read its fence.
@@ -590,7 +605,7 @@ class AsyncClient(ClusterCalls):
         Returns:
             The grant, or None if the caller does not hold the lock.
         """
-        hold = self._current_core().holds.find_manual_hold(key, self._task_holder())
+        hold = self._current_core().holds.find_own_hold(key, self._task_holder())
         return cast("AsyncGrant | None", hold and hold.grant)
 
     def report_late_write(self, stale: Stale) -> None:
@@ -645,6 +660,7 @@ class AsyncClient(ClusterCalls):
 
     async def _acquire_lock(
         self,
+        keys: tuple[str, ...],
         record: AcquireRecord,
         wait: Duration | None,
         max_hold: Duration | None,
@@ -654,9 +670,9 @@ class AsyncClient(ClusterCalls):
         core = self._current_core()
         core.loop.bind_running_loop()
         try:
-            hold = await core.acquirer.acquire(record.keys, options, holder, MANUAL)
+            hold = await core.acquirer.acquire(keys, options, holder, MANUAL)
         except BaseException as error:
-            core.holds.note_refusal(record)
+            core.holds.note_refusal(record, holder)
             if not isinstance(error, NotAcquired):
                 raise
             warn_if_in_doubt(error)
@@ -672,11 +688,11 @@ class AsyncClient(ClusterCalls):
         return await found.release_innermost()
 
     def _task_holder(self) -> object:
-        """Return the current task as the lock holder, or one shared holder for calls made outside any task."""
+        """Return the current task as the lock holder, or the thread for a call that is made outside any task."""
         try:
-            return self._core.loop.current_task() or self._taskless_holder
+            return self._core.loop.current_task() or threading.current_thread()
         except RuntimeError:  # no event loop runs here
-            return self._taskless_holder
+            return threading.current_thread()
 
     def __repr__(self) -> str:
         # Endpoints may carry credentials, and keys personal data: neither is shown.

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from holdfast.grant import NOT_PICKLABLE_MESSAGE
 from holdfast.runtime.mistakes import ActsWhenUsed, guard_unawaited_calls, refuse_plain_with
+from holdfast.sessions.ownership import is_in_context
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from holdfast.grant import Grant
     from holdfast.locking.core import ClientCore
     from holdfast.options import LockOptions
@@ -28,29 +31,78 @@ class CoreProvider(Protocol):
     def _current_core(self) -> ClientCore: ...
 
 
-class SingleUserLock(ActsWhenUsed):
-    """The base class of the blocking and asynchronous lock objects. Only one task or thread may use a lock object at a time."""
+class LockEntry:
+    """One use of a lock object, from its acquire to its release. It is the user of its hold."""
 
+    __slots__ = ("cancelling_before", "driver", "has_cancelled", "hold", "is_block", "task")
+
+    hold: ClientHold
+    driver: Any
+    """The driver of a blocking client."""
+    task: asyncio.Task[object]
+    cancelling_before: int
+
+    def __init__(self, *, is_block: bool) -> None:
+        self.is_block: bool = is_block
+        self.has_cancelled: bool = False
+
+    def cancel_task(self) -> None:
+        """Cancel the body of an `async with` block, because its lock is lost."""
+        if self.is_block and not self.has_cancelled:
+            self.has_cancelled = True
+            self.task.cancel("the lock was lost")
+
+
+class SharableLock(ActsWhenUsed):
+    """The base class of the blocking and asynchronous lock objects, which any number of tasks and threads may share."""
+
+    _entries: dict[LockEntry, None]
+    _keys: tuple[str, ...]
     _refused: weakref.WeakSet[object] | None = None
+
+    def _find_entry(self, find_caller: Callable[[], object]) -> LockEntry | None:
+        """Return the use that the caller ends: its own innermost one, or else the oldest, which was begun on another thread."""
+        entries = list(self._entries)
+        if len(entries) > 1:
+            caller = find_caller()
+            here = [each for each in entries if is_in_context(each.hold)]
+            own = [each for each in here if each.hold.caller is caller]
+            entries = own[-1:] or here or entries
+        return entries[0] if entries else None
+
+    def _forget_released(self) -> None:
+        """Drop the uses that began with `acquire` and were ended by `release_lock(grant)`."""
+        for entry in list(self._entries):
+            if not entry.is_block and entry not in entry.hold.users:
+                self._entries.pop(entry, None)
 
     def _note_refusal(self, caller: object) -> None:
         if self._refused is None:
             self._refused = weakref.WeakSet()
         self._refused.add(caller)
 
-    def _check_release(self, caller: object, user: object) -> None:
-        """Raise `RuntimeError` if `caller` failed to acquire this lock object and now tries to release it while `user` holds it."""
-        if user is not None and caller is not user and caller in (self._refused or ()):
+    def _prepare_release(self, caller: object, *, failed: bool) -> None:
+        """Raise `RuntimeError` if `caller` failed to acquire this lock object, and would now release another caller's lock."""
+        if (entry := self._find_entry(lambda: caller)) is None:
+            return
+        if caller is not entry.hold.caller and caller in (self._refused or ()):
             raise RuntimeError(
-                "the caller's acquire of this lock object failed, so it has nothing to release; make one for each block"
+                "the caller's acquire of this lock object failed, so it has nothing to release"
             )
+        if failed:
+            entry.hold.mark_failed()
+
+    def __repr__(self) -> str:
+        # Keys may be personal data: they are left out.
+        state = ", ".join(repr(each.hold.grant) for each in list(self._entries)) or "idle"
+        return f"<{type(self).__name__} keys={len(self._keys)} {state}>"
 
 
 @guard_unawaited_calls
-class Lock(SingleUserLock, Generic[G]):
+class Lock(SharableLock, Generic[G]):
     """A lock for `async with`, created by `AsyncClient.lock`.
 
-    The object can be reused after its block has ended, but not by two blocks at once.
+    Tasks and threads may share the object. Each of them acquires the lock anew.
     """
 
     _truth_remedy = (
@@ -62,11 +114,7 @@ class Lock(SingleUserLock, Generic[G]):
         self._client = client
         self._keys = keys
         self._options = options
-        self._task: asyncio.Task[object] | None = None  # from when it asks until it leaves
-        self._hold: ClientHold | None = None
-        self._cancelling_before = 0
-        self._is_block = True
-        self._has_cancelled = False
+        self._entries = {}
 
     async def acquire(self) -> G:
         """Acquire the lock without a block.
@@ -79,13 +127,12 @@ class Lock(SingleUserLock, Generic[G]):
         Raises:
             NotAcquired: The lock was not granted within `wait`.
         """
+        self._forget_released()
         try:
-            grant = await self.__aenter__()
+            return await self.__aenter__(is_block=False)
         except BaseException:
             self._note_refusal(asyncio.current_task())
             raise
-        self._is_block = False
-        return grant
 
     async def release(self, *, failed: bool = False) -> None:
         """Release the lock, from any task.
@@ -97,44 +144,34 @@ class Lock(SingleUserLock, Generic[G]):
             LockLost: The lock was lost while it was held.
             RuntimeError: The lock was not acquired, or the caller's own acquire failed.
         """
-        self._check_release(asyncio.current_task(), self._task)
-        if failed and self._hold is not None:
-            self._hold.mark_failed()
-        self._is_block = True
+        self._prepare_release(asyncio.current_task(), failed=failed)
         await self.__aexit__(None, None, None)
 
-    async def __aenter__(self) -> G:
+    async def __aenter__(self, *, is_block: bool = True) -> G:
         self._is_used = True
-        if self._task is not None:
-            raise RuntimeError("this lock object is in use; make one for each block")
         core = self._client._current_core()  # noqa: SLF001 - the client's interface for its locks
         task = core.loop.bind_and_get_task()
         if task is None:
             raise RuntimeError("a lock is entered in a task")
-        self._task = task
-        try:
-            if core.requester.admission.places.free <= 0:
-                await core.acquirer.wait_while_crowded()
-            hold = self._hold = await core.acquirer.acquire(
-                self._keys, self._options, task, self, self._cancel_task_on_lock_loss
-            )
-        except BaseException:
-            self._task = None
-            raise
-        self._cancelling_before = task.cancelling()
-        return hold.grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
+        entry = LockEntry(is_block=is_block)
+        entry.task = task
+        if core.requester.admission.places.free <= 0:
+            await core.acquirer.wait_while_crowded()
+        entry.hold = await core.acquirer.acquire(
+            self._keys, self._options, task, entry, entry.cancel_task
+        )
+        self._entries[entry] = None
+        entry.cancelling_before = task.cancelling()
+        return entry.hold.grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
 
     async def __aexit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
-        hold, task = self._hold, self._task
-        if hold is None or task is None:
+        if (entry := self._find_entry(asyncio.current_task)) is None:
             raise RuntimeError("the lock was not entered")
-        self._hold = self._task = None
+        del self._entries[entry]
+        hold = entry.hold
         loss = hold.find_loss()
-        is_ours_alone = False
-        if self._has_cancelled:
-            self._has_cancelled = False
-            is_ours_alone = task.uncancel() <= self._cancelling_before
-        if hold.leave(self, exc) and hold.session.prepare_release(hold):
+        is_ours_alone = entry.has_cancelled and entry.task.uncancel() <= entry.cancelling_before
+        if hold.leave(entry, exc) and hold.session.prepare_release(hold):
             await hold.session.send_release(hold)
         if loss is None:
             return
@@ -152,17 +189,7 @@ class Lock(SingleUserLock, Generic[G]):
     def __reduce__(
         self,
     ) -> tuple[type[Lock[G]], tuple[CoreProvider, tuple[str, ...], LockOptions]]:
-        if self._task is not None:
+        if self._entries:
             raise TypeError(NOT_PICKLABLE_MESSAGE)
         self._is_used = True
         return type(self), (self._client, self._keys, self._options)
-
-    def __repr__(self) -> str:
-        # Keys may be personal data: they are left out.
-        state = "idle" if self._hold is None else repr(self._hold.grant)
-        return f"<Lock keys={len(self._keys)} {state}>"
-
-    def _cancel_task_on_lock_loss(self) -> None:
-        if self._is_block and self._task is not None and not self._has_cancelled:
-            self._has_cancelled = True
-            self._task.cancel("the lock was lost")

@@ -5,12 +5,17 @@ from collections import Counter
 import pytest
 
 from holdfast.blocking import calling_task, client
-from holdfast.sessions import caller_requests, holds
+from holdfast.sessions import holds, ownership
 from holdfast_jepsen.threads.careless_tasks import ROUTES, run_seed
 
 SEEDS = range(40)
 
 pytestmark = pytest.mark.slow
+
+
+class Forgetful(dict):
+    def setdefault(self, _, default):
+        return default
 
 
 def test_no_order_of_careless_tasks_breaks_an_invariant():
@@ -29,7 +34,7 @@ def test_no_order_of_careless_tasks_breaks_an_invariant():
     [
         (client, "find_calling_task", lambda: None, "a refused task has released"),
         (calling_task, "call_with_value", lambda _, __, call, *args: call(*args), "a refused task"),
-        (caller_requests.AcquireRecord, "remember_for_caller", lambda _: None, "a refused task"),
+        (ownership, "_requests", Forgetful(), "a refused task"),
         (holds, "is_in_context", lambda _: True, "without having the key to itself"),
         (holds, "is_in_context", lambda _: False, "child task could not enter"),
     ],

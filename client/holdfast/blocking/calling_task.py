@@ -5,21 +5,24 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
+import math
 import weakref
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from holdfast.runtime.context import call_with_value
 from holdfast.runtime.functions import FunctionProxy
+from holdfast.sessions.ownership import moments
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 F = TypeVar("F", bound="Callable[..., object]")
 
-_delegating: Final[contextvars.ContextVar[weakref.ref[asyncio.Task[Any]] | None]] = (
+_delegating: Final[contextvars.ContextVar[tuple[weakref.ref[asyncio.Task[Any]], int] | None]] = (
     contextvars.ContextVar("holdfast delegating task", default=None)
 )
+"""The task that has looked up the running method, and the moment at which it did."""
 
 
 def find_running_task() -> asyncio.Task[Any] | None:
@@ -32,8 +35,14 @@ def find_running_task() -> asyncio.Task[Any] | None:
 
 def find_calling_task() -> asyncio.Task[Any] | None:
     """Return the running asyncio task or, on a worker thread, the task that delegated this call. Otherwise return None."""
-    task, reference = find_running_task(), _delegating.get()
-    return reference() if task is None and reference is not None else task
+    task, lookup = find_running_task(), _delegating.get()
+    return lookup[0]() if task is None and lookup is not None else task
+
+
+def find_lookup_moment() -> float:
+    """Return the moment at which a task looked up the method that this thread runs for it, or infinity for a direct call."""
+    lookup = _delegating.get()
+    return math.inf if lookup is None or find_running_task() else lookup[1]
 
 
 def acts_for_task(method: F) -> F:
@@ -52,5 +61,6 @@ class _TaskBoundMethod(FunctionProxy):
             return method
         if (task := find_running_task()) is None:
             return MethodType(method, instance)
-        call = functools.partial(call_with_value, _delegating, weakref.ref(task), method)
+        lookup = weakref.ref(task), next(moments)
+        call = functools.partial(call_with_value, _delegating, lookup, method)
         return MethodType(functools.update_wrapper(call, method), instance)

@@ -19,6 +19,7 @@ from holdfast.blocking.callbacks import ThreadedCallback, wrap_threaded_callback
 from holdfast.blocking.calling_task import (
     acts_for_task,
     find_calling_task,
+    find_lookup_moment,
     find_running_task,
 )
 from holdfast.blocking.cluster_calls import BlockingClusterCalls
@@ -31,7 +32,15 @@ from holdfast.errors import ClientClosed, NotAcquired
 from holdfast.exits import is_work_failure
 from holdfast.keys.key_templates import KeyTemplates
 from holdfast.keys.key_validation import to_key_tuple
-from holdfast.locking.decorator import OnHeld, P, R, call_locked, locked_options, warn_if_in_doubt
+from holdfast.locking.decorator import (
+    OnHeld,
+    P,
+    R,
+    call_locked,
+    lock_context_manager,
+    locked_options,
+    warn_if_in_doubt,
+)
 from holdfast.locking.flows import Call
 from holdfast.once import (
     CLIENT_ATTRIBUTE,
@@ -62,12 +71,16 @@ from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.contexts import ThreadHolderIdentity
 from holdfast.runtime.docstrings import share_docstring
 from holdfast.runtime.durations import Duration
-from holdfast.runtime.functions import function_name, is_coroutine_or_generator
+from holdfast.runtime.functions import (
+    find_context_manager_kind,
+    function_name,
+    is_coroutine_or_generator,
+)
 from holdfast.runtime.mistakes import LockDecorator
 from holdfast.runtime.threads import new_caller_local
 from holdfast.sessions import holds
-from holdfast.sessions.caller_requests import record_acquire, record_release
 from holdfast.sessions.hold import MANUAL, ClientHold
+from holdfast.sessions.ownership import record_release, remember_request
 from holdfast.settings import TIMEOUT_SECONDS, TTL_SECONDS, Omitted, Ports, Settings, settings_of
 from holdfast.stores.store_address import SqlEngine, SqlUrl
 
@@ -225,11 +238,16 @@ class Client(BlockingClusterCalls):
         options = locked_options(keywords, on_held, ThreadedCallback)
 
         def decorate(function: Callable[P, R]) -> Callable[P, Any]:
-            if is_coroutine_or_generator(function):
+            kind = find_context_manager_kind(function)
+            if is_coroutine_or_generator(function) or kind == "async":
                 raise TypeError(
                     f"{function_name(function)} is a coroutine or a generator: its body would run after the lock was released"
                 )
             keys_for = KeyTemplates(function, templates)
+            if kind == "blocking":
+                return lock_context_manager(
+                    function, keys_for, lambda keys: BlockingLock(self, keys, options)
+                )
 
             @functools.wraps(function)
             def run(*args: P.args, **kwargs: P.kwargs) -> Any:
@@ -325,22 +343,22 @@ class Client(BlockingClusterCalls):
         """Acquire a lock for the calling task or thread, without a `with` block. The lock is renewed until `release_lock`."""
         thread = self._ensure_loop_thread()
         registry, caller = thread.core.holds, self._find_caller()
-        record = record_acquire(registry.client, to_key_tuple(key), caller)
-        holder = self._thread_holder()
+        keys, holder = to_key_tuple(key), self._thread_holder()
+        record = registry.begin_manual_acquire(keys[0], caller)
         if caller is not holder:
-            record.remember_for_caller()
+            remember_request(record, caller)
             if find_running_task() is None:
                 # A thread of a pool is not blocked by the holds of its earlier calls.
-                holder, record.is_hidden_from_tasks = ThreadHolderIdentity(), True
+                holder, record.is_private = ThreadHolderIdentity(), True
         options = manual_lock_options(wait, max_hold)
         hold = None
         try:
-            hold = thread.driver.acquire(record.keys, options, holder, MANUAL)
+            hold = thread.driver.acquire(keys, options, holder, MANUAL)
             registry.finish_manual_acquire(hold, record, self)
         except BaseException as error:
             if hold is not None:
                 thread.driver.give_back(hold, MANUAL)
-            registry.note_refusal(record)
+            registry.note_refusal(record, caller)
             if not isinstance(error, NotAcquired):
                 raise
             warn_if_in_doubt(error)
@@ -357,7 +375,7 @@ class Client(BlockingClusterCalls):
                 holds.NOT_HELD_MESSAGE if not self._is_child else holds.NOT_HELD_AFTER_FORK_MESSAGE
             )
         else:
-            found = thread.core.holds.find_hold_to_release(key, caller)
+            found = thread.core.holds.find_hold_to_release(key, caller, find_lookup_moment())
         if thread is None or isinstance(found, str):
             holds.log_nothing_released(key, str(found))
             return False
@@ -372,7 +390,9 @@ class Client(BlockingClusterCalls):
     def grant_of(self, key: str) -> BlockingGrant | None:
         """Return the grant of a lock that the caller took with `acquire_lock`, for example to read its fencing token."""
         thread = self._loop_thread_if_running()
-        hold = thread and thread.core.holds.find_manual_hold(key, self._find_caller())
+        hold = thread and thread.core.holds.find_own_hold(
+            key, self._find_caller(), find_lookup_moment()
+        )
         return cast("BlockingGrant | None", hold and hold.grant)
 
     @share_docstring(AsyncClient.report_late_write)
@@ -466,16 +486,11 @@ class Client(BlockingClusterCalls):
         """Return the caller's identity: its asyncio task if there is one, or else an object that identifies its thread."""
         return find_calling_task() or self._thread_holder()
 
-    def _thread_holder(self) -> object:
+    def _thread_holder(self) -> ThreadHolderIdentity:
         """Return the object that identifies the calling thread as a lock holder."""
-        holder: object = getattr(self._local, "holder", None)
+        holder: ThreadHolderIdentity | None = getattr(self._local, "holder", None)
         if holder is None:
             holder = self._local.holder = ThreadHolderIdentity()
-            # Only the thread refers to it, so it is collected when the thread ends.
-            self._local.life = life = _ThreadExitSentinel()
-            weakref.finalize(
-                life, _warn_about_dead_thread, weakref.ref(self), holder
-            ).atexit = False
         return holder
 
     def _reset_after_fork(self) -> None:
@@ -488,17 +503,6 @@ class Client(BlockingClusterCalls):
         self._local = threading.local()
 
 
-class _ThreadExitSentinel:
-    """A thread-local sentinel whose garbage collection signals that its thread has ended."""
-
-
 def _stop_after_gc(thread: LoopThread) -> None:
     thread.core.sessions.is_collected = True
     thread.begin_stop()
-
-
-def _warn_about_dead_thread(client_ref: weakref.ref[Client], holder: object) -> None:
-    client = client_ref()
-    thread = None if client is None else client._loop_thread_if_running()  # noqa: SLF001 - its finalizer
-    if thread is not None:
-        thread.call_soon(thread.core.holds.warn_if_still_holding, holder)

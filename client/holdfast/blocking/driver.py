@@ -11,10 +11,10 @@ The calling thread always takes delivery of a grant itself (`sessions/handover.p
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from holdfast import tracing
-from holdfast.blocking.calling_task import find_calling_task
+from holdfast.blocking.calling_task import find_calling_task, find_running_task
 from holdfast.blocking.thread_streams import ThreadStreams, can_call_directly
 from holdfast.connection.hedging import HEDGE_DELAY_SECONDS
 from holdfast.connection.requester import ACKNOWLEDGED
@@ -31,8 +31,9 @@ from holdfast.errors import ClientClosed
 from holdfast.locking.acquiring import BlockingAcquire, check_replacements
 from holdfast.options import DEFAULTS
 from holdfast.results.granted import GrantResponse
-from holdfast.sessions.context_holds import add_to_context
-from holdfast.sessions.hold import ClientHold
+from holdfast.runtime.contexts import ThreadHolderIdentity, find_pool_job
+from holdfast.sessions.hold import MANUAL, ClientHold
+from holdfast.sessions.ownership import add_record, list_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
@@ -82,10 +83,17 @@ class BlockingDriver:
             self._store_calls = getattr(core.requester.transport, "direct_calls", None)
 
     def acquire(
-        self, keys: tuple[str, ...], options: LockOptions, holder: object, user: object
+        self,
+        keys: tuple[str, ...],
+        options: LockOptions,
+        thread: ThreadHolderIdentity,
+        user: object,
     ) -> ClientHold:
         """Acquire `keys` for `user`, and return the held lock. Save the result at once: a signal may interrupt any later call."""
-        started_at = self._now()
+        started_at, holder = self._now(), thread
+        job = find_pool_job() if thread.is_pooled else None
+        if thread.is_split or self._holds.is_holding(thread):
+            holder = self._choose_holder(keys, options, thread, job)
         session = self._sessions.shared_session_if_usable(started_at)
         hold = begun = None
         try:
@@ -107,8 +115,10 @@ class BlockingDriver:
                     hold = self._thread.run_coroutine(work, undo_result=_undo_acquire)
                 if hold is not None:
                     if not hold.is_reentered:
-                        hold.caller = find_calling_task() or holder
-                        add_to_context(hold)
+                        hold.caller, hold.job = find_calling_task() or thread, job
+                        if user is not MANUAL:
+                            hold.record = record = add_record(self._holds.client)
+                            record.hold = hold
                     if not self._thread.is_stopped and hold.enter(user):
                         return hold
                     self.give_back(hold, user)
@@ -119,6 +129,34 @@ class BlockingDriver:
             if hold is not None:
                 self.give_back(hold, user)
             raise
+
+    def _choose_holder(
+        self, keys: tuple[str, ...], options: LockOptions, thread: ThreadHolderIdentity, job: object
+    ) -> ThreadHolderIdentity:
+        """Return the identity under which the caller acquires, on a thread that may hold locks for other callers.
+
+        A wait for a lock of the same identity is refused as a deadlock, here and by the cluster. But a pool lends its threads:
+
+            time 0  a thread acquires k for request 1, and returns to its pool while the request goes on
+            time 1  the same thread waits for k for request 2; request 1 releases k on another thread
+
+        So a caller shares the identity only of a lock in its own context, and a waiting one only within one job of the pool.
+        """
+        may_wait = options.wait_seconds > 0 and not options.reentrant
+        found = None
+        for record in list_records():
+            hold = record.hold
+            if hold is None or record.is_private or record.client != self._holds.client:
+                continue
+            holder = cast("ThreadHolderIdentity", hold.holder)
+            if holder.thread is thread.thread and (hold.job is job or hold.kept or not may_wait):
+                if not options.reentrant or keys[0] in hold.response.keys:
+                    return holder
+                found = found or holder
+        # The tasks of an event loop do wait as one thread.
+        if found is None and self._holds.is_holding(thread) and find_running_task() is None:
+            thread.is_split, found = True, ThreadHolderIdentity()
+        return found or thread
 
     def _request_directly(
         self,

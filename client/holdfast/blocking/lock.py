@@ -6,19 +6,18 @@ A thread cannot be cancelled. If the lock is lost, `on_lost` is called, `grant.r
 
 from __future__ import annotations
 
-import threading
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from holdfast.blocking.calling_task import acts_for_task
 from holdfast.grant import NOT_PICKLABLE_MESSAGE, Grant
-from holdfast.lock import Lock, SingleUserLock
+from holdfast.lock import Lock, LockEntry, SharableLock
 from holdfast.runtime.docstrings import share_docstring
 
 if TYPE_CHECKING:
     from holdfast.blocking.driver import BlockingDriver
     from holdfast.blocking.loop_thread import LoopThread
     from holdfast.options import LockOptions
-    from holdfast.sessions.hold import ClientHold
+    from holdfast.runtime.contexts import ThreadHolderIdentity
 
 G = TypeVar("G", bound=Grant)
 
@@ -28,18 +27,18 @@ class LockClientProtocol(Protocol):
 
     def _ensure_loop_thread(self) -> LoopThread: ...
 
-    def _thread_holder(self) -> object: ...
+    def _thread_holder(self) -> ThreadHolderIdentity: ...
 
     def _find_caller(self) -> object: ...
 
 
-def driver_and_holder(client: LockClientProtocol) -> tuple[BlockingDriver, object]:
+def driver_and_holder(client: LockClientProtocol) -> tuple[BlockingDriver, ThreadHolderIdentity]:
     """Return the `BlockingDriver` that sends the client's requests, and the object that identifies this thread as a lock holder."""
     return client._ensure_loop_thread().driver, client._thread_holder()  # noqa: SLF001 - the client's interface for its locks
 
 
 @share_docstring(Lock)
-class BlockingLock(SingleUserLock, Generic[G]):
+class BlockingLock(SharableLock, Generic[G]):
     """A lock for `with`, created by `Client.lock`."""
 
     _truth_remedy = "it acquires nothing until it is entered; write `with client.lock(key):` or `if client.acquire_lock(key):`"
@@ -50,15 +49,15 @@ class BlockingLock(SingleUserLock, Generic[G]):
         self._client = client
         self._keys = keys
         self._options = options
-        self._in_use = threading.Lock()
-        self._entered: tuple[BlockingDriver, ClientHold] | None = None
+        self._entries = {}
 
     @acts_for_task
     @share_docstring(Lock.acquire)
     def acquire(self) -> G:
         """Acquire the lock without a `with` block, and return its grant."""
+        self._forget_released()
         try:
-            return self.__enter__()
+            return self.__enter__(is_block=False)
         except BaseException:
             self._note_refusal(self._find_caller())
             raise
@@ -67,52 +66,39 @@ class BlockingLock(SingleUserLock, Generic[G]):
     @share_docstring(Lock.release)
     def release(self, *, failed: bool = False) -> None:
         """Release the lock, from any thread."""
-        if self._refused is not None and (entered := self._entered) is not None:
-            self._check_release(self._find_caller(), entered[1].caller)
-        if failed and self._entered is not None:
-            self._entered[1].mark_failed()
+        self._prepare_release(self._find_caller(), failed=failed)
         self.__exit__(None, None, None)
 
     def _find_caller(self) -> object:
         return self._client._find_caller()  # noqa: SLF001 - the client's interface for its locks
 
-    def __enter__(self) -> G:
+    def __enter__(self, *, is_block: bool = True) -> G:
         self._is_used = True
-        if not self._in_use.acquire(blocking=False):
-            raise RuntimeError("this lock object is in use; make one for each block")
-        try:
-            driver, holder = driver_and_holder(self._client)
-            # The mutex stands for this block: a reference to the lock itself would keep an unused client alive.
-            hold = driver.acquire(self._keys, self._options, holder, self._in_use)
-        except BaseException:
-            self._in_use.release()
-            raise
-        self._entered = (driver, hold)
+        entry = LockEntry(is_block=is_block)
+        entry.driver, holder = driver_and_holder(self._client)
+        entry.hold = entry.driver.acquire(self._keys, self._options, holder, entry)
+        self._entries[entry] = None
         # No call may follow the grant, not even `cast`: a signal handler that raises in it would strand the lock.
-        return hold.grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
+        return entry.hold.grant  # type: ignore[return-value]  # the mode of the lock decides which class it has
 
     def __exit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
-        if self._entered is None:
-            raise RuntimeError("the lock was not entered")
-        driver, hold = self._entered
-        self._entered = None
+        entry = None
         try:
-            driver.exit_block(hold, self._in_use, exc)
+            if (entry := self._find_entry(self._find_caller)) is not None:
+                del self._entries[entry]
+                entry.driver.exit_block(entry.hold, entry, exc)
+                return
         except BaseException:
-            driver.finish_release(hold, self._in_use, exc)
+            if (entry := entry or self._find_entry(self._find_caller)) is not None:
+                self._entries.pop(entry, None)
+                entry.driver.finish_release(entry.hold, entry, exc)
             raise
-        finally:
-            self._in_use.release()
+        raise RuntimeError("the lock was not entered")
 
     def __reduce__(
         self,
     ) -> tuple[type[BlockingLock[G]], tuple[LockClientProtocol, tuple[str, ...], LockOptions]]:
-        if self._entered is not None:
+        if self._entries:
             raise TypeError(NOT_PICKLABLE_MESSAGE)
         self._is_used = True
         return type(self), (self._client, self._keys, self._options)
-
-    def __repr__(self) -> str:
-        # Keys may be personal data: they are left out.
-        state = "idle" if self._entered is None else repr(self._entered[1].grant)
-        return f"<BlockingLock keys={len(self._keys)} {state}>"

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import logging
-from typing import TYPE_CHECKING, Literal, ParamSpec, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeAlias, TypeVar
 
 from holdfast.errors import InDoubt, NotAcquired
 from holdfast.grant import current_grant as current_grant
+from holdfast.grant import running_grant
 from holdfast.locking.flows import Acquire
 from holdfast.options import SkippableOptions, lock_options, option_values
 from holdfast.runtime.durations import to_seconds
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterator
+
+    from holdfast.grant import Grant
     from holdfast.keys.key_templates import KeyTemplates
     from holdfast.locking.flows import Call, Flow
     from holdfast.options import CallbackWrapper, LockKeywords, LockOptions
@@ -56,3 +62,47 @@ def call_locked(keys_for: KeyTemplates, options: LockOptions, body: Call) -> Flo
         warn_if_in_doubt(error)
         return None
     return (yield body)
+
+
+def lock_context_manager(
+    function: Callable[..., Any],
+    keys_for: KeyTemplates,
+    make_lock: Callable[[tuple[str, ...]], Any],
+) -> Callable[..., Any]:
+    """Wrap a `contextmanager` function, so that its own code and the caller's block run under the lock."""
+
+    @functools.wraps(function)
+    def run(*args: object, **kwargs: object) -> Iterator[object]:
+        lock = make_lock(tuple(keys_for(args, kwargs)))
+        with lock as grant, _expose_grant(grant), function(*args, **kwargs) as value:
+            yield value
+
+    return contextlib.contextmanager(run)
+
+
+def lock_async_context_manager(
+    function: Callable[..., Any],
+    keys_for: KeyTemplates,
+    make_lock: Callable[[tuple[str, ...]], Any],
+) -> Callable[..., Any]:
+    """Wrap an `asynccontextmanager` function, so that its own code and the caller's block run under the lock."""
+
+    @functools.wraps(function)
+    async def run(*args: object, **kwargs: object) -> AsyncIterator[object]:
+        async with make_lock(tuple(keys_for(args, kwargs))) as grant:
+            with _expose_grant(grant):
+                async with function(*args, **kwargs) as value:
+                    yield value
+
+    return contextlib.asynccontextmanager(run)
+
+
+@contextlib.contextmanager
+def _expose_grant(grant: Grant) -> Iterator[None]:
+    """Make `grant` the result of `current_grant`. It uses no `reset`, as a framework may leave a block in another context."""
+    outer = running_grant.get()
+    running_grant.set(grant)
+    try:
+        yield
+    finally:
+        running_grant.set(outer)

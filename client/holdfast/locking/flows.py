@@ -102,7 +102,7 @@ async def run_flow(flow: Flow, client: CoreProvider) -> Any:
         grant = None
         try:
             async with lock as grant:
-                step = await _run_under_lock(flow, grant, lock)
+                step = await _run_under_lock(flow, grant)
         except Exception as error:
             if grant is not None:
                 raise
@@ -112,7 +112,7 @@ async def run_flow(flow: Flow, client: CoreProvider) -> Any:
     return step.result
 
 
-async def _run_under_lock(flow: Flow, grant: Grant, user: object) -> Acquire | Release | Finished:
+async def _run_under_lock(flow: Flow, grant: Grant) -> Acquire | Release | Finished:
     hold = hold_of(grant)
     step = resume(flow, hold)
     while not isinstance(step, Acquire | Release | Finished):
@@ -125,7 +125,7 @@ async def _run_under_lock(flow: Flow, grant: Grant, user: object) -> Acquire | R
             else:
                 outer = running_grant.set(grant)
                 try:
-                    hold.begin_work(user)
+                    hold.begin_work(hold.innermost_user())
                     result = step.function(*step.args, **step.kwargs)
                     if inspect.isawaitable(result):
                         result = await result

@@ -15,6 +15,7 @@ tasks apart within a session.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import itertools
 import threading
 import weakref
@@ -31,11 +32,22 @@ CONTEXT_LABEL_BYTES_MAX: Final = wire.CONTEXT_BYTES_MAX - NAME_BYTES_MAX
 class ThreadHolderIdentity:
     """The identity of a thread as a lock holder. Unlike a thread id, it is never reused."""
 
-    __slots__ = ("__weakref__", "name", "thread")
+    __slots__ = ("__weakref__", "is_pooled", "is_split", "name", "thread")
 
     def __init__(self) -> None:
         self.thread: threading.Thread = threading.current_thread()
         self.name: str = self.thread.name
+        self.is_pooled: bool = find_pool_job() is not None
+        self.is_split: bool = False
+        """Whether callers on this thread have been given identities of their own."""
+
+
+def find_pool_job() -> object:
+    """Return the stack frame of the `ThreadPoolExecutor` job that this thread runs, or None."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__") != "concurrent.futures.thread":
+        frame = frame.f_back
+    return frame
 
 
 class TaskAndThreadNames:

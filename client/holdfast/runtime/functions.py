@@ -6,10 +6,11 @@ later, or only for type checkers.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import sys
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -59,6 +60,22 @@ def is_coroutine_or_generator(function: Callable[..., object]) -> bool:
     )
 
 
+def find_context_manager_kind(function: Callable[..., object]) -> str | None:
+    """Return `"blocking"` if `function` is or wraps a `contextmanager`, `"async"` for an `asynccontextmanager`, or None."""
+
+    def find_kind(layer: object) -> str | None:
+        return _CONTEXT_MANAGER_KINDS.get(getattr(layer, "__code__", None))
+
+    return find_kind(inspect.unwrap(function, stop=find_kind))
+
+
+_CONTEXT_MANAGER_KINDS: Final[dict[object, str]] = {
+    contextlib.contextmanager(cast("Any", print)).__code__: "blocking",
+    contextlib.asynccontextmanager(cast("Any", print)).__code__: "async",
+}
+"""The code that all functions share which these decorators return."""
+
+
 def function_name(function: Callable[..., object]) -> str:
     """Return the name of `function` for messages."""
     return getattr(function, "__qualname__", type(function).__name__)
@@ -78,7 +95,7 @@ class FunctionProxy:
 
     @property  # type: ignore[misc]  # `isinstance` reads it, and nothing sets it
     def __class__(self) -> type:
-        return type(self.__wrapped__)
+        return self.__wrapped__.__class__
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "__wrapped__"), name)

@@ -14,7 +14,7 @@ import sys
 import warnings
 from collections.abc import Coroutine
 from types import CoroutineType, MethodType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar, cast
 
 from holdfast.runtime.functions import FunctionProxy, package_of
 
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 log: Final = logging.getLogger("holdfast")
 
 C = TypeVar("C", bound=type)
+F = TypeVar("F", bound="Callable[..., object]")
 T = TypeVar("T")
 
 _OWN_PACKAGES: Final = ("holdfast", "holdfast_ledger")
@@ -151,6 +152,16 @@ class _GuardedMethod(FunctionProxy):
     def __call__(self, *args: Any, **kwargs: Any) -> UnawaitedCall[Any]:
         method = self.__wrapped__
         return UnawaitedCall(method(*args, **kwargs), method.__name__)
+
+
+def begins_when_called(method: F) -> F:
+    """Mark a `def` that does its first steps at once and returns a coroutine, so that `inspect` takes it for an `async def`.
+
+    Frameworks and `unittest.mock` decide by that whether to await it. Python 3.11 has no `inspect.markcoroutinefunction`.
+    """
+    proxy, code = FunctionProxy(method), method.__code__
+    vars(proxy)["__code__"] = code.replace(co_flags=code.co_flags | inspect.CO_COROUTINE)
+    return cast("F", proxy)
 
 
 def guard_unawaited_calls(cls: C) -> C:

@@ -17,11 +17,11 @@ from holdfast.sessions.handover import END, Handover
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from contextvars import Token
 
     from holdfast.connection.requester import FirstTry
     from holdfast.results.granted import GrantResponse
     from holdfast.runtime.clock import Clock
-    from holdfast.sessions.caller_requests import AcquireRecord
     from holdfast.sessions.lease import HoldTimeLimit, Lease
     from holdfast.table.operations import ReleaseOutcome
     from holdfast.wire import AttemptMark
@@ -72,6 +72,30 @@ class TransactionUse:
     was_seen_ended: bool = False
     warn_at: float | None = None
     """The time at which to warn that the transaction is still open. The first lease renewal sets this time."""
+
+
+@dataclass(eq=False, repr=False, slots=True)
+class AcquireRecord:
+    """One acquire in the linked list that each `contextvars` context has. `ownership.py` keeps and reads these lists."""
+
+    client: int
+    key: str | None
+    """The key of an `acquire_lock` call, or None for a block."""
+    caller: Callable[[], object] | None
+    """A weak reference to the task or thread that has called `acquire_lock`."""
+    previous: AcquireRecord | None
+    room: int
+    """The number of further records after which the list is pruned."""
+    hold: ClientHold | None = None
+    """The lock, while it is held."""
+    end: str | None = None
+    """How the lock has ended: `released`, or the code of its loss."""
+    is_private: bool = False
+    """Whether other tasks disregard this record, because it was made for a task on a pool's thread or marks a release."""
+
+    def is_by(self, caller: object) -> bool:
+        """Return whether the task or thread `caller` has made this `acquire_lock` call."""
+        return self.caller is not None and self.caller() is caller
 
 
 class HoldSession(Protocol):
@@ -157,6 +181,7 @@ class ClientHold(Handover):
         "caller",
         "checkpoint_number",
         "client",
+        "context_token",
         "error_name",
         "error_type",
         "grant",
@@ -164,14 +189,15 @@ class ClientHold(Handover):
         "hooks",
         "is_attempt",
         "is_reentered",
-        "is_tied_to_context",
         "is_unclean_on_error",
+        "job",
         "kept",
         "lease",
         "lenders",
         "on_end",
         "outcome",
         "record",
+        "report_at",
         "request_id",
         "response",
         "session",
@@ -193,9 +219,14 @@ class ClientHold(Handover):
         """The task or thread that cannot go on while the acquire waits."""
         self.caller: object = holder
         """The task or thread that owns the lock. With a blocking client under asyncio, `holder` is this task's thread."""
-        self.is_tied_to_context: bool = False
         self.record: AcquireRecord | None = None
-        """The `acquire_lock` call that has made the hold."""
+        """The entry of the hold in its caller's context. A block of the asynchronous client needs none."""
+        self.context_token: Token[None] | None = None
+        """The token that identifies the very context of a task's `acquire_lock` call."""
+        self.job: object = None
+        """The job of a thread pool that has acquired the lock."""
+        self.report_at: float | None = None
+        """The time at which to log that the lock is still held, after a `release_lock` that may have been its holder's."""
         self.client: object = None
         """A reference that keeps the client of an `acquire_lock` hold from being garbage-collected."""
         self.request_id: int = 0
@@ -339,6 +370,15 @@ class ClientHold(Handover):
             return loss
         return self._loss if self.state == "lost" else None
 
+    def find_loss_code(self) -> LossCode | None:
+        """Return the cause for which the session has declared the lock lost, or None."""
+        return self._loss[0] if self.state == "lost" else None
+
+    def schedule_report(self) -> None:
+        """Have the session log an error if the lock is still held after another TTL."""
+        if self.report_at is None:
+            self.report_at = self._clock.now() + self.lease.ttl
+
     def find_exceeded_limit(self, now: float) -> Loss | None:
         """Return an error code and message if the lock's `max_hold` or `progress_within` limit has passed at `now`, or None."""
         limit = self.time_limit
@@ -367,8 +407,6 @@ class ClientHold(Handover):
             raise RuntimeError("cannot use this grant: its lock was already released or completed")
 
     def report_loss_at_exit(self, loss: Loss, error: BaseException | None) -> None:
-        """Report a lost lock when its `with` block exits: raise `LockLost`, or only log if the block is already raising `error`."""
-        lost = self.build_loss_error(loss)
+        """Raise `LockLost` when the `with` block of a lost lock exits, unless the block is already raising `error`."""
         if error is None:
-            raise lost
-        self.session.warn("%s; and its body ended with %s", lost, type(error).__name__)
+            raise self.build_loss_error(loss)

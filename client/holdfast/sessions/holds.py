@@ -4,7 +4,7 @@ A holder or caller is a task or an object that stands for a thread, compared by 
 instead of a `with` block. This module sends no requests; a hold decides whether it is still valid.
 
 Blocking callers add and remove holds while the event loop reads them, without a mutex. So every change can be repeated, and
-every loop runs over a copy. These are only indexes: `handover.py` decides who owns a hold.
+every loop runs over a copy. These are only indexes: `ownership.py` decides whose lock it is.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import math
+import threading
 import weakref
 from collections import deque
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -20,29 +22,35 @@ from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, hold_of
 from holdfast.options import AttemptOptions
 from holdfast.results.locks import Holder
-from holdfast.sessions.caller_requests import find_acquire_record, is_ended_by_close, is_remembered
-from holdfast.sessions.context_holds import is_in_context
+from holdfast.sessions import ownership
 from holdfast.sessions.hold import MANUAL, ClientHold
+from holdfast.sessions.ownership import is_in_context
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from holdfast.options import LockOptions
-    from holdfast.sessions.caller_requests import AcquireRecord
+    from holdfast.sessions.hold import AcquireRecord
+    from holdfast.sessions.ownership import Claim
     from holdfast.settings import Settings
 
 log: logging.Logger = logging.getLogger("holdfast")
 
 K = TypeVar("K")
 
-LOST_REMEMBERED_MAX: Final = 100
-"""The maximum number of loss reasons kept for later `release_lock` calls."""
+LOST_REMEMBERED_MAX: Final = 100_000
+"""The maximum number of lost keys that are kept, so that their `release_lock` does not log the loss again."""
 
 REFUSALS_REMEMBERED_MAX: Final = 1000
 """The maximum number of refused keys kept for a release whose caller is unknown. A `finally` follows its refusal soon."""
 
+FORGOTTEN_SECONDS: Final = 600.0
+"""The age from which a lock that blocks a caller, and whose acquirer has ended, counts as forgotten rather than handed over."""
+
 LOGGED_LOCKS_MAX: Final = 3
 """The maximum number of locks listed in one log message."""
+LOST_LOCKS_PER_LINE: Final = 100
+"""The number of lost locks in one log message. None is left out, because each may have had two holders."""
 
 NOT_HELD_MESSAGE: Final = "this client does not hold it: it was released already, or never acquired"
 NOT_HELD_AFTER_FORK_MESSAGE: Final = (
@@ -61,24 +69,18 @@ REFUSED_CALLER_MESSAGE: Final = (
     "this client does not hold it, because the caller's acquire_lock failed; any work since then has run without the lock, "
     "so work and release only after True"
 )
-REPEATED_ACQUIRE_MESSAGE: Final = (
-    "acquire_lock(%r) failed because the caller itself still holds the lock, which its next release_lock frees; "
-    "if an earlier release is missing, write `with client.lock(key)`"
+FORGOTTEN_MESSAGE: Final = (
+    "%r has been held for over ten minutes, and the task or thread that acquired it has ended. It is renewed until release_lock "
+    "is called or the client is closed; `with client.lock(...)` releases automatically"
 )
-UNCLEAR_RELEASE_MESSAGE: Final = (
-    "release_lock(%r) cannot tell whether its caller acquired the lock or was refused, and releases it. That is safe if your code "
-    "releases only after acquire_lock has returned True; otherwise two workers may now run at once"
+RELEASED_BY_REFUSED_MESSAGE: Final = (
+    "this client does not hold it, and has refused it to a caller; if that caller has released it, two workers may have run at "
+    "once, so release only after acquire_lock has returned True"
 )
 
 _client_ids: Final = itertools.count(1)
 _registries: Final[set[weakref.ref[HoldRegistry]]] = set()
 """The hold registries of all clients. This is a plain set, because a `WeakSet` cannot be copied atomically."""
-
-
-_finished_holders: Final[
-    weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, dict[HoldRegistry, set[object]]]
-] = weakref.WeakKeyDictionary()
-"""The tasks and threads that finished during the current iteration of each event loop."""
 
 
 class HoldRegistry:
@@ -96,8 +98,7 @@ class HoldRegistry:
         # Several tasks can have shared holds of one key: by key, then by token.
         self._by_key: dict[str, dict[int, ClientHold]] = {}
         self._by_holder: dict[object, dict[int, ClientHold]] = {}
-        self._tasks: weakref.WeakSet[asyncio.Task[object]] = weakref.WeakSet()
-        self._lost: dict[str, str] = {}  # loss reasons by key
+        self._lost: dict[str, bool] = {}
         self._refused_keys: deque[str] = deque(maxlen=REFUSALS_REMEMBERED_MAX)
         self._warnings: set[str] = set()
         _registries.add(weakref.ref(self, _registries.discard))
@@ -136,34 +137,27 @@ class HoldRegistry:
         if not hold.is_active:  # it was lost meanwhile
             self.unregister(hold)
 
+    def begin_manual_acquire(self, key: str, caller: object) -> AcquireRecord:
+        """Record an `acquire_lock` call in the caller's context."""
+        return ownership.record_call(self.client, key, caller, self.find_manual_hold(key))
+
     def finish_manual_acquire(
         self, hold: ClientHold, record: AcquireRecord, client: object
     ) -> None:
-        """Link a lock from `acquire_lock` to `record` and `client`, and arrange a warning if its task ends without releasing it."""
-        hold.record, record.token, hold.client = record, hold.token, client
+        """Link a lock from `acquire_lock` to its `record`, and to the `client` that it keeps alive."""
+        hold.record, record.hold, hold.client = record, hold, client
+        if isinstance(hold.caller, asyncio.Task) and not record.is_private:
+            hold.context_token = ownership.mark_context()
         if self._lost:
             self._lost.pop(hold.response.keys[0], None)
-        task = hold.caller
-        if isinstance(task, asyncio.Task) and task not in self._tasks:
-            # Once for each task: one that lives long may acquire a million times.
-            self._tasks.add(task)
-            if task is hold.holder:
-                task.add_done_callback(self.warn_if_still_holding)
-                return
-            try:
-                task.get_loop().call_soon_threadsafe(
-                    task.add_done_callback, self.warn_if_still_holding
-                )
-            except RuntimeError:
-                log.debug("a lock was acquired for a task whose event loop has closed")
 
-    def note_refusal(self, record: AcquireRecord) -> None:
+    def note_refusal(self, record: AcquireRecord, caller: object) -> None:
         """Record a failed `acquire_lock` call, so that a later `release_lock` by the refused caller can be recognised."""
-        for key in record.keys:
-            self._refused_keys.append(key)
-            for hold in self.manual_holds_on(key):
-                if hold.caller is record.caller() and is_in_context(hold):
-                    self.warn_once(REPEATED_ACQUIRE_MESSAGE, key)
+        self._refused_keys.append(key := record.key or "")
+        ownership.remember_request(record, caller)
+        hold = self.find_manual_hold(key)
+        if hold and hold.measure_seconds_since_request() > FORGOTTEN_SECONDS and _has_ended(hold):
+            self.warn_once(FORGOTTEN_MESSAGE, key)
 
     def warn_once(self, message: str, key: str) -> None:
         """Warn of a likely misuse of a key, once per client and message, because a correct program may trigger the warning too."""
@@ -175,76 +169,47 @@ class HoldRegistry:
         """Return the locks that were taken with `acquire_lock` and are still held."""
         return [each for each in list(self._holds) if each.is_manual and each.remaining() > 0.0]
 
-    def warn_if_still_holding(self, holder: object) -> None:
-        """Schedule a warning if a finished task or thread still holds locks. Call it on the client's event loop.
-
-        Holders that finish in the same loop iteration share one warning, across all clients.
-        """
-        loop = asyncio.get_running_loop()
-        ended = _finished_holders.get(loop)
-        if ended is None:
-            ended = _finished_holders[loop] = {}
-            loop.call_soon(_warn_of_unreleased_locks, loop)
-        ended.setdefault(self, set()).add(holder)
-
-    def find_manual_hold(self, key: str, caller: object) -> ClientHold | None:
-        """Return the lock on `key` that `caller`, or the current `contextvars` context, took with `acquire_lock`, or None.
-
-        Safe from any thread, because it reads an atomic copy of the key's holds.
-        """
-        if not (held := self.manual_holds_on(key)):
-            return None
-        record = find_acquire_record(self.client, key, caller)
-        for hold in held:
-            if record is not None and hold.token == record.token:
-                if hold.caller is caller or not is_remembered(self.client, key, caller):
+    def find_manual_hold(self, key: str) -> ClientHold | None:
+        """Return the lock on `key` that was taken with `acquire_lock`. If there are two, the older one has expired."""
+        if (found := self._by_key.get(key)) is not None:
+            for hold in reversed(list(found.values())):
+                if hold.is_manual:
                     return hold
-            elif hold.caller is caller and (
-                # A thread of a pool may have acquired the lock for somebody else.
-                isinstance(caller, asyncio.Task) or record is None or is_in_context(hold)
-            ):
-                return hold
         return None
 
-    def find_hold_to_release(self, key: str | Grant, caller: object) -> ClientHold | str:
-        """Return the hold that the caller's `release_lock(key)` should release, or the reason why there is none."""
+    def find_own_hold(
+        self, key: str, caller: object, looked_up_at: float = math.inf
+    ) -> ClientHold | None:
+        """Return the lock on `key` that the caller itself took with `acquire_lock`, or None."""
+        hold = self.find_manual_hold(key)
+        return hold if hold and self._judge(hold, key, caller, looked_up_at) == "own" else None
+
+    def find_hold_to_release(
+        self, key: str | Grant, caller: object, looked_up_at: float = math.inf
+    ) -> ClientHold | str:
+        """Return the hold that `release_lock(key)` should release, or the reason why there is none. A logged loss has no reason."""
         if isinstance(key, Grant):
-            hold = hold_of(key)
-            return hold if hold in self._holds else key.lost_reason or NOT_HELD_MESSAGE
-        own = self.find_manual_hold(key, caller)
-        # The context lists all of a thread's holds, so it is searched only if a refused caller could be meant.
-        if own is not None and (
-            isinstance(caller, asyncio.Task) or key not in self._refused_keys or is_in_context(own)
-        ):
-            return own
-        held = self.manual_holds_on(key)
-        record = find_acquire_record(self.client, key, caller)
-        has_requested = own is None and (record or is_remembered(self.client, key, caller))
-        if len(held) == 1 and not has_requested and self._may_take_over(key, held[0]):
-            return held[0]
-        if held:
-            return (
-                f"{describe_holder(held[0].caller)} holds the lock, and the caller's own acquire does not; to release "
-                "another caller's lock, call release_lock with its grant"
-            )
-        reason = self._explain_missing_hold(key)
-        is_refused = record is not None and record.token is None
-        return REFUSED_CALLER_MESSAGE if is_refused and reason == NOT_HELD_MESSAGE else reason
+            found = hold_of(key)
+            is_logged = found.state == "lost" and found.find_loss_code() is not LossCode.CLOSED
+            return found if found in self._holds else "" if is_logged else NOT_HELD_MESSAGE
+        if (hold := self.find_manual_hold(key)) is None:
+            return self._explain_missing_hold(key)
+        claim = self._judge(hold, key, caller, looked_up_at)
+        if claim in ("own", "handed over"):
+            return hold
+        if claim == "unclear":
+            hold.schedule_report()
+        return (
+            f"{describe_holder(hold.caller)} holds the lock, and the caller's own acquire does not; to release "
+            "another caller's lock, call release_lock with its grant"
+        )
 
-    def _may_take_over(self, key: str, hold: ClientHold) -> bool:
-        """Return whether `release_lock(key)` may release `hold` for a caller that has no recorded `acquire_lock` call.
-
-        The caller may be releasing on behalf of the holder, which is allowed. Or its own acquire was refused and the record is
-        gone, as after `to_thread(lambda: ...)`. The identity of the `key` string tells the two apart; if not, a warning is logged.
-        """
-        refused = [each for each in self._refused_keys.copy() if each == key]
-        is_refused_string = any(each is key for each in refused)
-        is_granted_string = hold.record is not None and hold.record.keys[0] is key
-        if is_refused_string == is_granted_string and refused:
-            self.warn_once(UNCLEAR_RELEASE_MESSAGE, key)
-        return is_granted_string or not is_refused_string
+    def _judge(self, hold: ClientHold, key: str, caller: object, looked_up_at: float) -> Claim:
+        return ownership.judge_claim(hold, key, caller, looked_up_at, self._refused_keys)
 
     def _explain_missing_hold(self, key: str) -> str:
+        if self._lost.pop(key, False):
+            return ""
         for hold in [
             *self._first_blocks.copy().values(),
             *self._by_key.get(key, {}).copy().values(),
@@ -254,15 +219,11 @@ class HoldRegistry:
                     f"a block of {describe_holder(hold.caller)} holds the lock and releases it on exit; after "
                     "`lock.acquire()`, pass the grant to release_lock"
                 )
-        lost = self._lost.pop(key, None)
-        return NOT_HELD_MESSAGE if lost is None else f"it was lost: {lost}"
-
-    def manual_holds_on(self, key: str) -> list[ClientHold]:
-        """Return the locks on `key` that were taken with `acquire_lock`."""
-        found = self._by_key.get(key)
-        if found is None:
-            return []
-        return [each for each in list(found.values()) if each.is_manual]
+        last, _ = ownership.find_last_call(self.client, key)
+        if last is not None and last.end is None:
+            return REFUSED_CALLER_MESSAGE
+        is_suspect = last is None and key in self._refused_keys.copy()
+        return RELEASED_BY_REFUSED_MESSAGE if is_suspect else NOT_HELD_MESSAGE
 
     def unregister(self, hold: ClientHold) -> bool:
         """Unregister a hold and return whether it was registered."""
@@ -273,23 +234,21 @@ class HoldRegistry:
             for key in hold.response.keys:
                 _remove_from_index(self._by_key, key, hold)
             _remove_from_index(self._by_holder, holder, hold)
-        hold.client = None
+        hold.client = hold.job = hold.context_token = None
         if not self._holds.pop(hold, False):
             return False
-        if MANUAL in hold.users and hold.state == "lost" and (loss := hold.find_loss()):
-            self._remember_loss(hold.response.keys[0], loss[1])
-            if hold.record is not None:
-                hold.record.is_ended_by_close = loss[0] is LossCode.CLOSED
+        if (record := hold.record) is not None:
+            code = hold.find_loss_code()
+            record.hold, record.end = None, code or "released"
+            if hold.is_manual and code not in (None, LossCode.CLOSED):
+                self._lost[hold.response.keys[0]] = True
+                if len(self._lost) > LOST_REMEMBERED_MAX:
+                    self._lost.clear()
         for lender in hold.lenders:
             lender.session.leave_in_background(lender, hold)
         if hold.on_end is not None:
             hold.on_end(hold)
         return True
-
-    def _remember_loss(self, key: str, reason: str) -> None:
-        for oldest in list(self._lost)[: 1 - LOST_REMEMBERED_MAX]:
-            self._lost.pop(oldest, None)
-        self._lost[key] = reason
 
     def find_reenterable(
         self, keys: tuple[str, ...], options: LockOptions, holder: object
@@ -383,25 +342,20 @@ def _remove_from_index(index: dict[K, dict[int, ClientHold]], name: K, hold: Cli
             index.pop(name, None)
 
 
-def _warn_of_unreleased_locks(loop: asyncio.AbstractEventLoop) -> None:
-    held = [
-        hold
-        for holds, holders in _finished_holders.pop(loop).items()
-        for hold in holds.manual_grants()
-        if hold.caller in holders
-    ]
-    if not held:
-        return
-    first = held[0]
-    others = len({hold.caller for hold in held}) - 1
-    log.warning(
-        "%s%s has ended and still holds %s, renewed until release_lock(%r) is called or the client is closed; "
-        "`with client.lock(...)` releases automatically",
-        describe_holder(first.caller),
-        f", like {others:,} more," if others else "",
-        describe_grants(held),
-        first.response.keys[0],
-    )
+def _has_ended(hold: ClientHold) -> bool:
+    if isinstance(hold.caller, asyncio.Task):
+        return hold.caller.done()
+    return getattr(hold.caller, "thread", hold.caller) not in threading.enumerate()
+
+
+def log_lost_locks(holds: Sequence[ClientHold], cause: str) -> None:
+    """Log that the application has lost `holds`, with their keys and the `cause`."""
+    for start in range(0, len(holds), LOST_LOCKS_PER_LINE):
+        named = ", ".join(
+            f"{', '.join(map(repr, hold.response.keys))} (token {hold.token})"
+            for hold in holds[start : start + LOST_LOCKS_PER_LINE]
+        )
+        log.error("lost the lock on %s, so another worker may now hold it: %s", named, cause)
 
 
 def log_nothing_released(key: str | Grant, reason: str) -> None:
@@ -409,9 +363,11 @@ def log_nothing_released(key: str | Grant, reason: str) -> None:
 
     Call it on the caller's thread, where a signal handler may have interrupted the logger while it held its lock.
     """
+    if not reason:
+        return
     if reason == NOT_HELD_MESSAGE and _is_held_by_any_client(key):
         reason = HELD_BY_OTHER_CLIENT_MESSAGE
-    elif reason == NOT_HELD_MESSAGE and is_ended_by_close(key):
+    elif reason == NOT_HELD_MESSAGE and _is_ended_by_close(key):
         reason = CLOSED_EARLY_MESSAGE
     argument = "a grant" if isinstance(key, Grant) else repr(key)
     log.warning("release_lock(%s) has released nothing: %s", argument, reason)
@@ -421,7 +377,14 @@ def _is_held_by_any_client(key: str | Grant) -> bool:
     if isinstance(key, Grant):
         return key.remaining() > 0.0
     registries = filter(None, (each() for each in _registries.copy()))
-    return any(hold.remaining() > 0.0 for each in registries for hold in each.manual_holds_on(key))
+    return any((hold := each.find_manual_hold(key)) and hold.remaining() for each in registries)
+
+
+def _is_ended_by_close(key: str | Grant) -> bool:
+    if isinstance(key, Grant):
+        return hold_of(key).find_loss_code() is LossCode.CLOSED
+    last, _ = ownership.find_last_call(None, key)
+    return last is not None and last.end is LossCode.CLOSED
 
 
 def describe_grants(holds: Sequence[ClientHold]) -> str:

@@ -6,6 +6,7 @@ warns holders and ends the session at the deadline. Each hold with a time limit 
 
 from __future__ import annotations
 
+import logging
 import math
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -14,6 +15,7 @@ from holdfast.errors import HoldfastError, LossCode
 from holdfast.protocol.decoding import ReceivedLease, decode_response
 from holdfast.protocol.requests import RenewBody
 from holdfast.results.locks import MS_PER_SECOND
+from holdfast.sessions.hold import LEASE_EXPIRED_MESSAGE
 from holdfast.sessions.lease import LeasePhase
 
 if TYPE_CHECKING:
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
     from holdfast.sessions.hold import ClientHold
     from holdfast.sessions.lease import HoldTimeLimit, Lease
 
+log: logging.Logger = logging.getLogger("holdfast")
+
 RENEW_TRY_FRACTION: Final = 1 / 6
 """The longest wait for one renewal try as a fraction of the TTL, so that four tries fit before expiry."""
 RENEW_TRY_SECONDS_MAX: Final = 5.0
@@ -36,6 +40,14 @@ LONG_TRANSACTION_SECONDS: Final = 30.0
 """How long a transaction may keep a key before the client warns of a forgotten commit. Duplicate calls wait equally long."""
 
 RENEWAL_FAILED_MESSAGE: Final = "lease renewal failed, retrying: %s"
+NEVER_RELEASED_MESSAGE: Final = (
+    "%r is still held, after release_lock has ignored a call that it could not trace to the holder. If a lock crosses threads, "
+    "keep `grant = client.acquire_lock(key) and client.grant_of(key)`, and call `client.release_lock(grant)`"
+)
+STALLED_MESSAGE: Final = (
+    "; the event loop was blocked, or the process paused, for at least %.1f s. In an `async def`, make blocking calls "
+    "through asyncio.to_thread"
+)
 
 
 class SessionProtocol(Protocol):
@@ -80,8 +92,9 @@ class LeaseKeeper:
         self.lease = lease
         self.is_at_risk: bool = False
         """Whether the holders have been warned since the last successful renewal."""
-        self.last_failure: str = ""
-        """The error message of the last failed renewal."""
+        self._last_failure = ""
+        self._wake_at = math.inf
+        self._stalled_seconds = 0.0
         self._session = session
         self._requester = requester
         self._clock = requester.clock
@@ -114,6 +127,16 @@ class LeaseKeeper:
         if (grant := hold.grant) is not None:  # otherwise its thread has just released it
             self._callbacks.spawn_callbacks(hold.hooks.on_at_risk, grant, hold.remaining())
 
+    def explain_expiry(self) -> str:
+        """Return why the lease has run out. A monitor that woke late is the evidence of a blocked event loop."""
+        failed, message = self.lease.renewals_failed, LEASE_EXPIRED_MESSAGE
+        if failed:
+            message += f" ({failed} attempts failed, last: {self._last_failure})"
+        stalled = max(self._stalled_seconds, self._clock.now() - self._wake_at)
+        if stalled > self.lease.ttl * RENEW_TRY_FRACTION:
+            message += STALLED_MESSAGE % stalled
+        return message
+
     async def _sleep_until_renewal(self) -> None:
         self._is_sleeping = True
         await self._clock.sleep_until(self.lease.renewal_due_at())
@@ -130,6 +153,7 @@ class LeaseKeeper:
             if any(each.find_exceeded_limit(clock.now()) for each in holds):
                 return  # the loop stalled past a time limit, and its monitor has not run yet
             _check_kept_holds(holds, clock.now())
+            report_unreleased_holds(holds, clock.now())
             try:
                 final = await self._requester.send_and_retry(
                     request,
@@ -147,7 +171,7 @@ class LeaseKeeper:
                 renewed = decode_response(response.body, ReceivedLease)
                 lease.record_renewal(response.sent_at, renewed.remaining_ms / MS_PER_SECOND)
                 self._callbacks.spawn_callbacks(self._on_renewed, left)
-                self.is_at_risk = False
+                self.is_at_risk, self._stalled_seconds = False, 0.0
                 session.on_cluster_id(renewed.cluster_id, response.sent_at)
                 if renewed.forced:
                     session.handle_forced_releases(renewed.forced)
@@ -164,7 +188,7 @@ class LeaseKeeper:
 
     def _record_renewal_failure(self, message: str) -> None:
         self.lease.renewals_failed += 1
-        self.last_failure = message
+        self._last_failure = message
 
     async def _monitor_lease(self) -> None:
         while True:
@@ -173,13 +197,18 @@ class LeaseKeeper:
                 self._session.expire_locally()
                 return
             if phase is LeasePhase.GOOD:
-                await self._clock.sleep_until(self.lease.warning_due_at())
+                await self._sleep_and_measure_delay(self.lease.warning_due_at())
                 continue
             if not self.is_at_risk:
                 self.is_at_risk = True
                 for hold in self._session.active_holds():
                     self.notify_at_risk(hold)
-            await self._clock.sleep_until(self.lease.deadline)
+            await self._sleep_and_measure_delay(self.lease.deadline)
+
+    async def _sleep_and_measure_delay(self, wake_at: float) -> None:
+        self._wake_at = wake_at
+        await self._clock.sleep_until(wake_at)
+        self._stalled_seconds = max(self._stalled_seconds, self._clock.now() - wake_at)
 
     async def _enforce_time_limit(self, hold: ClientHold, bound: HoldTimeLimit) -> None:
         """Warn the holder and end its dedicated session at the hold's time limit, which progress may postpone."""
@@ -207,6 +236,14 @@ async def fail_over_and_back_off(requester: Requester, response: Response, ttl: 
     """
     requester.endpoints.fail_over_from(response.endpoint)
     await requester.clock.sleep_until(requester.clock.now() + ttl * RETRY_FRACTION)
+
+
+def report_unreleased_holds(holds: list[ClientHold], now: float) -> None:
+    """Log an error, once, for each lock that nobody has released in the time since a `release_lock` call was ignored."""
+    for hold in holds:
+        if hold.report_at is not None and hold.report_at < now:
+            hold.report_at = math.inf
+            log.error(NEVER_RELEASED_MESSAGE, hold.response.keys[0])
 
 
 def _check_kept_holds(holds: list[ClientHold], now: float) -> None:

@@ -45,9 +45,10 @@ from holdfast.protocol.requests import CloseSessionBody, Request
 from holdfast.results.granted import GrantResponse, parse_grant_body
 from holdfast.runtime.background import BackgroundTasks
 from holdfast.sessions import cleanup
-from holdfast.sessions.hold import LEASE_EXPIRED_MESSAGE, ClientHold
+from holdfast.sessions.hold import ClientHold
+from holdfast.sessions.holds import log_lost_locks
 from holdfast.sessions.lease import Lease
-from holdfast.sessions.lease_keeper import LeaseKeeper
+from holdfast.sessions.lease_keeper import LeaseKeeper, report_unreleased_holds
 from holdfast.sessions.request_ids import RequestIdAllocator
 
 if TYPE_CHECKING:
@@ -427,10 +428,15 @@ class Session:
                 error,
             )
             return False
-        if response.code is not None:
+        if response.code in cleanup.HOLD_ENDED_CODES:
+            log_lost_locks(
+                [hold], f"it had ended before its release ({error_from_response(response)})"
+            )
+        elif response.code is not None:
             self.warn(
                 "release of token %d was refused: %s", hold.token, error_from_response(response)
             )
+        if response.code is not None:
             self.end_if_cluster_ended_it(response)
         if response.code is None or response.code in cleanup.HOLD_ENDED_CODES:
             self.forget(hold)
@@ -540,7 +546,8 @@ class Session:
 
     def _lose(self, hold: ClientHold, code: LossCode, reason: str) -> None:
         """Mark a lock as lost, notify its holder and stop tracking it, after the cluster has reported that the lock ended."""
-        self._revoke(hold, code, reason)
+        if self._revoke(hold, code, reason):
+            log_lost_locks([hold], reason)
         self._finish(hold)
 
     def _revoke(self, hold: ClientHold, code: LossCode, reason: str) -> bool:
@@ -596,6 +603,12 @@ class Session:
             elif (request := cleanup.build_cleanup_request(hold)) is not None:
                 requests.append(request)
         self._holds.clear()
+        if code is not LossCode.CLOSED:
+            log_lost_locks(lost, reason)
+        elif self._now() >= self.lease.deadline:
+            log_lost_locks(lost, self._keeper.explain_expiry())
+        else:
+            report_unreleased_holds(lost, math.inf)
         return lost, requests
 
     async def _clean_up_at_cluster(
@@ -625,11 +638,7 @@ class Session:
 
     def expire_locally(self) -> None:
         """End the session because its lease has expired on the client's clock."""
-        failed = self.lease.renewals_failed
-        message = (
-            f" ({failed} attempts failed, last: {self._keeper.last_failure})" if failed else ""
-        )
-        self.end(LEASE_EXPIRED_MESSAGE + message, code=LossCode.NOT_RENEWED)
+        self.end(self._keeper.explain_expiry(), code=LossCode.NOT_RENEWED)
 
     def end_if_cluster_ended_it(self, response: Response) -> None:
         """End the session locally if the response says that the cluster has ended it."""

@@ -53,7 +53,7 @@ def test_with_block_holds_lock_and_releases_on_exit(hf: Any, threaded_cluster: A
         assert grant.safe_for(5.0)
         with pytest.raises(holdfast.NotAcquired), hf.lock("k", wait=60):
             pytest.fail("entered twice")
-        with pytest.raises(RuntimeError), lock:
+        with pytest.raises(holdfast.NotAcquired), lock:
             pytest.fail("entered twice")
     assert threaded_cluster.holds == {}
     with lock as grant:
@@ -84,34 +84,22 @@ def test_a_key_has_one_holder_among_many_threads(hf: Any) -> None:
 def test_grant_lookup_is_safe_during_concurrent_registry_changes() -> None:
     """`grant_of` reads the books on the caller's thread, and the client's loop writes them: here, in the middle of the reading."""
     books = HoldRegistry()
-    here, elsewhere = threading.Thread(), threading.Thread()
 
-    class Shared:
-        response = SimpleNamespace(keys=("k",))
-        is_manual, is_tied_to_context = True, False
+    class Hold:
+        response, holder = SimpleNamespace(keys=("k",)), threading.Thread()
 
-        def __init__(self, token: int, holder: object, meanwhile: Any = lambda: None) -> None:
-            self.token, self._of, self._meanwhile = token, holder, meanwhile
+        def __init__(self, token: int) -> None:
+            self.token = token
 
         @property
-        def holder(self) -> object:
-            self._meanwhile()
-            return self._of
+        def is_manual(self) -> bool:
+            books.add(Hold(self.token + 10), MANUAL)
+            return self is oldest
 
-        caller = holder
-
-        def remaining(self) -> float:
-            return 0.0
-
-    def another() -> None:
-        first._meanwhile = lambda: None
-        books.add(Shared(3, elsewhere), MANUAL)
-
-    first, mine = Shared(1, elsewhere), Shared(2, here)
-    for each in (first, mine):
+    oldest = Hold(1)
+    for each in (oldest, Hold(2)):
         books.add(each, MANUAL)
-    first._meanwhile = another
-    assert books.find_manual_hold("k", here) is mine
+    assert books.find_manual_hold("k") is oldest
 
 
 def test_lock_loss_calls_on_lost_and_raises_on_exit(threaded_cluster: Any) -> None:

@@ -323,7 +323,7 @@ async def test_lock_object_is_reusable_but_not_nestable(kit: Any) -> None:
     """Again after it was left, but not within itself."""
     lock = kit.client().lock("k")
     async with lock:
-        with pytest.raises(RuntimeError):
+        with pytest.raises(holdfast.NotAcquired, match="caller itself"):
             async with lock:
                 pytest.fail("entered twice")
     async with lock as grant:

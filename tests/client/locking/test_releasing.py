@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import holdfast
-from holdfast.sessions import caller_requests as asked
-from holdfast.sessions.caller_requests import find_acquire_record, record_acquire
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -113,10 +111,9 @@ class TestToldWhy:
         assert hf.release_lock("k") is False
         assert caplog.text.count("this client does not hold it") == 5
 
-    async def test_release_of_lost_lock_reports_loss_reason_once(
+    async def test_release_of_lost_lock_does_not_log_the_loss_again(
         self, holdfast_cluster: Cluster, caplog: pytest.LogCaptureFixture
     ) -> None:
-        """With the reason of the loss, once."""
         client = holdfast_cluster.connect()
         assert await client.acquire_lock("k", max_hold=5.0)
         grant = client.grant_of("k")
@@ -124,7 +121,7 @@ class TestToldWhy:
         await holdfast_cluster.advance(6.0)
         assert await client.release_lock(grant) is False
         assert await client.release_lock("k") is False
-        assert caplog.text.count("the hold exceeded max_hold of 5 s") == 2
+        assert ["the hold exceeded max_hold of 5 s" in each for each in caplog.messages] == [True]
         assert await client.release_lock("k") is False
         assert "never acquired" in caplog.text
 
@@ -177,29 +174,3 @@ class TestTasks:
         create = asyncio.get_running_loop().create_task
         assert await create(careless(), context=contextvars.Context()) is False
         assert await client.release_lock("k")
-
-
-def test_client_remembers_only_a_bounded_number_of_recent_acquires() -> None:
-    """A worker asks for a million keys, and the memory of that stays small."""
-
-    def work() -> None:
-        for number in range(1000):
-            record_acquire(1, (f"k{number}",), work).token = number
-            assert len(chain()) <= asked.RECORDS_PER_CONTEXT_MAX
-        assert [find_acquire_record(1, f"k{number}", work) is not None for number in (0, 999)] == [
-            False,
-            True,
-        ]
-        assert find_acquire_record(2, "k999", work) is None
-        latest = find_acquire_record(1, "k999", work)
-        assert latest is not None
-        assert latest.token == 999
-
-    def chain() -> list[object]:
-        each, found = asked._latest.get(), []
-        while each is not None:
-            found.append(each)
-            each = each.previous
-        return found
-
-    contextvars.Context().run(work)

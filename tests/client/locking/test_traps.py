@@ -164,76 +164,34 @@ class TestLosing:
         with pytest.raises(holdfast.LockLost):
             await hanging
 
-    async def test_task_ending_with_lock_held_is_logged(
-        self, cluster: Cluster, caplog: pytest.LogCaptureFixture
+    @pytest.mark.parametrize("has_ended", [True, False])
+    async def test_forgotten_lock_of_an_ended_task_is_logged_when_it_blocks_a_caller_much_later(
+        self, cluster: Cluster, caplog: pytest.LogCaptureFixture, has_ended: bool
     ) -> None:
-        """Renewed on behalf of nobody: at least somebody is told [the same threads], with key, holder and remedy."""
-        hf = cluster.connect()
+        """At first it cannot be told from a lock that was handed to a background task."""
+        hf = cluster.connect(ttl=60)
 
-        async def forget(key: str, *, release: bool) -> None:
-            assert await hf.acquire_lock(key)
-            if release:
-                assert await hf.release_lock(key)
+        async def acquire() -> bool:
+            return await hf.acquire_lock("k1234")
 
-        await asyncio.create_task(forget("k1234", release=True))
+        assert await (asyncio.create_task(acquire()) if has_ended else acquire())
+        assert await asyncio.create_task(acquire()) is False
+        await cluster.advance(601)
         assert caplog.text == ""
-        await asyncio.create_task(forget("k1234", release=False), name="careless")
-        await cluster.settle()
-        assert "task 'careless' has ended and still holds 'k1234' (token 2)" in caplog.text
-        assert "release_lock('k1234')" in caplog.text
+        assert await asyncio.create_task(acquire()) is False
+        assert ("'k1234' has been held for over ten minutes" in caplog.text) is has_ended
 
-    async def test_many_forgotten_locks_are_logged_in_one_line(
+    def test_forgotten_lock_of_an_ended_thread_is_logged_once(
         self, cluster: Cluster, caplog: pytest.LogCaptureFixture
     ) -> None:
-        """Of one task, or of many that end together, whichever client they used: how many, and the first few by name."""
-        clients = [cluster.connect() for _ in range(2)]
-
-        async def forget(*keys: str) -> None:
-            for number, key in enumerate(keys):
-                assert await clients[number % 2].acquire_lock(key)
-
-        await asyncio.create_task(forget(*(f"one/{n}" for n in range(20))), name="careless")
-        await cluster.settle()
-        [line] = caplog.messages
-        assert line.startswith("task 'careless' has ended and still holds 'one/0' (token ")
-        assert "and 17 more" in line
-        caplog.clear()
-        over = asyncio.Event()
-
-        async def hold(number: int) -> None:
-            assert await clients[number % 2].acquire_lock(f"many/{number}")
-            await over.wait()
-
-        tasks = [asyncio.create_task(hold(number)) for number in range(20)]
-        await cluster.settle()
-        over.set()
-        await asyncio.gather(*tasks)
-        await cluster.settle()
-        [line] = caplog.messages
-        assert "like 19 more, has ended" in line
-        assert "and 17 more" in line
-
-    def test_thread_ending_with_lock_held_is_logged(
-        self, cluster: Cluster, caplog: pytest.LogCaptureFixture
-    ) -> None:
-        """The same for a thread of a pool that is gone."""
-        hf = cluster.connect_sync()
-
-        def forget(key: str, release: bool) -> None:
-            assert hf.acquire_lock(key)
-            if release:
-                assert hf.release_lock(key)
-
-        for key, release in (("k1234", True), ("k1234", False)):
-            thread = threading.Thread(target=forget, args=(key, release), name="careless")
-            thread.start()
-            thread.join(10)
-            assert not thread.is_alive()
-            gc.collect()
-            cluster.advance_sync(0.0)
-            assert (
-                "thread 'careless' has ended and still holds 'k1234'" in caplog.text
-            ) is not release
+        hf = cluster.connect_sync(ttl=60)
+        thread = threading.Thread(target=hf.acquire_lock, args=("k1234",))
+        thread.start()
+        thread.join(10)
+        cluster.advance_sync(601)
+        assert caplog.text == ""
+        assert [hf.acquire_lock("k1234") for _ in range(2)] == [False, False]
+        assert ["It is renewed until release_lock" in each for each in caplog.messages] == [True]
 
     async def test_the_renewer_does_not_outlive_the_client(self, cluster: Cluster) -> None:
         """Renewed for ever by a task that nobody can reach [the same threads]."""

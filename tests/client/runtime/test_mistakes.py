@@ -6,7 +6,8 @@ import inspect
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
-from unittest.mock import create_autospec
+from functools import partial
+from unittest.mock import AsyncMock, create_autospec, patch
 
 import pytest
 
@@ -14,7 +15,7 @@ import holdfast
 from holdfast.blocking.lock import BlockingLock
 from holdfast.contrib.leading import Leadership
 from holdfast.runtime.mistakes import LockDecorator
-from holdfast.sessions import context_holds
+from holdfast.sessions import ownership
 from holdfast_ledger import AsyncLedger
 
 SECOND = timedelta(seconds=1)
@@ -60,7 +61,7 @@ class TestUnawaitedCalls:
             }
             count = method.__code__.co_argcount - 1 - len(method.__defaults__ or ())
             with pytest.raises(TypeError, match=r"write `await`.*connect_sync"):
-                bool(method(*[None] * count, **required))
+                bool(method(*["k"] * count, **required))
 
     async def test_unawaited_lookup_in_the_ledger_does_not_count_as_a_payment(self):
         async with AsyncLedger(":memory:", lock_wait_ms=SECOND) as ledger:
@@ -91,6 +92,18 @@ class TestUnawaitedCalls:
         asynchronous = create_autospec(holdfast.AsyncClient, instance=True)
         await asynchronous.read_lock("k")
         asynchronous.read_lock.assert_awaited_once_with("k")
+        for mock in (asynchronous, AsyncMock(spec=holdfast.AsyncClient)):
+            for method in (mock.acquire_lock, mock.release_lock):
+                await method("k")
+                method.assert_awaited_once_with("k")
+
+    async def test_acquire_lock_and_release_lock_pass_for_coroutine_functions(self, client):
+        for method in (client.acquire_lock, client.release_lock):
+            assert inspect.iscoroutinefunction(method)
+            assert inspect.iscoroutinefunction(partial(method, "k"))
+            assert next(iter(inspect.signature(method).parameters)) == "key"
+            with patch.object(client, method.__name__) as mock:
+                assert isinstance(mock, AsyncMock)
 
     async def test_plain_with_on_an_asynchronous_object_names_connect_sync(self, client):
         for each in (client, client.lock("k"), client.election("k").campaign(), client.watch()):
@@ -166,25 +179,15 @@ class TestCallers:
             assert await sibling is False
         assert "the wait was skipped" in caplog.text
 
-    async def test_task_that_ends_with_a_lock_of_the_blocking_client_is_logged(
-        self, hf, caplog, holdfast_cluster
-    ):
-        async def forgetful():
-            return await asyncio.to_thread(hf.acquire_lock, "k")
-
-        assert await asyncio.create_task(forgetful(), name="forgetful")
-        await holdfast_cluster.settle()
-        assert "task 'forgetful' has ended and still holds 'k'" in caplog.text
-
     def test_tasks_inside_a_threads_block_can_reenter_after_many_other_locks(self, hf):
         async def enter():
             with hf.lock("k", reentrant=True) as grant:
                 return grant
 
         with hf.lock("k") as outer:
-            for _ in range(context_holds.ACQUIRES_BETWEEN_SWEEPS_MIN * 2):
+            for _ in range(ownership.RECENT_CALLS_MAX * 3):
                 with hf.lock("other"):
-                    assert len(context_holds._list_context_holds()) < 70
+                    assert len(list(ownership.list_records())) < 4 * ownership.RECENT_CALLS_MAX
             assert asyncio.run(enter()) is outer
 
     def test_next_request_on_the_same_pool_thread_neither_reenters_nor_releases(self, hf, pool):
@@ -192,7 +195,7 @@ class TestCallers:
             return hf.acquire_lock("k"), hf.grant_of("k"), hf.release_lock("k")
 
         assert pool(hf.acquire_lock, "k")
-        with pytest.raises(holdfast.NotAcquired, match="another caller"):
+        with pytest.raises(holdfast.NotAcquired):
             pool(hf.lock("k", reentrant=True).acquire)
         assert pool(careless) == (False, None, False)
         assert hf.is_locked("k")
@@ -203,23 +206,14 @@ class TestCallers:
         assert pool(hf.acquire_lock, refused) is False
         assert pool(hf.release_lock, refused) is False
         assert pool(hf.release_lock, winner)
-        assert "cannot tell" not in caplog.text
 
-    @pytest.mark.parametrize(
-        ("is_same_caller", "warning"),
-        [(False, "cannot tell whether"), (True, "itself still holds")],
-    )
-    def test_release_that_may_belong_to_a_refused_acquire_is_logged_once(
-        self, hf, pool, caplog, is_same_caller, warning
-    ):
-        run = (lambda call, key: call(key)) if is_same_caller else pool
-        assert run(hf.acquire_lock, "k")
-        assert run(hf.release_lock, "k")
+    def test_holder_whose_lock_a_refused_caller_has_released_is_told_so(self, hf, pool, caplog):
+        """With one key object and no context, the first release cannot be told from the holder's own."""
+        assert [pool(hf.acquire_lock, "k") for _ in range(2)] == [True, False]
+        assert pool(hf.release_lock, "k")
         assert caplog.text == ""
-        for _ in range(2):
-            assert [run(hf.acquire_lock, "k") for _ in range(2)] == [True, False]
-            assert run(hf.release_lock, "k")
-        assert [warning in each for each in caplog.messages] == [True]
+        assert pool(hf.release_lock, "k") is False
+        assert "two workers may have run at once" in caplog.text
 
     def test_release_after_an_ignored_refusal_says_that_the_work_was_unprotected(
         self, hf, holdfast_cluster, caplog
@@ -260,7 +254,7 @@ class TestCallers:
             return await result if inspect.isawaitable(result := method()) else result
 
         async def careless(lock):
-            with pytest.raises(RuntimeError, match="in use"):
+            with pytest.raises(holdfast.NotAcquired):
                 await call(lock.acquire)
             with pytest.raises(RuntimeError, match="nothing to release"):
                 await call(lock.release)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextvars
 import threading
 from collections import Counter
 
@@ -11,11 +10,10 @@ import pytest
 from holdfast.errors import LossCode, NotAcquired
 from holdfast.grant import Grant, hold_of
 from holdfast.options import DEFAULTS, LockOptions
-from holdfast.sessions.caller_requests import AcquireRecord, record_acquire
+from holdfast.sessions import holds
 from holdfast.sessions.hold import MANUAL, ClientHold, Hooks
 from holdfast.sessions.holds import (
     LOGGED_LOCKS_MAX,
-    LOST_REMEMBERED_MAX,
     NOT_HELD_MESSAGE,
     HoldRegistry,
     describe_grants,
@@ -60,7 +58,8 @@ class Books(HoldRegistry):
         assert hold.enter(user)
         self.add(hold, user)
         if plain:
-            self.finish_manual_acquire(hold, AcquireRecord(self.client, keys, holder, None), self)
+            record = self.begin_manual_acquire(keys[0], holder)
+            self.finish_manual_acquire(hold, record, self)
         return hold
 
     def counts(self) -> dict[object, int]:
@@ -94,39 +93,13 @@ def test_list_of_manually_acquired_locks_omits_expired_ones_and_those_of_with_bl
 
 
 class TestWhatIsReleased:
-    def test_release_of_shared_lock_picks_the_callers_own_grant(self) -> None:
-        """Of several shared ones on one key."""
+    def test_release_by_key_picks_the_newer_lock_while_an_expired_one_is_still_listed(self) -> None:
         books = Books()
-        books.grant("k", holder=OTHER, mode="shared")
-        mine = books.grant("k", mode="shared")
-        assert books.find_manual_hold("k", ME) is mine
-        assert books.find_hold_to_release("k", ME) is mine
-        assert books.find_manual_hold("other", ME) is None
-
-    def test_release_by_key_picks_another_threads_grant_only_if_the_key_has_no_other(self) -> None:
-        """A lock may be acquired in one thread and released in another. With two it would be a guess."""
-        books = Books()
-        theirs = books.grant("k", holder=OTHER, mode="shared")
-        assert books.find_manual_hold("k", ME) is None
-        assert books.find_hold_to_release("k", ME) is theirs
-        books.grant("k", holder=OTHER, mode="shared")
-        assert "thread 'other' holds the lock, and the caller's" in str(
-            books.find_hold_to_release("k", ME)
-        )
-
-    def test_caller_whose_acquire_was_refused_cannot_release_another_holders_lock(self) -> None:
-        """Its own request was refused; or it got a token, on whichever thread."""
-        books = Books()
-        theirs = books.grant("k", holder=OTHER)
-
-        def release(token: int | None) -> ClientHold | str:
-            record_acquire(books.client, ("k",), ME).token = token
-            return books.find_hold_to_release("k", ME)
-
-        assert "thread 'other' holds the lock, and the caller's" in str(
-            contextvars.copy_context().run(release, None)
-        )
-        assert contextvars.copy_context().run(release, theirs.token) is theirs
+        books.grant("k", holder=OTHER)
+        books.clock.time = 10.0
+        mine = books.grant("k")
+        assert books.find_hold_to_release("k", ME) is books.find_own_hold("k", ME) is mine
+        assert books.find_own_hold("other", ME) is None
 
     def test_lock_held_by_a_with_block_cannot_be_released_by_key(self) -> None:
         books = Books()
@@ -144,18 +117,16 @@ class TestWhatIsReleased:
         books.unregister(grant)
         assert books.find_hold_to_release(grant.grant, ME) == NOT_HELD_MESSAGE
 
-    def test_release_of_lost_lock_reports_loss_reason_once(self) -> None:
-        """Unless the key was acquired again. So many are remembered, and the oldest are not."""
+    def test_first_release_of_a_lost_lock_has_nothing_more_to_log(self, monkeypatch) -> None:
+        """Unless the key was acquired again, or too many locks were lost."""
+        monkeypatch.setattr(holds, "LOST_REMEMBERED_MAX", 2)
         books = Books()
-        lost = [books.grant(f"k{number}") for number in range(LOST_REMEMBERED_MAX + 1)]
-        for grant in lost:
-            grant.lose(LossCode.FORCED, f"reason {grant.token}")
+        for grant in [books.grant(f"k{number}") for number in range(5)]:
+            grant.lose(LossCode.FORCED, "forced")
             books.unregister(grant)
-        assert books.find_hold_to_release("k0", ME) == NOT_HELD_MESSAGE
-        assert books.find_hold_to_release("k1", ME) == "it was lost: reason 2"
-        assert books.find_hold_to_release("k1", ME) == NOT_HELD_MESSAGE
-        books.unregister(books.grant("k2"))
-        assert books.find_hold_to_release("k2", ME) == NOT_HELD_MESSAGE
+        books.unregister(books.grant("k4"))
+        reasons = [books.find_hold_to_release(key, ME) for key in ("k3", "k3", "k4", "k0")]
+        assert reasons == ["", NOT_HELD_MESSAGE, NOT_HELD_MESSAGE, NOT_HELD_MESSAGE]
 
 
 class TestTheSameHolderAgain:

@@ -1,0 +1,187 @@
+"""Whose lock it is: which caller may release a lock by its key, and which may enter it again.
+
+Programs acquire a lock in one thread and release it in another, so the thread does not decide. Yet a `finally: release_lock(key)`
+after a refusal must not free the holder's lock. `judge_claim` has the rule, and uses three kinds of evidence:
+
+* The caller: a task, or else a thread. A thread is weak evidence, because a pool lends it to one caller after the other.
+* The context (`contextvars`), which lists its acquires. A child task inherits the list, and so does `asyncio.to_thread`.
+* The identity of the key's `str` object, which is all that `run_in_executor(None, lambda: ...)` carries between threads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import itertools
+import weakref
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+
+from holdfast.sessions.hold import AcquireRecord
+
+if TYPE_CHECKING:
+    from collections import deque
+    from collections.abc import Iterator
+
+    from holdfast.sessions.hold import ClientHold
+
+RECENT_CALLS_MAX: Final = 128
+"""The number of `acquire_lock` calls that a context lists besides those whose lock is still held."""
+KEYS_PER_CALLER_MAX: Final = 10_000
+"""The number of requested keys that are remembered for one caller outside its context; enough for a large batch."""
+
+Claim: TypeAlias = Literal["own", "handed over", "unclear", "foreign"]
+"""How a caller relates to a lock. `release_lock` frees it in the first two cases, and `grant_of` returns it in the first."""
+
+
+_latest: Final[contextvars.ContextVar[AcquireRecord | None]] = contextvars.ContextVar(
+    "holdfast acquire record", default=None
+)
+_Requests: TypeAlias = OrderedDict[tuple[int, str], tuple[int, str]]
+_requests: Final[weakref.WeakKeyDictionary[object, _Requests]] = weakref.WeakKeyDictionary()
+"""For each caller, by client and key: the moment and the key object of the last call that a context may not have kept."""
+moments: Final = itertools.count(1)
+"""Orders the remembered calls and the lookups of the blocking client's methods."""
+
+
+def judge_claim(
+    hold: ClientHold, key: str, caller: object, looked_up_at: float, refused_keys: deque[str]
+) -> Claim:
+    """Decide how `caller` relates to `hold`, which `acquire_lock` took on `key`. The first case that applies decides.
+
+    1. The caller is the task that acquired the lock: own.
+    2. It is another task, and has asked for the key itself: foreign.
+    3. The last call for the key in this context got the lock, or repeated the acquirer's request: own.
+    4. The key object is that of the granted call, and no refused or earlier call has used it: handed over.
+    5. This context has another call for the key, or only refused calls have used the key object: unclear.
+    6. Nothing suggests that the caller has ever asked for the key: handed over.
+
+    `looked_up_at` is the moment at which the task looked up the method that a thread now runs for it. A method that is older than
+    the task's last acquire was stored, as during a startup. It may serve anybody, so case 1 does not apply.
+    """
+    if (granted := hold.record) is None:
+        return "foreign"  # its acquire has not returned yet
+    is_task, is_acquirer = isinstance(caller, asyncio.Task), hold.caller is caller
+    asked_at, asked_key = _requests.get(caller, _NO_REQUESTS).get((granted.client, key), (0, None))
+    if is_task and is_acquirer and asked_at < looked_up_at:
+        return "own"
+    last, is_complete = find_last_call(granted.client, key)
+    if is_task and not is_acquirer and (asked_at or (last and last.is_by(caller))):
+        return "foreign"
+    if last is granted or (last and last.is_by(hold.caller) and _is_listed(granted)):
+        return "own"
+    if last and is_task and last.is_private and (not last.is_by(caller) or last.end == "released"):
+        last = None
+    earlier_key = last.key if last else None if is_complete else asked_key
+    is_granted_key, is_refused_key = granted.key is key, id(key) in map(id, refused_keys.copy())
+    # Python has only one object for each string of one character.
+    is_traced = is_granted_key and not is_refused_key and earlier_key is not key and len(key) > 1
+    if not is_traced and (earlier_key or (is_refused_key and not is_granted_key)):
+        return "own" if not last and is_acquirer and _is_listed(granted) else "unclear"
+    return "own" if is_acquirer else "handed over"
+
+
+_NO_REQUESTS: Final[_Requests] = OrderedDict()
+
+
+def remember_request(record: AcquireRecord, caller: object) -> None:
+    """Remember that `caller` has requested the key of `record`, so that this is known in any context."""
+    if (key := record.key) is not None:
+        requests = _requests.setdefault(caller, OrderedDict())
+        requests.pop((record.client, key), None)
+        requests[record.client, key] = next(moments), key
+        if len(requests) > KEYS_PER_CALLER_MAX:
+            requests.popitem(last=False)
+
+
+def add_record(client: int, key: str | None = None, caller: object = None) -> AcquireRecord:
+    """List an acquire in the current context. `key` and `caller` are given for `acquire_lock`, and not for a block."""
+    previous = _latest.get()
+    if previous is not None and previous.room <= 0:
+        _drop_old_records(previous)
+    room = RECENT_CALLS_MAX if previous is None else previous.room - 1
+    record = AcquireRecord(
+        client, key, None if key is None else weakref.ref(caller), previous, room
+    )
+    _latest.set(record)
+    return record
+
+
+def record_call(client: int, key: str, caller: object, held: ClientHold | None) -> AcquireRecord:
+    """List an `acquire_lock` call in the current context. `held` is the client's lock on the key, if it has one.
+
+    The cells of a notebook are separate tasks that run in one and the same context. A cell that repeats an earlier cell's call
+    must not hide that cell's lock from the later cells, so its record is taken off the list again.
+    """
+    record = add_record(client, key, caller)
+    if held is not None and held.context_token is not None and held.caller is not caller:
+        try:
+            _probe.reset(held.context_token)
+        except (ValueError, RuntimeError):  # the lock was acquired in another context
+            return record
+        held.context_token = _probe.set(None)
+        if isinstance(held.caller, asyncio.Task) and held.caller.done():
+            _latest.set(record.previous)
+    return record
+
+
+def mark_context() -> contextvars.Token[None]:
+    """Return a token that only the current context accepts, and none of its copies."""
+    return _probe.set(None)
+
+
+_probe: Final[contextvars.ContextVar[None]] = contextvars.ContextVar("holdfast context probe")
+
+
+def record_release(granted: AcquireRecord, caller: object) -> None:
+    """Record that `caller` has released its own lock. Tasks that it starts later may then release a newer lock on that key."""
+    if granted.is_by(caller):
+        record = add_record(granted.client, granted.key, caller)
+        record.is_private, record.end = True, "released"
+
+
+def find_last_call(client: int | None, key: str) -> tuple[AcquireRecord | None, bool]:
+    """Return this context's last recent `acquire_lock` call for `key`, and whether the context has no calls but recent ones."""
+    calls, record = 0, _latest.get()
+    while record is not None and calls < RECENT_CALLS_MAX:
+        if record.key == key and client in (record.client, None):
+            return record, True
+        calls += record.key is not None
+        record = record.previous
+    return None, calls < RECENT_CALLS_MAX
+
+
+def list_records() -> Iterator[AcquireRecord]:
+    """Yield the acquires of the current context and its ancestors, newest first."""
+    record = _latest.get()
+    while record is not None:
+        yield record
+        record = record.previous
+
+
+def is_in_context(hold: ClientHold) -> bool:
+    """Return whether the current code runs under `hold`, given that it runs on the hold's task or thread.
+
+    Being on the holder's thread is not enough. An event loop runs all its tasks on one thread:
+
+        time 0  task A acquires k with the blocking client, and awaits the provider
+        time 1  task B, on the same thread, asks for k with `reentrant=True`; it must be refused
+        time 2  a task that A has started asks the same; it works under A's lock, and may enter
+    """
+    return hold.record is None or isinstance(hold.holder, asyncio.Task) or _is_listed(hold.record)
+
+
+def _is_listed(record: AcquireRecord) -> bool:
+    return record in list_records()
+
+
+def _drop_old_records(newest: AcquireRecord) -> None:
+    """Unlink the ended acquires behind `newest`, except recent calls. The list may then grow by its own length."""
+    kept, record, calls, size = newest, newest.previous, 0, 0
+    while record is not None:
+        calls += record.key is not None
+        if record.hold is not None or (record.key is not None and calls <= RECENT_CALLS_MAX):
+            kept.previous = record
+            kept, size = record, size + 1
+        record = record.previous
+    kept.previous, newest.room = None, RECENT_CALLS_MAX + size
