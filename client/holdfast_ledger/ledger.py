@@ -9,7 +9,6 @@ The ledger needs no connection to the cluster and stores no timestamps.
 
 from __future__ import annotations
 
-import logging
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Final, Self
@@ -41,23 +40,8 @@ if TYPE_CHECKING:
     from holdfast.fencing import Stale
     from holdfast_ledger.arguments import FencedGrant
 
-log: Final = logging.getLogger("holdfast")
-
 PAGE_SIZE: Final = 1000
 """Default number of bookings per page, which keeps each read transaction short."""
-
-_ISO_4217_CODES: Final = (
-    "AED AFN ALL AMD AOA ARS AUD AWG AZN BAM BBD BDT BHD BIF BMD BND BOB BOV BRL BSD BTN BWP BYN "
-    "BZD CAD CDF CHE CHF CHW CLF CLP CNY COP COU CRC CUP CVE CZK DJF DKK DOP DZD EGP ERN ETB EUR "
-    "FJD FKP GBP GEL GHS GIP GMD GNF GTQ GYD HKD HNL HTG HUF IDR ILS INR IQD IRR ISK JMD JOD JPY "
-    "KES KGS KHR KMF KPW KRW KWD KYD KZT LAK LBP LKR LRD LSL LYD MAD MDL MGA MKD MMK MNT MOP MRU "
-    "MUR MVR MWK MXN MXV MYR MZN NAD NGN NIO NOK NPR NZD OMR PAB PEN PGK PHP PKR PLN PYG QAR RON "
-    "RSD RUB RWF SAR SBD SCR SDG SEK SGD SHP SLE SOS SRD SSP STN SVC SYP SZL THB TJS TMT TND TOP "
-    "TRY TTD TWD TZS UAH UGX USD USN UYI UYU UYW UZS VED VES VND VUV WST XAD XAF XAG XAU XBA XBB "
-    "XBC XBD XCD XCG XDR XOF XPD XPF XPT XSU XTS XUA XXX YER ZAR ZMW ZWG "  # codespell:ignore
-)
-ISO_4217: Final = frozenset(_ISO_4217_CODES.split())
-"""The currency codes of ISO 4217, list one, as of 2026-01-01. The list changes, so other codes cause only a warning."""
 
 
 class Ledger:
@@ -87,7 +71,6 @@ class Ledger:
                 MySQL server or table cannot keep exact books; or the target is a SQLite file on Windows.
             ValueError: The URL names an asynchronous driver, or a table of the application conflicts with the ledger's.
         """
-        self._warned_currencies: set[str] = set()
         if isinstance(lock_wait_ms, timedelta):
             lock_wait_ms = round(lock_wait_ms / timedelta(milliseconds=1))
         self._database = Database(target, lock_wait_ms=lock_wait_ms)
@@ -143,7 +126,7 @@ class Ledger:
             payment: The id of the payment.
             customer: The id of the customer.
             amount: The amount in minor units, such as cents.
-            currency: Three capital letters. A code outside ISO 4217 is booked, and logs a warning.
+            currency: Three capital letters.
             fence: The fence of `key`. Omit it with a grant.
             capture_id: The id of this capture, the same in every delivery. A payment can have one capture without an id.
             reference: The provider's id of this capture, unique among the ledger's captures.
@@ -331,13 +314,6 @@ class Ledger:
             self._guard.raise_floor(connection, keys, row.fence)
             return post_booking(connection, row, keys, exist_ok=exist_ok)
 
-        # Logged, because a filter can turn `warnings.warn` into an exception, and the provider has already charged.
-        if row.currency not in ISO_4217 and row.currency not in self._warned_currencies:
-            self._warned_currencies.add(row.currency)
-            log.warning(
-                "currency %r is not a current ISO 4217 code; the ledger accepts it, but check its spelling",
-                row.currency,
-            )
         return self._database.write_txn(work)
 
     # -- reading ---------------------------------------------------------------------------------------------------------

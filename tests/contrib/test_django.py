@@ -7,10 +7,12 @@ import signal
 import sys
 import threading
 import types
+import unittest
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import pytest
+from django import test as django_test
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import ManagementUtility, call_command
 from django.core.management.base import BaseCommand, CommandError
@@ -287,6 +289,15 @@ def test_warning_is_logged_when_the_callers_transaction_outlives_the_commands_lo
     with transaction.atomic():
         call_command(command(lambda *_, **__: None))
     assert "move atomic() into the command" in caplog.text
+
+
+def test_command_in_a_django_test_case_logs_nothing(caplog: pytest.LogCaptureFixture) -> None:
+    class Report(django_test.TestCase):
+        def runTest(self) -> None:
+            call_command(command(lambda *_, **__: None))
+
+    result = unittest.TestSuite([Report()]).run(unittest.TestResult())
+    assert (result.testsRun, result.wasSuccessful(), caplog.messages) == (1, True, [])
 
 
 def test_generator_handle_method_is_rejected() -> None:

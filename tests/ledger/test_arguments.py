@@ -74,12 +74,8 @@ def test_looking_up_capture_by_refund_id_raises_value_error() -> None:
         ledger.payment("p", refund_id="r")
 
 
-def test_an_unknown_currency_is_booked_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
-    """Each code is reported once, and current codes never."""
+def test_currency_outside_iso_4217_is_booked_silently(caplog: pytest.LogCaptureFixture) -> None:
     with Ledger("sqlite://") as ledger:
-        for number, currency in enumerate(("EUR", "ERU", "JPY", "ERU", "BTC", "XCG")):
-            ledger.capture("k", **(ORDER | {"payment": str(number), "currency": currency}), fence=1)
-        assert ledger.check_balanced().captures == 6
-    assert [
-        (each.levelname, each.args) for each in caplog.records if "ISO 4217" in each.message
-    ] == [("WARNING", ("ERU",)), ("WARNING", ("BTC",))]
+        ledger.capture("k", **(ORDER | {"currency": "BTC"}), fence=1)
+        assert ledger.check_balanced().captures == 1
+    assert not caplog.messages

@@ -28,10 +28,11 @@ from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
-from django.db import close_old_connections, connections
+from django.db import close_old_connections
 
 import holdfast
 from holdfast.cli import exit_codes
+from holdfast.contrib._django_transactions import find_transactions
 from holdfast.contrib._intercept import intercept_method
 from holdfast.exits import is_work_failure
 from holdfast.runtime.durations import Duration
@@ -196,8 +197,8 @@ class LockedCommand(BaseCommand):
 
 
 def _warn_of_open_transactions(command: str) -> None:
-    """Log a warning for each open transaction. An error would break Django's `TestCase`, which runs inside one."""
-    for connection in connections.all(initialized_only=True):
+    """Log a warning for each open `atomic` block, except that of Django's `TestCase`."""
+    for connection in (each.owner for each in find_transactions()):
         if connection.in_atomic_block:
             log.warning(
                 "%s releases its lock before the transaction on database %r commits; move atomic() into the command",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import sys
 import weakref
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -51,8 +52,9 @@ def warn_of_shared_template(
     known = _templates.setdefault(owner, _Templates())
     inner = innermost_function(function)
     name, code = function_name(inner), getattr(inner, "__code__", None)
-    # The place of the definition, which a second decoration or a reload keeps.
-    place = (name, code and code.co_filename, code and "<lambda>" in name and code.co_firstlineno)
+    # The place of the definition, which a second decoration or a reload keeps. Each cell of a notebook has its own file name.
+    file = getattr(sys.modules.get(getattr(inner, "__module__", "")), "__file__", None)
+    place = (name, file, code and "<lambda>" in name and code.co_firstlineno)
     texts = templates.literal_texts
     first_place, first_name = remember(known.first, texts, (place, name), TEMPLATES_MAX)
     if first_place != place and place not in known.warned:

@@ -38,6 +38,11 @@ _LIBRARY_CLASS: Final = re.compile(
     r"|concurrent\.BrokenExecutor|anyio\.(?:BrokenResourceError|EndOfStream)"
 )
 """Matches the package and class of errors with an unknown outcome whose class names mean something else in other libraries."""
+_UNSENT_CLASS: Final = re.compile(
+    r"builtins\.ConnectionRefusedError|socket\.gaierror|aiohttp\.ClientConnectorError"
+    r"|(?:http(?:x|core)\d*|requests|urllib3|botocore)\.(?:ConnectError|NewConnectionError|(?:Connect|Pool)Timeout(?:Error)?)"
+)
+"""Matches the package and class of errors that are raised before a request is sent."""
 
 _NETWORK_ERRNOS: Final = (
     *(errno.ENETDOWN, errno.ENETUNREACH, errno.ENETRESET),
@@ -60,10 +65,18 @@ def is_undecided_class(kind: type[BaseException]) -> bool:
     if (status := _find_status(kind)) is not None and status >= HTTPStatus.BAD_REQUEST:
         return _is_undecided_status(status)
     return any(
-        _CLASS_NAME.search(each.__name__)
-        or _LIBRARY_CLASS.fullmatch(f"{str(each.__module__).partition('.')[0]}.{each.__name__}")
+        _CLASS_NAME.search(each.__name__) or _LIBRARY_CLASS.fullmatch(_name_with_package(each))
         for each in kind.__mro__
     )
+
+
+def is_unsent_class(kind: type[BaseException]) -> bool:
+    """Return whether an exception class stands for a failure to connect, so that its request cannot have had an effect."""
+    return any(_UNSENT_CLASS.fullmatch(_name_with_package(each)) for each in kind.__mro__)
+
+
+def _name_with_package(kind: type) -> str:
+    return f"{str(kind.__module__).partition('.')[0]}.{kind.__name__}"
 
 
 def find_undecided_error(
@@ -79,7 +92,7 @@ def find_undecided_error(
     """
     is_exact = type(error) is listed
     if is_exact and is_undecided_class(listed):
-        return None  # the user's own choice, which was logged at decoration
+        return None  # the user's own choice
     found: list[BaseException] = [error]
     seen = {id(error)}
     for each in found:

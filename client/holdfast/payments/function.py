@@ -85,12 +85,7 @@ class PaymentFunction(OnceFunction):
         self._signature = signature_of(function)
         if find is not None:
             self._build_find = self._prepare_callback("find", find)
-        elif self.resend_for:
-            log.warning(
-                "%s has find=None, so it never sends again, and a person settles each doubt; write resend_for=0",
-                self.name,
-            )
-        if self.resend_for > RESEND_FOR_PLAUSIBLE_MAX_SECONDS:
+        if self.can_find and self.resend_for > RESEND_FOR_PLAUSIBLE_MAX_SECONDS:
             log.warning(
                 "%s sends again for %g days, which charges twice unless the provider keeps idempotency keys for that long; "
                 "most keep them for a day, as in resend_for=timedelta(hours=23)",

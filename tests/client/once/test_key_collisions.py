@@ -1,6 +1,8 @@
 """The warnings of different work under one key."""
 
 import functools
+import json
+import tomllib
 import uuid
 
 import pytest
@@ -53,9 +55,16 @@ def test_same_function_other_template_or_other_client_does_not_warn(hf, holdfast
     holdfast_cluster.connect_sync().once("payments/{charge}")(capture)
     for blank_lines in ("", "\n\n"):
         module = {}
-        exec(compile(f"{blank_lines}def pay(n): ...", "shop.py", "exec"), module)  # noqa: S102 - a reload
+        cell = f"<cell {len(blank_lines)}>"
+        exec(compile(f"{blank_lines}def pay(n): ...", cell, "exec"), module)  # noqa: S102 - an edited cell of a notebook
         hf.once("reloaded/{n}")(module["pay"])
     assert not caplog.messages
+
+
+def test_functions_of_one_name_from_two_modules_warn(hf, caplog):
+    for module in (json, tomllib):
+        hf.once("documents/1", payload=())(module.loads)
+    assert caplog.messages[0].startswith("loads and loads have the same key template")
 
 
 def test_celery_tasks_share_templates_with_each_other_and_their_client(caplog):

@@ -231,12 +231,31 @@ def test_failed_lookup_is_not_stored_as_a_final_error(hf):
 
 @pytest.mark.parametrize(
     ("option", "error"),
-    [("no_effect", ConnectionRefusedError()), ("final", requests.ReadTimeout())],
+    [
+        ("no_effect", ConnectionResetError()),
+        ("no_effect", requests.ConnectionError()),
+        ("final", requests.ReadTimeout()),
+        ("final", requests.ConnectTimeout()),
+    ],
 )
 def test_undecided_class_that_is_listed_itself_warns_and_applies(judge, caplog, option, error):
     assert judge(error, **{option: type(error)}) == option
     (message,) = caplog.messages
     assert f"lists {type(error).__name__} in {option}" in message
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        ConnectionRefusedError(),
+        requests.ConnectTimeout(),
+        httpx2.ConnectError("refused"),
+        httpx2.PoolTimeout("busy"),
+    ],
+)
+def test_failure_to_connect_that_is_listed_in_no_effect_applies_silently(judge, caplog, error):
+    assert judge(error, no_effect=type(error)) == "no_effect"
+    assert not caplog.messages
 
 
 def find_without_annotation():
