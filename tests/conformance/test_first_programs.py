@@ -125,10 +125,11 @@ async def test_truth_of_an_unawaited_call_raises_and_that_of_a_lock_warns(client
     for call in (client.acquire_lock, client.release_lock, client.is_locked, client.read_lock):
         with pytest.raises(TypeError, match=rf"{call.__name__}\(\) was not awaited"):
             bool(call(key))
-    free = (hf.read_lock(key), await client.read_lock(key))
-    for each in (hf.lock(key), client.lock(key), hf.locked(key), client.locked(key), *free):
+    for make in (hf.lock, client.lock, hf.locked, client.locked, hf.read_lock):
         with pytest.warns(RuntimeWarning, match="always true.*(acquire_lock|is_locked)"):
-            assert each
+            assert make(key)
+    with pytest.warns(RuntimeWarning, match="always true.*is_locked"):
+        assert await client.read_lock(key)
 
 
 async def test_is_locked_tells_whether_anybody_holds_the_key(clients, hf, key):

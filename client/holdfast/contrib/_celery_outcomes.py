@@ -10,7 +10,6 @@ from typing import Any
 from kombu.utils.json import register_type
 
 from holdfast.payments.outcomes import Outcome
-from holdfast.runtime.durations import Seconds
 
 
 @functools.cache
@@ -23,5 +22,5 @@ def register_outcomes() -> None:
 
 def _build_outcome(kind: type, fields: dict[str, Any]) -> Any:
     if "check_after" in fields:  # its unit is settled
-        return kind(Seconds(fields["check_after"]))
+        return kind(fields["check_after"])
     return kind(**fields)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import math
+import re
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -61,6 +62,8 @@ OWN_RELEASE_SECONDS: Final = 0.05
 STARTUP_RETRY_SECONDS: Final = 0.5
 """The delay between tries to reach a cluster that may still be starting."""
 
+_MISSING_VALUE: Final = re.compile(r"(?<![^\W_])None(?![^\W_])| at 0x[0-9a-fA-F]+>")
+"""Matches `None` with no letter or digit beside it, and the end of an object's default `repr`."""
 MISSING_VALUE_MESSAGE: Final = (
     "the key %r seems to be built from None or from an object without an id, so workers may lock different keys for the same "
     "work; check the values in it"
@@ -110,7 +113,7 @@ class Acquirer:
         for key in keys:
             if (reason := invalid_key_reason(key)) is not None:
                 raise BadRequest(f"the key {key!r} {reason}", detail=reason, field="key")
-            if "None" in key or " at 0x" in key:
+            if ("None" in key or " at 0x" in key) and _MISSING_VALUE.search(key):
                 self._holds.warn_once(MISSING_VALUE_MESSAGE, key)
         is_holding = self._holds.is_holding(holder)
         if is_holding:

@@ -31,7 +31,7 @@ from holdfast.once.undecided import (
     is_unsent_class,
 )
 from holdfast.options import AttemptOptions, lock_options, option_values
-from holdfast.runtime.durations import Duration, confirm_seconds
+from holdfast.runtime.durations import Duration
 from holdfast.runtime.functions import function_name, is_coroutine_or_generator, signature_of
 from holdfast.stores.capabilities import SupportedOperations
 from holdfast.wire import ERROR_BYTES_MAX
@@ -156,8 +156,7 @@ class OnceFunction:
             raise ValueError(
                 f"{session_name!r} is the transaction of {self.name}; remove it from payload, keep and the key"
             )
-        self.retain_ms: int = retention_to_ms(retain := options.pop("retain", RETAIN_SECONDS))
-        confirm_seconds("retain", retain)
+        self.retain_ms: int = retention_to_ms(options.pop("retain", RETAIN_SECONDS))
         final, error_names = _parse_final(options.pop("final", ()))
         self._error_kinds = _assign_error_kinds(
             final, _parse_exception_classes("no_effect", options.pop("no_effect", ()))

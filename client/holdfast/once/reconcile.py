@@ -29,7 +29,7 @@ from holdfast.once.restoring import ArgumentsUnavailable
 from holdfast.options import is_number
 from holdfast.payments.flow import PaymentCall
 from holdfast.results.reconciliation import ReconciledKey
-from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
+from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ class ReconcileOptions:
         for name in ("older_than", "reopen_after", "rerun_within"):
             if not (is_number(seconds := to_seconds(getattr(self, name))) and seconds >= 0):
                 raise ValueError(f"{name} must be a number of seconds, 0 or more, not {seconds!r}")
-            object.__setattr__(self, name, confirm_seconds(name, seconds))
+            object.__setattr__(self, name, seconds)
         if not (is_number(self.rate) and self.rate > 0):
             raise ValueError(f"rate must be a positive number of keys a second, not {self.rate!r}")
         if type(self.concurrency) is not int or not 1 <= self.concurrency <= CONCURRENCY_MAX:

@@ -22,7 +22,7 @@ from holdfast.once.flow import NOT_DONE, OnceCall, OnceDefinition
 from holdfast.once.undecided import find_swallowed_undecided_error
 from holdfast.payments.outcomes import Declined, Outcome, Paid, Processing, take_handled_error
 from holdfast.payments.progress import Progress, decode_note, decode_result
-from holdfast.runtime.durations import Seconds, to_seconds
+from holdfast.runtime.durations import to_seconds
 from holdfast.wire import MS_PER_SECOND
 
 if TYPE_CHECKING:
@@ -335,7 +335,7 @@ class PaymentCall(OnceCall):
                 self._leave_open("missing", detail, "NotFound")
             else:
                 self._leave_open("review", f"{function.name} has find=None; {_RESOLVE}")
-            return Processing(Seconds((due_ms or 0) / MS_PER_SECOND))
+            return Processing((due_ms or 0) / MS_PER_SECOND)
         if left > 0:
             seconds = min(to_seconds(found.check_after), left)
             yield Mark("pending", round(seconds * MS_PER_SECOND))

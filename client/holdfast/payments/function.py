@@ -15,7 +15,7 @@ from holdfast.once.function import DAY, OnceFunction
 from holdfast.once.serialization.results import ResultCodec
 from holdfast.options import is_number
 from holdfast.payments.flow import PaymentCall
-from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
+from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.functions import is_coroutine_or_generator, signature_of
 
 if TYPE_CHECKING:
@@ -180,7 +180,7 @@ def _parse_duration(option: str, given: Duration) -> float:
         raise ValueError(
             f"{option} must be a timedelta or a finite number of seconds, 0 or more, not {given!r}"
         )
-    return confirm_seconds(option, seconds)
+    return seconds
 
 
 def _build_call(

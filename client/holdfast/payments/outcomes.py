@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NoReturn, TypeAlias, final
 
 from holdfast.errors import CHECK_AFTER_SECONDS
-from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
+from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.wire import CHECK_AFTER_MS_MAX, MS_PER_SECOND
 
 REFERENCE_BYTES_MAX: Final = 255
@@ -108,7 +108,7 @@ class Processing(_Guarded):
             )
         if not 0 <= seconds <= CHECK_AFTER_MS_MAX / MS_PER_SECOND:
             raise ValueError(f"check_after must be 0 seconds to a year, not {self.check_after!r}")
-        object.__setattr__(self, "check_after", confirm_seconds("check_after", seconds))
+        object.__setattr__(self, "check_after", seconds)
 
 
 @final

@@ -5,7 +5,6 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Final, TypeAlias, overload
 
-from holdfast.runtime.mistakes import warn_at_caller
 from holdfast.wire import MS_PER_SECOND
 
 _UNITS: Final = ((86_400, "d"), (3_600, "h"), (60, "min"))
@@ -39,14 +38,8 @@ def confirm_seconds(name: str, duration: Duration) -> float: ...
 @overload
 def confirm_seconds(name: str, duration: Duration | None) -> float | None: ...
 def confirm_seconds(name: str, duration: Duration | None) -> float | None:
-    """Convert `duration` to seconds, and warn if the user probably meant milliseconds. The caller must validate its range first."""
-    seconds = to_seconds(duration)
-    if seconds is None or not looks_like_milliseconds(seconds):
-        return seconds
-    warn_at_caller(
-        f"{name}={describe_milliseconds(seconds)}, and otherwise timedelta(seconds={seconds:.0f})"
-    )
-    return Seconds(seconds)
+    """Convert `duration` to seconds."""
+    return to_seconds(duration)
 
 
 def describe_milliseconds(number: float) -> str:

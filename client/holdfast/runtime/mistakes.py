@@ -3,17 +3,18 @@
     if hf.acquire_lock(key):    # without `await`: a coroutine, which is true although nothing was requested
     if hf.lock(key):            # a lock that was never entered, which is true as well
 
-The first raises. The second only warns, because `if lock:` is also how a program tests an optional lock.
+The first raises. The second warns only when the lock is discarded unused, because `if lock:` also tests an optional lock.
 """
 
 from __future__ import annotations
 
+import dis
 import inspect
 import logging
 import sys
 import warnings
 from collections.abc import Coroutine
-from types import CoroutineType, MethodType
+from types import CoroutineType, FrameType, MethodType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar, cast
 
 from holdfast.runtime.functions import FunctionProxy, package_of
@@ -60,13 +61,25 @@ class AlwaysTrue:
 
 
 class ActsWhenUsed(AlwaysTrue):
-    """A base class for locks and decorators that logs a warning, once for each class, if an instance is discarded unused."""
+    """A base class for locks and decorators that reports an unused instance, if the program has treated it as acquired.
+
+    The evidence is a truth test, or a statement that drops the instance, such as `hf.lock(key)` on a line of its own.
+    """
 
     _is_used = False
+    _is_tested = False
     _has_logged: ClassVar[bool] = False
 
+    def __bool__(self) -> bool:
+        self._is_tested = True
+        return True
+
     def __del__(self) -> None:
-        if not (self._is_used or self._has_logged or sys.is_finalizing()):
+        if self._is_used or sys.is_finalizing():
+            return
+        if self._is_tested:
+            super().__bool__()
+        elif not self._has_logged and _is_dropping_a_value(inspect.currentframe()):
             type(self)._has_logged = True  # noqa: SLF001 - its own class
             log.warning(
                 "a %s was created and never used: %s. This is logged once",
@@ -75,8 +88,14 @@ class ActsWhenUsed(AlwaysTrue):
             )
 
 
+def _is_dropping_a_value(finalizer: FrameType | None) -> bool:
+    """Return whether the code that has triggered `finalizer` is discarding the value of an expression statement."""
+    frame = finalizer and finalizer.f_back
+    return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] == "POP_TOP"
+
+
 class LockDecorator(ActsWhenUsed):
-    """The decorator that `locked` and `once` return. It warns if it is tested as a condition or never applied to a function."""
+    """The decorator that `locked` and `once` return. It warns if it is mistaken for an acquire."""
 
     _truth_remedy = (
         "`locked` and `once` act only as decorators of a function; to acquire a lock call acquire_lock(key), "

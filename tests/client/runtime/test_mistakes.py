@@ -122,15 +122,31 @@ class TestObjectsThatAreAlwaysTrue:
     def test_truth_test_warns_at_the_programs_line(self, hf):
         election = hf.election("leader")
         pages = (hf.list_locks(), hf.closures(), hf.history_page("k"), hf.read_records())
-        locks = (hf.shared("k"), hf.semaphore("k", 2), hf.once("k"), hf.explain("k"))
         with election.campaign() as leadership:
-            for each in (election, election.campaign(), leadership, Leadership(), *pages, *locks):
+            for each in (
+                election,
+                election.campaign(),
+                leadership,
+                Leadership(),
+                *pages,
+                hf.explain("k"),
+            ):
                 with pytest.warns(RuntimeWarning, match="always true") as warned:
                     assert each
                 assert warned[0].filename == __file__
 
+    def test_lock_that_is_only_tested_warns_at_the_programs_line(self, hf):
+        def keep_and_test(make):
+            is_acquired = make("k")
+            return "ran" if is_acquired else "skipped"
+
+        for make in (hf.lock, hf.shared, lambda key: hf.semaphore(key, 2), hf.locked, hf.once):
+            with pytest.warns(RuntimeWarning, match="always true") as warned:
+                assert (bool(make("k")), keep_and_test(make)) == (True, "ran")
+            assert [each.filename for each in warned] == [__file__] * 2
+
     @pytest.mark.parametrize(("call", "kind"), [("lock", BlockingLock), ("locked", LockDecorator)])
-    def test_lock_that_is_never_used_is_logged_once(self, hf, call, kind, caplog, monkeypatch):
+    def test_statement_that_drops_a_lock_is_logged_once(self, hf, call, kind, caplog, monkeypatch):
         monkeypatch.setattr(kind, "_has_logged", False)
         with hf.lock("k"):
             hf.locked("k")(lambda: None)
@@ -138,6 +154,23 @@ class TestObjectsThatAreAlwaysTrue:
         for _ in range(2):
             getattr(hf, call)("k")
         assert caplog.text.count("created and never used") == 1
+
+    def test_optional_lock_and_lock_on_a_path_not_taken_are_silent(self, hf, caplog, monkeypatch):
+        def work(lock, decorator):
+            spare = hf.lock("spare"), hf.locked("spare")
+            if lock:
+                with lock:
+                    return decorator(lambda: 1)() if decorator else spare
+            return None
+
+        for kind in (BlockingLock, LockDecorator):
+            monkeypatch.setattr(kind, "_has_logged", False)
+        assert work(hf.lock("k"), hf.locked("other")) == 1
+        locks = {}
+        for _ in range(2):
+            locks.setdefault("k", hf.lock("k"))
+        locks.clear()
+        assert caplog.text == ""
 
 
 class TestCallers:
@@ -224,7 +257,8 @@ class TestCallers:
 
     @pytest.mark.parametrize("value", [None, object()], ids=["None", "object"])
     def test_key_from_a_missing_value_is_logged_once(self, hf, caplog, value):
-        for key in ("payments/1", f"payments/{value}", f"{value}collectPayment"):
+        correct = ("customers/Nonesuch", "tokens/x7None", "firmware at 0x8000")
+        for key in (*correct, f"payments/{value}", f"order_{value}"):
             with hf.lock(key):
                 pass
         assert [f"'payments/{value}' seems" in each for each in caplog.messages] == [True]
@@ -303,24 +337,9 @@ def recoverable(hf):
 class TestDurations:
     @pytest.mark.parametrize("call", DURATIONS.values(), ids=DURATIONS)
     @pytest.mark.parametrize("value", [3000, 3000 * SECOND], ids=["number", "timedelta"])
-    def test_milliseconds_warn_once_and_a_timedelta_does_not(self, hf, call, value, recwarn):
-        call(hf, value)
-        warned = [each for each in recwarn if "milliseconds, write 3," in str(each.message)]
-        assert [each.filename for each in warned] == ([__file__] if value == 3000 else [])
-
-    @pytest.mark.parametrize(
-        ("seconds", "is_suspect"),
-        [
-            *(
-                (each, True)
-                for each in (1000, 1500, 30_000, 30_000.0, 90_000, 3_600_000, 86_400_000)
-            ),
-            *((each, False) for each in (0, 600, 1200, 3600, 18_000, 86_400, 2_592_000, 1e9)),
-        ],
-    )
-    def test_only_round_milliseconds_warn(self, hf, seconds, is_suspect, recwarn):
-        hf.lock("k", wait=seconds).acquire()
-        assert any("milliseconds" in str(each.message) for each in recwarn) is is_suspect
+    def test_long_duration_is_accepted_silently(self, hf, call, value, recwarn, caplog):
+        _kept = call(hf, value)
+        assert (recwarn.list, caplog.messages) == ([], [])
 
     def test_timedelta_counts_as_its_seconds(self, hf, holdfast_cluster):
         hf.lock("done").acquire().complete("result", retain=timedelta(minutes=2))
