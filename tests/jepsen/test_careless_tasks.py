@@ -1,12 +1,13 @@
 """Tasks that share a blocking client exclude each other in every order, and planted mistakes are found."""
 
+import math
 from collections import Counter
 
 import pytest
 
 from holdfast.blocking import calling_task, client
 from holdfast.sessions import holds, ownership
-from holdfast_jepsen.threads.careless_tasks import ROUTES, run_seed
+from holdfast_jepsen.threads.careless_tasks import ROUTES, WRAPPINGS, run_seed
 
 SEEDS = range(40)
 
@@ -24,7 +25,14 @@ def test_no_order_of_careless_tasks_breaks_an_invariant():
         report = run_seed(seed)
         assert report.violations == [], f"seed {seed}"
         reached += report.reached
-    expected = [*ROUTES, "release after a refusal", "refused block", "re-entry"]
+    expected = [
+        *ROUTES,
+        *WRAPPINGS,
+        "repeated acquire",
+        "release after a refusal",
+        "refused block",
+        "re-entry",
+    ]
     assert [each for each in expected if not reached[each]] == []
     assert run_seed(0) == run_seed(0)
 
@@ -35,6 +43,8 @@ def test_no_order_of_careless_tasks_breaks_an_invariant():
         (client, "find_calling_task", lambda: None, "a refused task has released"),
         (calling_task, "call_with_value", lambda _, __, call, *args: call(*args), "a refused task"),
         (ownership, "_requests", Forgetful(), "a refused task"),
+        (client, "find_lookup_moment", lambda: math.inf, "a refused task has released"),
+        (client, "to_key_tuple", lambda key: (key.encode().decode(),), "could not release"),
         (holds, "is_in_context", lambda _: True, "without having the key to itself"),
         (holds, "is_in_context", lambda _: False, "child task could not enter"),
     ],

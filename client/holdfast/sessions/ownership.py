@@ -37,8 +37,10 @@ Claim: TypeAlias = Literal["own", "handed over", "unclear", "foreign"]
 _latest: Final[contextvars.ContextVar[AcquireRecord | None]] = contextvars.ContextVar(
     "holdfast acquire record", default=None
 )
-_Requests: TypeAlias = OrderedDict[tuple[int, str], tuple[int, str]]
-_requests: Final[weakref.WeakKeyDictionary[object, _Requests]] = weakref.WeakKeyDictionary()
+_probe: Final[contextvars.ContextVar[None]] = contextvars.ContextVar("holdfast context probe")
+_requests: Final[
+    weakref.WeakKeyDictionary[object, OrderedDict[tuple[int, str], tuple[int, str | None]]]
+] = weakref.WeakKeyDictionary()
 """For each caller, by client and key: the moment and the key object of the last call that a context may not have kept."""
 moments: Final = itertools.count(1)
 """Orders the remembered calls and the lookups of the blocking client's methods."""
@@ -56,32 +58,31 @@ def judge_claim(
     5. This context has another call for the key, or only refused calls have used the key object: unclear.
     6. Nothing suggests that the caller has ever asked for the key: handed over.
 
+    In cases 4 and 6 the lock is the caller's own if the caller is the thread that acquired it.
+
     `looked_up_at` is the moment at which the task looked up the method that a thread now runs for it. A method that is older than
     the task's last acquire was stored, as during a startup. It may serve anybody, so case 1 does not apply.
     """
     if (granted := hold.record) is None:
         return "foreign"  # its acquire has not returned yet
     is_task, is_acquirer = isinstance(caller, asyncio.Task), hold.caller is caller
-    asked_at, asked_key = _requests.get(caller, _NO_REQUESTS).get((granted.client, key), (0, None))
+    asked_at, asked_key = (_requests.get(caller) or {}).get((granted.client, key), (0, None))
     if is_task and is_acquirer and asked_at < looked_up_at:
         return "own"
     last, is_complete = find_last_call(granted.client, key)
     if is_task and not is_acquirer and (asked_at or (last and last.is_by(caller))):
         return "foreign"
+    if is_task and last and last.is_private and (last.end == "released" or not last.is_by(caller)):
+        last = None
     if last is granted or (last and last.is_by(hold.caller) and _is_listed(granted)):
         return "own"
-    if last and is_task and last.is_private and (not last.is_by(caller) or last.end == "released"):
-        last = None
-    earlier_key = last.key if last else None if is_complete else asked_key
+    earlier_key = last.key if last else None if is_complete or is_task else asked_key
     is_granted_key, is_refused_key = granted.key is key, id(key) in map(id, refused_keys.copy())
     # Python has only one object for each string of one character.
     is_traced = is_granted_key and not is_refused_key and earlier_key is not key and len(key) > 1
     if not is_traced and (earlier_key or (is_refused_key and not is_granted_key)):
         return "own" if not last and is_acquirer and _is_listed(granted) else "unclear"
     return "own" if is_acquirer else "handed over"
-
-
-_NO_REQUESTS: Final[_Requests] = OrderedDict()
 
 
 def remember_request(record: AcquireRecord, caller: object) -> None:
@@ -128,9 +129,6 @@ def record_call(client: int, key: str, caller: object, held: ClientHold | None) 
 def mark_context() -> contextvars.Token[None]:
     """Return a token that only the current context accepts, and none of its copies."""
     return _probe.set(None)
-
-
-_probe: Final[contextvars.ContextVar[None]] = contextvars.ContextVar("holdfast context probe")
 
 
 def record_release(granted: AcquireRecord, caller: object) -> None:

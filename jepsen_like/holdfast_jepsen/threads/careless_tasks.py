@@ -1,10 +1,11 @@
 """A workload of asyncio tasks that share one blocking client, some of which release a key whether or not they have got it.
 
 A seed decides which task takes the next step, and whether a call runs on the event loop or on a thread. One step runs at a time.
+Some tasks hide their calls in lambdas or use methods that were stored at the start; only the key object tells those apart.
 Another client, which stands for another process, takes the key now and then. The invariants are:
 
 * At most one task works under the key, and the lock table has that task's token all that time.
-* A task that has the key can release it, and its child tasks can re-enter the lock.
+* A task that has the key can release it, also after asking for it again, and its child tasks can re-enter the lock.
 * No lock is left at the end.
 """
 
@@ -15,7 +16,9 @@ import contextvars
 import logging
 import random
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Final, TypeVar
+from functools import partial
+from itertools import product
+from typing import TYPE_CHECKING, Final
 
 import holdfast
 from holdfast.testing import Cluster
@@ -24,12 +27,12 @@ from holdfast_jepsen.threads.workload import Report
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
-
-KEY: Final = "payments/1"
+PREFIX: Final = "payments"
+KEY: Final = f"{PREFIX}/1"
 TASKS: Final = 4
 ROUNDS: Final = 3
 ROUTES: Final = ("event loop", "to_thread", "run_in_executor")
+WRAPPINGS: Final = ("method", "method", "lambda", "stored method")
 STYLES: Final = ("careful", "careless", "careless", "reentrant block", "other process")
 
 
@@ -51,12 +54,15 @@ class _Run:
         self.report = Report()
         self.turns: list[asyncio.Event] = []
         self.inside = 0
+        self.pools = [ThreadPoolExecutor(1), ThreadPoolExecutor(1)]
+        self.stored: dict[tuple[holdfast.Client, str], Callable[[str], bool]] = {}
 
     async def run(self) -> Report:
-        # One thread serves all tasks, so that it is no help in telling them apart.
-        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
-        tasks = [asyncio.create_task(self.work()) for _ in range(TASKS)]
-        await asyncio.gather(*tasks)
+        for client, name in product((self.client, self.other), ("acquire_lock", "release_lock")):
+            self.stored[client, name] = getattr(client, name)
+        # The threads serve all tasks, so that they are no help in telling them apart.
+        with self.pools[0], self.pools[1]:
+            await asyncio.gather(*(self.work() for _ in range(TASKS)))
         if self.cluster.held():
             self.report.violations.append("the key is stranded")
         return self.report
@@ -74,6 +80,8 @@ class _Run:
 
     async def work(self) -> None:
         await self.yield_turn(is_first=True)
+        wrapping = self.rng.choice(WRAPPINGS)
+        self.report.reached[wrapping] += 1
         try:
             for _ in range(ROUNDS):
                 style = self.rng.choice(STYLES)
@@ -81,21 +89,30 @@ class _Run:
                     await self.work_in_block()
                 else:
                     client = self.other if style == "other process" else self.client
-                    await self.work_without_block(client, is_careless=style == "careless")
+                    await self.work_without_block(client, wrapping, is_careless=style == "careless")
                 await self.yield_turn()
         finally:
             self.pass_turn()
 
-    async def work_without_block(self, client: holdfast.Client, *, is_careless: bool) -> None:
-        is_granted = await self.call(client.acquire_lock)
+    async def work_without_block(
+        self, client: holdfast.Client, wrapping: str, *, is_careless: bool
+    ) -> None:
+        # A hidden call without a context passes for an earlier job of its thread, so only a careful task may make one.
+        routes = ROUTES if wrapping == "method" else ROUTES[1:2] if is_careless else ROUTES[1:]
+        call = partial(self.call, client, wrapping, routes)
+        key = KEY if wrapping == "method" else f"{PREFIX}/1"
+        is_granted = await call("acquire_lock", key)
         if is_granted:
+            if self.rng.randrange(3) == 0:
+                self.report.reached["repeated acquire"] += 1
+                await call("acquire_lock", f"{PREFIX}/1")
             await self.run_body()
         elif is_careless:
             self.report.reached["release after a refusal"] += 1
             await self.yield_turn()
         else:
             return
-        if await self.call(client.release_lock) is not is_granted:
+        if await call("release_lock", key) is not is_granted:
             fault = "a holder could not release" if is_granted else "a refused task has released"
             self.report.violations.append(f"{fault} the key")
 
@@ -114,14 +131,23 @@ class _Run:
         except holdfast.NotAcquired:
             self.report.violations.append("a holder's child task could not enter again")
 
-    async def call(self, method: Callable[[str], T]) -> T:
-        route = self.rng.choice(ROUTES)
+    async def call(
+        self, client: holdfast.Client, wrapping: str, routes: tuple[str, ...], name: str, key: str
+    ) -> bool:
+        route = self.rng.choice(routes)
         self.report.reached[route] += 1
+        method: Callable[[str], bool] = {
+            "method": getattr(client, name),
+            "lambda": lambda key: getattr(client, name)(key),  # noqa: PLW0108 - the thread looks the method up
+            "stored method": self.stored[client, name],
+        }[wrapping]
+        if route == "event loop":
+            return method(key)
         if route == "to_thread":
-            return await asyncio.to_thread(method, KEY)
-        if route == "run_in_executor":
-            return await asyncio.get_running_loop().run_in_executor(None, method, KEY)
-        return method(KEY)
+            method = partial(contextvars.copy_context().run, method)
+        return await asyncio.get_running_loop().run_in_executor(
+            self.rng.choice(self.pools), method, key
+        )
 
     async def run_body(self) -> None:
         self.inside += 1

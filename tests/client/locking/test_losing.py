@@ -352,3 +352,31 @@ def test_async_and_blocking_clients_accept_on_renewed() -> None:
     blocking = holdfast.connect_sync("http://127.0.0.1:1", on_renewed=told.append)
     assert blocking._settings.on_renewed is not None
     assert blocking._settings.on_renewed != told.append
+
+
+async def test_loss_behind_a_blocked_event_loop_is_logged_once_and_names_that_cause(kit, caplog):
+    client, keys = kit.client(ttl=9.0), [f"payments/{number}" for number in range(150)]
+    for key in keys:
+        assert await client.acquire_lock(key)
+    kit.clock.advance(15.0)  # as a blocking call does, without a turn of the loop
+    assert not any([await client.release_lock(key) for key in keys])
+    assert {caplog.text.count(repr(key)) for key in keys} == {1}
+    assert ["the event loop was blocked" in each for each in caplog.messages] == [True, True]
+
+
+async def test_loss_by_a_partition_or_an_operator_is_logged_once_with_its_cause(
+    holdfast_cluster, caplog
+):
+    client = holdfast_cluster.connect()
+    forced = await client.lock("forced").acquire()
+    await client.force_release("forced", token=forced.token, reason="stuck", operator="on call")
+    await holdfast_cluster.advance(5.0)
+    assert await client.acquire_lock("cut off")
+    holdfast_cluster.partition(client)
+    await holdfast_cluster.advance(20.0)
+    by_operator, by_partition = caplog.messages
+    assert "'forced' (token 1)" in by_operator
+    assert by_operator.endswith("ended by an operator")
+    assert "'cut off'" in by_partition
+    assert "attempts failed" in by_partition
+    assert "blocked" not in by_partition

@@ -1,0 +1,115 @@
+"""A lock object serves any number of callers, and `locked` holds its lock for the block of a context manager."""
+
+import asyncio
+import contextvars
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager
+
+import pytest
+
+import holdfast
+
+
+@pytest.fixture
+def hf(holdfast_cluster):
+    return holdfast_cluster.connect_sync()
+
+
+@pytest.fixture
+def client(holdfast_cluster):
+    return holdfast_cluster.connect()
+
+
+def test_threads_that_share_a_lock_object_take_turns(hf, holdfast_cluster):
+    lock = hf.lock("k", wait=None)
+
+    def work(_):
+        with lock as grant:
+            return grant.token if hf.read_lock("k").holders[0].token == grant.token else None
+
+    with ThreadPoolExecutor(4) as pool:
+        assert sorted(pool.map(work, range(20))) == list(range(1, 21))
+    assert holdfast_cluster.held() == {}
+
+
+async def test_each_task_that_shares_a_semaphore_object_releases_its_own_permit(client):
+    permits, grants, ends = client.semaphore("k", 3), asyncio.Queue(), []
+
+    async def work(end):
+        async with permits as grant:
+            grants.put_nowait(grant)
+            await end.wait()
+
+    for _ in range(3):
+        task = asyncio.create_task(work(end := asyncio.Event()))
+        ends.append((end, task, await grants.get()))
+    for end, task, grant in (ends[1], ends[2], ends[0]):
+        assert grant.remaining() > 0
+        end.set()
+        await task
+        assert grant.remaining() == 0
+
+
+def test_late_exit_of_a_lost_block_leaves_the_next_users_lock_alone(hf, holdfast_cluster):
+    lock, stalled = hf.lock("k", max_hold=30), contextvars.Context()
+    stalled.run(lock.__enter__)
+    holdfast_cluster.advance_sync(45)
+    with lock as grant:
+        with pytest.raises(holdfast.LockLost):
+            stalled.run(lock.__exit__, None, None, None)
+        assert grant.remaining() > 0
+
+
+def test_reentrant_lock_object_nests_and_is_released_by_its_outermost_block(hf):
+    lock = hf.lock("k", reentrant=True)
+    with lock:
+        with lock:
+            pass
+        assert hf.is_locked("k")
+    assert not hf.is_locked("k")
+
+
+def test_lock_object_can_be_used_again_after_a_release_through_its_grant(hf):
+    lock = hf.lock("k")
+    assert hf.release_lock(lock.acquire())
+    contextvars.Context().run(lock.acquire)
+    lock.release()
+    assert not hf.is_locked("k")
+
+
+def test_locked_context_manager_holds_the_lock_from_its_start_to_its_end(hf):
+    seen = []
+
+    @hf.locked("accounts/{account}")
+    @hf.locked("audit")
+    @contextmanager
+    def editing(account):
+        try:
+            yield holdfast.current_grant().keys
+        except ZeroDivisionError:
+            seen.append(hf.is_locked(f"accounts/{account}"))
+
+    manager = editing(1)
+    assert not hf.is_locked("accounts/1")
+    with manager as keys:
+        seen += [keys, hf.is_locked("accounts/1")]
+        raise ZeroDivisionError
+    assert seen == [("audit",), True, True]
+    assert not hf.is_locked("accounts/1")
+    with pytest.raises(LookupError):
+        holdfast.current_grant()
+
+
+async def test_locked_async_context_manager_holds_the_lock_and_needs_the_async_client(client, hf):
+    @asynccontextmanager
+    async def editing(account):
+        yield account
+
+    locked = client.locked("accounts/{account}", on_held="skip")(editing)
+    async with locked(1) as account:
+        assert (account, await client.is_locked("accounts/1")) == (1, True)
+        with pytest.raises(holdfast.NotAcquired):
+            await asyncio.create_task(locked(1).__aenter__())
+    assert not await client.is_locked("accounts/1")
+    with pytest.raises(TypeError, match="after the lock was released"):
+        hf.locked("accounts/{account}")(editing)

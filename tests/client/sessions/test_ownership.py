@@ -1,0 +1,174 @@
+"""Each case of the rule for whose lock it is, with the correct program and with its nearest careless one."""
+
+import asyncio
+import contextvars
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+
+import holdfast
+from holdfast.sessions import ownership
+from kit.waiting import until
+
+KEY = "payments/1"
+
+
+def new_key():
+    return KEY.encode().decode()
+
+
+@pytest.fixture
+def hf(holdfast_cluster):
+    return holdfast_cluster.connect_sync()
+
+
+@pytest.fixture(params=["blocking", "async"])
+def call(request, holdfast_cluster):
+    """Call a method of either client in the current task."""
+    is_async = request.param == "async"
+    client = holdfast_cluster.connect() if is_async else holdfast_cluster.connect_sync()
+
+    async def run(name, key):
+        result = getattr(client, name)(key)
+        return await result if is_async else result
+
+    return run
+
+
+@pytest.fixture
+def threads():
+    """Two threads of a pool. Each runs a function as a new job, in the thread's own context."""
+    with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as two:
+        yield [lambda *job, pool=pool: pool.submit(*job).result(60) for pool in (one, two)]
+
+
+@pytest.mark.parametrize("make_key", [lambda: KEY, new_key], ids=["constant", "computed"])
+class TestRepeatedAcquire:
+    @pytest.mark.parametrize("by_child", [False, True])
+    async def test_batch_with_a_key_twice_releases_it(self, call, make_key, by_child, caplog):
+        keys = [make_key(), make_key()]
+        assert [await call("acquire_lock", key) for key in keys] == [True, False]
+        release = call("release_lock", keys[1])
+        assert await (asyncio.create_task(release) if by_child else release)
+        assert caplog.text == ""
+
+    async def test_notebook_releases_after_a_cell_has_run_twice(self, call, make_key, caplog):
+        notebook, key = contextvars.Context(), make_key()
+        cells = [("acquire_lock", make_key()), ("acquire_lock", key), ("release_lock", key)]
+        results = [await asyncio.create_task(call(*cell), context=notebook) for cell in cells]
+        assert (results, caplog.text) == ([True, False, True], "")
+
+    @pytest.mark.parametrize("has_holder_ended", [False, True])
+    async def test_refused_child_releases_nothing_and_neither_does_its_child(
+        self, call, make_key, has_holder_ended
+    ):
+        async def careless():
+            key = make_key()
+            assert await call("acquire_lock", key) is False
+            by_grandchild = await asyncio.create_task(call("release_lock", key))
+            return by_grandchild, await call("release_lock", key)
+
+        async def holder():
+            assert await call("acquire_lock", make_key())
+            child = asyncio.create_task(careless())
+            if not has_holder_ended:
+                await child
+            return child
+
+        assert await (await asyncio.create_task(holder())) == (False, False)
+
+    def test_thread_releases_a_large_batch_with_every_key_twice(self, hf, make_key, caplog):
+        keys = [f"{make_key()}/{number // 2}" for number in range(6 * ownership.RECENT_CALLS_MAX)]
+        assert [hf.acquire_lock(key) for key in keys] == [True, False] * (len(keys) // 2)
+        assert all(hf.release_lock(key) for key in keys[1::2])
+        assert caplog.text == ""
+
+
+class TestPoolThreads:
+    def test_granted_key_object_releases_on_a_thread_that_was_refused(self, hf, threads, caplog):
+        granted, refused = new_key(), new_key()
+        assert threads[0](hf.acquire_lock, granted)
+        assert threads[1](hf.acquire_lock, refused) is False
+        assert threads[1](hf.release_lock, granted)
+        assert caplog.text == ""
+
+    @pytest.mark.parametrize("ending", ["grant", "nothing", "close"])
+    def test_untraceable_release_keeps_the_lock_and_is_an_error_if_nobody_releases_it(
+        self, hf, threads, holdfast_cluster, caplog, ending
+    ):
+        grant = threads[0](lambda: hf.acquire_lock(KEY) and hf.grant_of(KEY))
+        assert threads[1](hf.acquire_lock, KEY) is False
+        assert threads[1](hf.release_lock, KEY) is False
+        assert hf.is_locked(KEY)
+        if ending == "grant":
+            assert threads[1](hf.release_lock, grant)
+        elif ending == "close":
+            hf.close()
+        holdfast_cluster.advance_sync(40)
+        errors = [each.message for each in caplog.records if each.levelno == logging.ERROR]
+        assert len(errors) == (ending != "grant")
+        assert all(KEY in each and "release_lock(grant)" in each for each in errors)
+
+    def test_constant_key_is_released_by_a_thread_that_never_asked(self, hf, threads, caplog):
+        assert [each(hf.acquire_lock, KEY) for each in threads] == [True, False]
+        assert contextvars.Context().run(hf.release_lock, KEY)
+        assert caplog.text == ""
+
+    @pytest.mark.parametrize("is_stored_late", [False, True])
+    async def test_stored_methods_do_not_let_a_refused_thread_release(
+        self, hf, threads, is_stored_late
+    ):
+        acquire, release = hf.acquire_lock, hf.release_lock
+        assert threads[0](acquire, KEY)
+        if is_stored_late:
+            acquire, release = hf.acquire_lock, hf.release_lock
+        assert threads[1](lambda: (acquire(KEY), release(KEY))) == (False, False)
+        assert threads[0](release, KEY)
+
+    async def test_task_releases_on_the_thread_that_refused_its_own_duplicate(self, hf, threads):
+        assert [each(hf.acquire_lock, KEY) for each in threads] == [True, False]
+        assert threads[1](hf.release_lock, KEY)
+
+
+@pytest.mark.parametrize("has_context", [True, False], ids=["as FastAPI", "as run_in_executor"])
+class TestWaitingOnAReusedThread:
+    @pytest.fixture
+    def start(self, has_context):
+        """Start a job on one thread."""
+        with ThreadPoolExecutor(1) as pool:
+            yield lambda job: pool.submit(*([contextvars.Context().run] * has_context), job)
+
+    async def test_next_job_waits_for_the_lock_of_an_earlier_one(self, hf, start, caplog):
+        first, second = hf.lock(KEY), hf.lock(KEY, wait=60)
+        start(first.__enter__).result(60)
+        waiting = start(second.__enter__)
+        await until(lambda: waiting.done() or hf.read_lock(KEY).waiters)
+        first.__exit__(None, None, None)
+        assert waiting.result(60).token > 1
+        second.__exit__(None, None, None)
+        assert caplog.text == ""
+
+    def test_nested_block_of_one_job_is_refused_at_once_or_entered_again(self, hf, start):
+        def nest():
+            with hf.lock(KEY, wait=60) as outer, hf.lock(KEY, reentrant=True) as inner:
+                with pytest.raises(holdfast.NotAcquired, match="caller itself"):
+                    hf.lock(KEY, wait=None).acquire()
+                return inner is outer
+
+        start(hf.lock("of an earlier job").acquire).result(60)
+        assert start(nest).result(60)
+
+
+def test_context_lists_a_bounded_number_of_ended_acquires_and_every_held_lock(hf):
+    def work():
+        with ExitStack() as stack:
+            oldest = stack.enter_context(hf.lock(KEY))
+            for number in range(500):
+                assert hf.acquire_lock(f"k{number}")
+                assert hf.release_lock(f"k{number}")
+                assert len(list(ownership.list_records())) < 4 * ownership.RECENT_CALLS_MAX
+            return stack.enter_context(hf.lock(KEY, reentrant=True)) is oldest
+
+    assert contextvars.Context().run(work)
