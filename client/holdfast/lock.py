@@ -102,7 +102,7 @@ class SharableLock(ActsWhenUsed):
 class Lock(SharableLock, Generic[G]):
     """A lock for `async with`, created by `AsyncClient.lock`.
 
-    Tasks and threads may share the object. Each of them acquires the lock anew.
+    Any number of callers may share the object. Each of them acquires the lock anew.
     """
 
     _truth_remedy = (

@@ -52,7 +52,7 @@ def test_every_code_block_of_client_guide_runs(
     monkeypatch.chdir(tmp_path)
     ledger, storage, stored, charge = Recorder(), Recorder(), [], AsyncMock()
     names: dict[str, Any] = {}
-    assert len(BLOCKS) == 6
+    assert len(BLOCKS) == 7
     for block in BLOCKS:
         exec(compile(block, str(PAGE), "exec"), names)  # noqa: S102 - our own page
         # Only now: the first block is a complete program.
@@ -61,10 +61,10 @@ def test_every_code_block_of_client_guide_runs(
         )
     names["hf"].close()
     asyncio.run(names["main"]())
-    first, second = capsys.readouterr().out.splitlines()
+    first, *rest = capsys.readouterr().out.splitlines()
     ((call, fence),) = ledger.calls
-    assert (first, call) == ("only one worker is here at a time", "capture")
-    assert fence > int(second.split()[-1])
+    assert (rest, call) == (["the lock is held", "exporting"], "capture")
+    assert fence > int(first.split()[-1])
     assert [name for name, _ in storage.calls] == ["upload"]
     assert (stored, charge.await_count) == ([1, 2, 3], 2)
     assert names["is_ours"] is True

@@ -65,7 +65,7 @@ prompt = [sys.executable, "-W", "ignore", "-m", "asyncio"]
 ran = subprocess.run(prompt, input="\\n".join(lines) + "\\n", capture_output=True, text=True, timeout=30)
 said = ran.stdout + ran.stderr
 assert said.count("True") == 2 and "'j'" in said and "Error" not in said, said
-assert "still holds 'k'" in said, said
+assert "holds" not in said, said
 print("done")
 """,
     "`asyncio.run` for each call": """

@@ -21,7 +21,6 @@ from holdfast.sessions.hold import AcquireRecord
 
 if TYPE_CHECKING:
     from collections import deque
-    from collections.abc import Iterator
 
     from holdfast.sessions.hold import ClientHold
 
@@ -149,12 +148,9 @@ def find_last_call(client: int | None, key: str) -> tuple[AcquireRecord | None, 
     return None, calls < RECENT_CALLS_MAX
 
 
-def list_records() -> Iterator[AcquireRecord]:
-    """Yield the acquires of the current context and its ancestors, newest first."""
-    record = _latest.get()
-    while record is not None:
-        yield record
-        record = record.previous
+def find_newest_record() -> AcquireRecord | None:
+    """Return the head of the current context's list. Walk it with a loop: an abandoned generator can swallow Ctrl-C."""
+    return _latest.get()
 
 
 def is_in_context(hold: ClientHold) -> bool:
@@ -169,8 +165,11 @@ def is_in_context(hold: ClientHold) -> bool:
     return hold.record is None or isinstance(hold.holder, asyncio.Task) or _is_listed(hold.record)
 
 
-def _is_listed(record: AcquireRecord) -> bool:
-    return record in list_records()
+def _is_listed(wanted: AcquireRecord) -> bool:
+    record = _latest.get()
+    while record is not None and record is not wanted:
+        record = record.previous
+    return record is wanted
 
 
 def _drop_old_records(newest: AcquireRecord) -> None:

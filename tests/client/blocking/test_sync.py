@@ -96,6 +96,9 @@ def test_grant_lookup_is_safe_during_concurrent_registry_changes() -> None:
             books.add(Hold(self.token + 10), MANUAL)
             return self is oldest
 
+        def remaining(self) -> float:
+            return 0.0
+
     oldest = Hold(1)
     for each in (oldest, Hold(2)):
         books.add(each, MANUAL)

@@ -162,13 +162,19 @@ class TestWaitingOnAReusedThread:
 
 
 def test_context_lists_a_bounded_number_of_ended_acquires_and_every_held_lock(hf):
+    def count_records():
+        count, record = 0, ownership.find_newest_record()
+        while record is not None:
+            count, record = count + 1, record.previous
+        return count
+
     def work():
         with ExitStack() as stack:
             oldest = stack.enter_context(hf.lock(KEY))
             for number in range(500):
                 assert hf.acquire_lock(f"k{number}")
                 assert hf.release_lock(f"k{number}")
-                assert len(list(ownership.list_records())) < 4 * ownership.RECENT_CALLS_MAX
+                assert count_records() < 4 * ownership.RECENT_CALLS_MAX
             return stack.enter_context(hf.lock(KEY, reentrant=True)) is oldest
 
     assert contextvars.Context().run(work)
