@@ -15,11 +15,13 @@ from holdfast.connection.hedging import (
     FIRST_ROUND_MIN,
     HEDGE_DELAY_SECONDS,
     HEDGE_DELAY_SECONDS_MAX,
+    LATENCY_FACTOR,
     HedgePolicy,
 )
 from holdfast.connection.retry import LAST_TRY_SECONDS_MIN, RepeatBudget
-from holdfast.connection.stream.stream_frames import is_session_request
+from holdfast.connection.stream.stream_frames import Entry, is_session_request
 from holdfast.protocol.requests import RenewBody
+from holdfast.protocol.stream_entries import ProblemEntry
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -172,6 +174,12 @@ class Hedger:
         if endpoint != self._endpoints.leader and policy.try_leave_slow_node(now):
             self._endpoints.fail_over_from(endpoint)
             self.distrust_connection(endpoint, now)
+
+    def record_fast_path_result(self, result: object, sent_at: float) -> None:
+        """End a row of slow responses if a call of the fast path succeeded quickly. `record_response` never sees such a call."""
+        is_fast = (self._clock.now() - sent_at) * LATENCY_FACTOR <= HEDGE_DELAY_SECONDS
+        if is_fast and isinstance(result, Entry) and type(result) is not ProblemEntry:
+            self.policy.forget_slow_responses()
 
     def _delay(self, tries: OpenTries) -> float:
         hedges = tries.state.hedges

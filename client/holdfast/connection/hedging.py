@@ -42,7 +42,8 @@ class HedgePolicy:
 
     _slow_delay: float = 0.0
     _slow_until: float = -math.inf
-    _slow_responses: int = 0
+    slow_responses: int = 0
+    """The number of slow responses in a row."""
     _slow_at: float = -math.inf
     _left_at: float = -math.inf
     _responded_at: float = -math.inf
@@ -59,24 +60,21 @@ class HedgePolicy:
                 self.forget_slow_responses()
             return
         if sent_at > self._slow_at + LATENCY_MEMORY_SECONDS:
-            self._slow_responses = 0
+            self.slow_responses = 0
         # Requests that overlap count once, because one election delays them all.
-        if sent_at >= self._slow_at or not self._slow_responses:
-            self._slow_responses, self._slow_at = self._slow_responses + 1, now
-        if self._slow_responses >= SLOW_RESPONSES_MIN:
+        if sent_at >= self._slow_at or not self.slow_responses:
+            self.slow_responses, self._slow_at = self.slow_responses + 1, now
+        if self.slow_responses >= SLOW_RESPONSES_MIN:
             self._slow_delay = min(delay, HEDGE_DELAY_SECONDS_MAX)
             self._slow_until = now + LATENCY_MEMORY_SECONDS
 
     def forget_slow_responses(self) -> None:
         """Reset the hedge delay to its default, and clear the count of slow responses."""
-        self._slow_until, self._slow_responses = -math.inf, 0
+        self._slow_until, self.slow_responses = -math.inf, 0
 
     def try_leave_slow_node(self, now: float) -> bool:
         """Return whether to try another node because responses stay slow; if so, record the switch."""
-        if (
-            self._slow_responses < SLOW_RESPONSES_MIN
-            or now < self._left_at + LEAVE_INTERVAL_SECONDS
-        ):
+        if self.slow_responses < SLOW_RESPONSES_MIN or now < self._left_at + LEAVE_INTERVAL_SECONDS:
             return False
         self._left_at = now
         return True

@@ -172,6 +172,8 @@ class Requester:
         finally:
             if waits is not None:
                 waits.discard(sent)
+        if self.hedger.policy.slow_responses:
+            self.hedger.record_fast_path_result(result, sent.sent_at)
         if keys:
             return sent.decode_grant(result, keys)
         return ACKNOWLEDGED if is_acknowledgement(result, entry) else sent.decode_outcome(result)
