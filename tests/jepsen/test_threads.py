@@ -100,4 +100,7 @@ def forget_an_interrupted_acquire(monkeypatch):
 @pytest.mark.slow
 def test_random_thread_interleavings_expose_each_injected_bug(monkeypatch, plant, violation):
     plant(monkeypatch)
-    assert any(violation in each for seed in SEEDS for each in run_seed(seed).violations)
+    seeds = range(
+        2_000
+    )  # the rarest mistake shows in one seed of 150, and every edit of the client changes which
+    assert any(violation in each for seed in seeds for each in run_seed(seed).violations)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from types import CoroutineType
+from types import CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from holdfast.blocking.lock import driver_and_holder
@@ -17,7 +17,7 @@ from holdfast.locking.flows import (
     resume_after_error,
 )
 from holdfast.runtime.context import call_with_value
-from holdfast.runtime.functions import function_name
+from holdfast.runtime.functions import function_name, innermost_function
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -136,5 +136,11 @@ def _call(step: Call, scope: LockScope) -> object:
         raise TypeError(
             f"{function_name(step.function)} returned a coroutine, which would run after the lock was released; "
             "make it an `async def`, and use a client from holdfast.connect"
+        )
+    if isinstance(result, GeneratorType) and result.gi_code is getattr(
+        innermost_function(step.function), "__code__", None
+    ):
+        raise TypeError(
+            f"{function_name(step.function)} is a generator: its body would run after the lock was released"
         )
     return result

@@ -4,6 +4,7 @@ import asyncio
 import contextvars
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
+from functools import wraps
 
 import pytest
 
@@ -113,3 +114,16 @@ async def test_locked_async_context_manager_holds_the_lock_and_needs_the_async_c
     assert not await client.is_locked("accounts/1")
     with pytest.raises(TypeError, match="after the lock was released"):
         hf.locked("accounts/{account}")(editing)
+
+
+def test_locked_generator_behind_a_decorator_is_refused_unless_that_decorator_runs_it(hf):
+    def rows():
+        yield hf.is_locked("k")
+
+    def decorate(finish):
+        return hf.locked("k")(wraps(rows)(lambda: finish(rows())))
+
+    assert decorate(list)() == [True]
+    assert list(decorate(lambda result: (each for each in list(result)))()) == [True]
+    with pytest.raises(TypeError, match="after the lock was released"):
+        decorate(iter)()
