@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import io
 import re
+import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -63,33 +64,38 @@ class Reader:
         return output.getvalue()
 
 
-def test_tutorial_code_runs_and_prints_documented_output(
+def walk_tutorial(reader: Reader) -> None:
+    printed, compared = "", 0
+    for language, text in blocks():
+        if language == "text":
+            assert printed == text
+            printed, compared = "", compared + 1
+            continue
+        assert not printed, f"what a block prints stands below it: {printed}"
+        if language == "sh":
+            reader.commands[text]()
+        else:
+            assert language == "python"
+            printed = reader.run(text)
+    assert not printed
+    assert compared == 14
+
+
+def test_tutorial_prints_documented_output_twice_in_one_folder(
     postgres_url: str, redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, new_cluster
 ) -> None:
-    """From memory to a cluster that loses its leader, as a newcomer would type it."""
+    """From memory to a cluster that loses its leader, as a newcomer would type it. The second run finds the data of the first."""
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(memory, "_tables", {})  # as in a process that has just begun
     with asyncio.Runner() as runner:
         cluster = new_cluster()
         addresses = {POSTGRES: postgres_url, REDIS: redis_url, CLUSTER: cluster.endpoints}
-        reader = Reader(runner, cluster, addresses)
-        printed, compared = "", 0
-        try:
-            for language, text in blocks():
-                if language == "text":
-                    assert printed == text
-                    printed, compared = "", compared + 1
-                    continue
-                assert not printed, f"what a block prints stands below it: {printed}"
-                if language == "sh":
-                    reader.commands[text]()
-                else:
-                    assert language == "python"
-                    printed = reader.run(text)
-            assert not printed
-            assert compared == 14
-        finally:
-            runner.run(cluster.stop())
+        for _ in range(2):
+            try:
+                walk_tutorial(Reader(runner, cluster, addresses))
+            finally:
+                runner.run(cluster.stop())
 
 
 def test_tutorial_switches_storage_backends_by_changing_only_the_connection_url() -> None:
