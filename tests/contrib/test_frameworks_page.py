@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "guide" / "frameworks.md"
-RECIPES = {"APScheduler", "FastAPI"}
-"""The headings of the programs that test_recipes.py runs."""
+RECIPES = {"APScheduler", "FastAPI", "Web views"}
+"""The headings of the programs that test_recipes.py and test_web_views.py run."""
 
 
 class CardDeclined(Exception):
