@@ -80,6 +80,7 @@ class LoopThread:
         self, settings: Settings, ports: Ports, loop: asyncio.AbstractEventLoop
     ) -> None:
         self._loop = loop
+        loop.time = BootClock.now  # type: ignore[method-assign]  # freezegun would stop the loop's timers
         self.client: AsyncClient = AsyncClient(settings, ports, make_grant=make_grant_factory(self))
         self.core: ClientCore = self.client._current_core()  # noqa: SLF001 - both APIs drive one core
         self.driver: BlockingDriver = BlockingDriver(self, self.core)

@@ -1,18 +1,23 @@
 """The client's clock interface and its real implementation.
 
 The client reads time only through `Clock`, which tests replace. The real clock includes system suspend, because leases expire
-while a machine sleeps. No decision depends on a wall clock.
+while a machine sleeps. No decision depends on a wall clock. If a test freezes the event loop's clock, threads time the waits.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import threading
+import time
+from concurrent import futures
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final, Protocol
 
 from holdfast.runtime.boot_clock import boot_seconds
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
     from contextlib import AbstractAsyncContextManager
 
 SLEEP_SLICE_SECONDS: Final = 1.0
@@ -43,9 +48,40 @@ class BootClock:
 
     async def sleep_until(self, instant: float) -> None:
         """Sleep until the boot clock reaches `instant`, even across a system suspend."""
-        while (left := instant - boot_seconds()) > 0:  # noqa: ASYNC110 - time is not an event
-            await asyncio.sleep(min(left, SLEEP_SLICE_SECONDS))
+        while (left := instant - boot_seconds()) > 0:
+            sleep = _sleep_on_thread if _is_loop_frozen() else asyncio.sleep
+            await sleep(min(left, SLEEP_SLICE_SECONDS))
 
     def timeout(self, seconds: float) -> AbstractAsyncContextManager[object]:
         """Return an asyncio timeout of `seconds`. It limits a request, not a lease, so it need not count system suspend."""
+        if _is_loop_frozen():
+            return self._timeout_at(boot_seconds() + seconds)
         return asyncio.timeout(None if math.isinf(seconds) else max(seconds, 0.0))
+
+    @asynccontextmanager
+    async def _timeout_at(self, instant: float) -> AsyncIterator[None]:
+        async def expire() -> None:
+            await self.sleep_until(instant)
+            limit.reschedule(-math.inf)
+
+        async with asyncio.timeout(None) as limit:
+            timer = asyncio.create_task(expire(), name="holdfast: timeout")
+            try:
+                yield
+            finally:
+                timer.cancel()
+
+
+def _is_loop_frozen() -> bool:
+    """Return whether the running loop may read a replaced `time.monotonic`, as under freezegun. The client's own loops never do."""
+    is_replaced = time.monotonic.__module__ != "time"  # noqa: TID251 - it is not read
+    return is_replaced and asyncio.get_running_loop().time is not boot_seconds
+
+
+async def _sleep_on_thread(seconds: float) -> None:
+    ended, pool = threading.Event(), futures.ThreadPoolExecutor(1, "holdfast: timer")
+    try:
+        await asyncio.get_running_loop().run_in_executor(pool, ended.wait, seconds)
+    finally:
+        ended.set()
+        pool.shutdown(wait=False)

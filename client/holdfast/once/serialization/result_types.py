@@ -20,7 +20,7 @@ from holdfast.once.serialization.record_classes import (
     default_factories,
     record_field_names,
 )
-from holdfast.once.serialization.standard_types import FORMS, FORMS_BY_NAME, LITERALS
+from holdfast.once.serialization.standard_types import FORMS, FORMS_BY_NAME, LITERALS, thaw_class
 from holdfast.runtime.functions import annotations_of
 from holdfast.runtime.masking import is_secret_class
 
@@ -120,7 +120,7 @@ class ResultTypes:
                 elif not isinstance(each, type):
                     pending.append(_aliased_type(each))
                 else:
-                    pending += self._add_class(each, indirect, last, purpose)
+                    pending += self._add_class(thaw_class(each), indirect, last, purpose)
 
     def _add_class(
         self, kind: Any, indirect: list[Any], last: list[Any], purpose: _Purpose
@@ -217,7 +217,7 @@ class _StorabilityCheck:
         elif not issubclass(hint, Enum):
             if _is_typed_dict(hint) or record_field_names(hint) is not None:
                 self._check_fields(hint, conversions)
-            elif not _is_storable_class(hint, conversions):
+            elif not _is_storable_class(thaw_class(hint), conversions):
                 raise TypeError(f"{hint.__name__} cannot be stored")
 
     def _check_fields(self, kind: Any, conversions: frozenset[str] | None) -> None:

@@ -19,7 +19,7 @@ from holdfast import wire
 from holdfast.once.serialization.pydantic_models import dump_model
 from holdfast.once.serialization.record_classes import RecordMismatch
 from holdfast.once.serialization.result_types import ResultTypes
-from holdfast.once.serialization.standard_types import LITERALS
+from holdfast.once.serialization.standard_types import LITERALS, thaw_class, to_standard_type
 from holdfast.once.serialization.tagged import TaggedValue, from_tagged
 
 _TAG: Final = "$holdfast"
@@ -154,13 +154,19 @@ def _plain_json_decoder_for(annotation: Any) -> msgspec.json.Decoder[Any] | None
     """Return a decoder of plain JSON, or None for a type that needs the tagged form."""
     try:
         return msgspec.json.Decoder(
-            Any if annotation is object else annotation, dec_hook=_load_model
+            Any if annotation is object else annotation, dec_hook=_load_object
         )
     except (*CONVERSION_ERRORS, NameError):
         return None
 
 
-def _load_model(kind: Any, data: Any) -> Any:
+def _dump_object(value: object) -> Any:
+    return dump_model(value) if thaw_class(type(value)) is type(value) else to_standard_type(value)
+
+
+def _load_object(kind: Any, data: Any) -> Any:
+    if isinstance(kind, type) and thaw_class(kind) is not kind:
+        return msgspec.convert(data, thaw_class(kind))
     if not hasattr(kind, "model_validate"):
         return data
     try:
@@ -171,4 +177,4 @@ def _load_model(kind: Any, data: Any) -> Any:
         raise RecordMismatch(f"{kind.__name__} rejects {places or 'the value'}") from None
 
 
-_encode: Final = msgspec.json.Encoder(enc_hook=dump_model).encode
+_encode: Final = msgspec.json.Encoder(enc_hook=_dump_object).encode

@@ -14,7 +14,7 @@ from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path, PurePosixPath, PureWindowsPath
-from types import MappingProxyType
+from types import MappingProxyType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -23,6 +23,18 @@ import msgspec
 
 LITERALS: Final[frozenset[type]] = frozenset({str, int, bool, type(None)})
 """The types that JSON represents exactly, so that they need no type tag."""
+
+
+def thaw_class(kind: Any) -> Any:
+    """Return the real `date` or `datetime` if `kind` is the subclass that freezegun puts in its place, and otherwise `kind`."""
+    base = kind.__base__
+    is_subclass = base is not None and base.__module__ == "datetime" != kind.__module__
+    # freezegun's classes claim the real ones as subclasses, which identifies them after the freeze too.
+    return base if is_subclass and (kind in (date, datetime) or issubclass(base, kind)) else kind
+
+
+_REAL: Final = SimpleNamespace(date=thaw_class(date), datetime=thaw_class(datetime))
+"""The real classes. freezegun would replace them if they were attributes of the module, and may be active during the import."""
 
 
 class Form(NamedTuple):
@@ -82,8 +94,8 @@ FORMS: Final[dict[type, Form]] = {
         _scalar("Decimal", Decimal),
         _scalar("UUID", UUID),
         _scalar("bytes", bytes, bytes.hex, bytes.fromhex),
-        _scalar("datetime", datetime, datetime.isoformat, datetime.fromisoformat),
-        _scalar("date", date, date.isoformat, date.fromisoformat),
+        _scalar("datetime", _REAL.datetime, datetime.isoformat, _REAL.datetime.fromisoformat),
+        _scalar("date", _REAL.date, date.isoformat, _REAL.date.fromisoformat),
         _scalar("time", time, time.isoformat, time.fromisoformat),
         _scalar(
             "timedelta",
@@ -135,7 +147,7 @@ SURROGATE_TEXT: Final = _scalar(
 
 AMBIGUOUS_DATETIME: Final = _composite(
     "$datetime",
-    datetime,
+    _REAL.datetime,
     lambda it: (it.replace(tzinfo=None), it.tzinfo, it.fold),
     lambda it: it[0].replace(tzinfo=it[1], fold=it[2]),
 )
@@ -152,8 +164,8 @@ _BASES: Final[tuple[tuple[Any, Callable[[Any], Any]], ...]] = (
     (bytes, lambda it: bytes(memoryview(it))),
     (Decimal, Decimal),
     (UUID, lambda it: UUID(int=it.int)),
-    (datetime, lambda it: datetime.combine(it, datetime.timetz(it))),
-    (date, lambda it: date(it.year, it.month, it.day)),
+    (_REAL.datetime, lambda it: _REAL.datetime.combine(it, datetime.timetz(it))),
+    (_REAL.date, lambda it: _REAL.date(it.year, it.month, it.day)),
     (time, lambda it: time.fromisoformat(time.isoformat(it))),
     (timedelta, lambda it: timedelta(it.days, it.seconds, it.microseconds)),
     (Path, Path),

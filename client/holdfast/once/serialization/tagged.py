@@ -8,7 +8,6 @@ of a secret nor the value of an excluded field is ever part of this form.
 from __future__ import annotations
 
 import re
-from datetime import datetime
 from enum import Enum
 from typing import Any, Final
 
@@ -28,6 +27,7 @@ from holdfast.once.serialization.standard_types import (
     LITERALS,
     SURROGATE_TEXT,
     is_ambiguous,
+    thaw_class,
     to_standard_type,
 )
 from holdfast.runtime.masking import is_secret, is_secret_class
@@ -59,9 +59,12 @@ class TaggedValue:
                 return value
             form = SURROGATE_TEXT
         elif kind in FORMS:
-            form = AMBIGUOUS_DATETIME if kind is datetime and is_ambiguous(value) else FORMS[kind]
+            is_unclear = kind is AMBIGUOUS_DATETIME.kind and is_ambiguous(value)
+            form = AMBIGUOUS_DATETIME if is_unclear else FORMS[kind]
             if kind is dict and self._types.typed_dicts:
                 value = self._without_excluded_keys(value)
+        elif thaw_class(kind) is not kind:
+            return self._tag(to_standard_type(value))
         else:
             return self._tag_instance(value, kind)
         return [form.name, form.dump(value, self._tag)]
