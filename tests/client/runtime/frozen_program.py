@@ -196,6 +196,8 @@ async def wait_and_renew(address: str) -> None:
             await check_waits_and_renewals()
         with freeze_time("2100-01-01", tick=True):
             await check_waits_and_renewals()
+        with freeze_time(DAY, real_asyncio=True):
+            await check_waits_and_renewals()
         await check_waits_and_renewals()
 
 
