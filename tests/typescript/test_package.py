@@ -55,6 +55,18 @@ def test_commonjs_and_esm_share_one_set_of_classes(project, run_program):
     assert run_program(project, "node", "types.cjs") == "true\n"
 
 
+@pytest.mark.parametrize("minify", ["--minify=false", "--minify"])
+@pytest.mark.parametrize(("kind", "suffix"), [("esm", "mjs"), ("cjs", "cjs")])
+def test_bundle_takes_a_lock_and_has_one_set_of_classes(
+    project, run_program, endpoint, tmp_path, kind, suffix, minify
+):
+    bundle = tmp_path / f"bundle.{suffix}"
+    options = ("--bundle", "--platform=node", f"--format={kind}", minify, f"--outfile={bundle}")
+    run_program(project, "node_modules/.bin/esbuild", "bundled.mjs", *options)
+    output = run_program(tmp_path, "node", bundle, HOLDFAST_ENDPOINTS=endpoint)
+    assert output == "NotAcquired true true\n"
+
+
 def test_guide_and_readme_lock_examples_run_and_exit(project, run_program, endpoint):
     output = run_program(project, "node", "locks.js", HOLDFAST_ENDPOINTS=endpoint)
     assert re.fullmatch(r"report with fence \d+\nwrite with fence \d+\n", output)

@@ -1,6 +1,7 @@
 // Usage: node secured.mjs ENDPOINTS, in a folder with the credentials. Prints how an acquire ends with each.
 
 import { copyFileSync, readFileSync, writeFileSync } from "node:fs";
+import https from "node:https";
 import { connect } from "holdfast-locks";
 
 const [ca, cert, token] = ["ca.pem", "worker.pem", "token"].map((name) => readFileSync(name, "utf8"));
@@ -38,13 +39,18 @@ const keys = Array.from({ length: 8 }, (_, number) => `certificate/${number}`);
 outcomes["half-written authority"] = (await Promise.all(keys.map((key) => renewing.acquireLock(key)))).every(Boolean);
 outcomes["warnings"] = warnings.filter((each) => each.includes("cut off")).length;
 
-// Only the standby thread can renew during these steps, so it needs the credentials too.
-const blocked = connect(process.argv[2], { ttlMs: 3_000, token, tls: { ca: Buffer.from(ca) } });
-outcomes["blocked event loop"] = await blocked.withLock("token/blocked", async () => {
-  for (let step = 0; step < 3; step++) {
-    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1_300);
-    await new Promise(setImmediate);
-  }
-  return true;
+// The standby thread needs the credentials too. Only it renews here, and at once, because the clock jumps as the session opens.
+const [ttlMs, readClock, { request }] = [600_000, performance.now.bind(performance), https];
+const jump = () => (performance.now = () => readClock() + ttlMs / 2);
+https.request = (url, options) => {
+  const sent = request(url, options);
+  if (options.path === "/v1/sessions/renew") sent.end = () => {};
+  return sent.on("response", (response) => response.on("end", jump));
+};
+const blocked = connect(process.argv[2], { ttlMs, timeoutMs: ttlMs, token, tls: { ca: Buffer.from(ca) } });
+outcomes["blocked event loop"] = await blocked.withLock("token/blocked", ({ remainingMs }) => {
+  for (let count = 0; count < 6_000 && remainingMs() < ttlMs / 2; count++)
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 10);
+  return remainingMs() > ttlMs / 2;
 });
 console.log(JSON.stringify(outcomes));
