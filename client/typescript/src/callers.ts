@@ -5,7 +5,7 @@
 // enters also reaches the code that has started the caller, and from there the next request.
 //
 // Invariant: a caller that is known to be refused, or to have released, gets nobody else's lock. An unknown caller, as
-// behind a wrapper or in a timer, gets the key's lock, with a warning if this client's callers have ever competed.
+// behind a wrapper or in a timer, gets the key's lock. If that was another's, the holder's own release warns.
 
 import { promiseHooks } from "node:v8";
 import { warn } from "./errors.js";
@@ -14,7 +14,6 @@ import type { Lock } from "./grant.js";
 /** The calls that one caller remembers. */
 const CALLS_MAX = 64;
 const NO_CALLS: readonly Call[] = [];
-const REMEDY = "use tryLock or withLock, which tie a lock to its caller";
 
 /** One call of `acquireLock`. */
 interface Call {
@@ -46,7 +45,9 @@ function followPromises(): void {
       after: () => void (currentCalls = NO_CALLS),
     });
   } catch (error) {
-    warn(`releaseLock cannot tell callers apart in this runtime (${error}); ${REMEDY}`);
+    warn(
+      `releaseLock cannot tell callers apart in this runtime (${error}); use tryLock or withLock`,
+    );
   }
 }
 
@@ -54,8 +55,6 @@ function followPromises(): void {
 export class KeyedLocks {
   /** The locks by key, oldest first. A lost one stays until its caller releases it. */
   readonly #locks = new Map<string, Lock[]>();
-  #haveCallersCompeted = false;
-  #hasWarned = false;
 
   /** Run `take`, and return whether it has got a lock. `take` must call `onRelease` when that lock is released. */
   acquire(key: string, take: (onRelease: () => void) => Promise<Lock | null>): Promise<boolean> {
@@ -69,16 +68,16 @@ export class KeyedLocks {
 
   /** Return the caller's lock of `key`. If one was lost and another granted, an unknown caller gets neither. */
   findGrant(key: string): Lock | undefined {
-    const candidates = this.#listCandidates("grantOf", key);
+    const candidates = this.#listCandidates(key);
     return candidates.length === 1 ? candidates[0] : undefined;
   }
 
   /** Return the lock that the caller releases by `key`, or warn that there is none. */
   findToRelease(key: string): Lock | undefined {
-    const [oldest] = this.#listCandidates("releaseLock", key);
+    const [oldest] = this.#listCandidates(key);
     if (!oldest) {
       warn(
-        `releaseLock('${key}') has released nothing, because its caller does not hold that lock; await acquireLock, and release once, on the same client, if it returns true. Release a lock of tryLock with lock.release()`,
+        `releaseLock('${key}') has released nothing, because its caller does not hold that lock; await acquireLock, and release once, on the same client, if it returns true. If this caller did so, a refused caller has freed its lock early; tryLock and withLock prevent that. Release a lock of tryLock with lock.release()`,
         "not held",
       );
     }
@@ -92,11 +91,7 @@ export class KeyedLocks {
       if (others.length > 0) this.#locks.set(key, others);
       else this.#locks.delete(key);
     };
-    try {
-      call.lock = (await take(forget)) ?? undefined;
-    } finally {
-      this.#haveCallersCompeted ||= !call.lock || this.#locks.has(key);
-    }
+    call.lock = (await take(forget)) ?? undefined;
     if (call.lock) this.#locks.set(key, [...(this.#locks.get(key) ?? []), call.lock]);
     return call.lock !== undefined;
   }
@@ -106,20 +101,13 @@ export class KeyedLocks {
   }
 
   /** Return the locks of `key` that may be the caller's. */
-  #listCandidates(action: string, key: string): Lock[] {
+  #listCandidates(key: string): Lock[] {
     const locks = this.#locks.get(key) ?? [];
     const calls = this.#listOwnCalls(key);
     const latest = calls.at(-1);
     const own = calls.findLast((each) => each.lock && locks.includes(each.lock))?.lock;
-    if (own && own === latest?.lock) return [own];
+    if (own) return [own];
     // The caller was refused or has released, and no helper has asked again for it.
-    if (!own && latest && !latest.isRepeated) return [];
-    if (locks.length > 0 && this.#haveCallersCompeted && !this.#hasWarned) {
-      this.#hasWarned = true;
-      warn(
-        `${action}('${key}') cannot tell whether its caller holds the lock or was refused, so it may act on another caller's lock; ${REMEDY}`,
-      );
-    }
-    return own ? [own] : locks;
+    return latest && !latest.isRepeated ? [] : locks;
   }
 }

@@ -37,11 +37,12 @@ test("tryLock returns a lock or null, and a lock releases only itself", async (t
   await successor[Symbol.asyncDispose]();
 });
 
-test("the disposal of a lost lock throws", async (t) => {
-  const { hf, key, force } = start(t);
+test("the disposal of a lost lock throws and warns", async (t) => {
+  const { hf, key, force, warnings } = start(t);
   const lock = await hf.tryLock(key);
   await force();
   await assert.rejects(lock[Symbol.asyncDispose](), LockLost);
+  assert.equal(warnings(), `the lock '${key}' was lost: the hold has ended: forced`);
 });
 
 for (const [name, handle] of Object.entries({
@@ -114,15 +115,29 @@ test("a stale holder keeps its own fence, and an unknown caller gets neither", a
   assert.equal(await hf.releaseLock(successor), true);
 });
 
-test("a lock from a helper is released, with a warning only after callers have competed", async (t) => {
+test("callers that compete through a helper, and release only what they got, hear nothing", async (t) => {
+  const { hf, key, isHeld, warnings } = start(t);
+  const acquire = async () => hf.acquireLock(key);
+  assert.deepEqual([await acquire(), await acquire()], [true, false]);
+  assert.ok(hf.grantOf(key).fence);
+  assert.deepEqual([await hf.releaseLock(key), await isHeld(), warnings()], [true, false, ""]);
+});
+
+test("a caller that has a key twice releases its grant, and hears nothing", async (t) => {
+  const { hf, key, isHeld, warnings } = start(t);
+  assert.deepEqual([await hf.acquireLock(key), await hf.acquireLock(key)], [true, false]);
+  assert.deepEqual([await hf.releaseLock(key), await isHeld(), warnings()], [true, false, ""]);
+});
+
+test("a holder whose lock a refused caller has freed through a helper is warned", async (t) => {
   const { hf, key, warnings } = start(t);
-  const acquire = async () => hf.acquireLock(key, { waitMs: 60_000 });
-  assert.deepEqual([await acquire(), await hf.releaseLock(key), warnings()], [true, true, ""]);
-  const rival = await other.tryLock(key);
-  assert.equal(await hf.acquireLock(key), false);
-  await rival.release();
-  assert.deepEqual([await acquire(), await hf.releaseLock(key)], [true, true]);
-  assert.match(warnings(), /cannot tell whether its caller holds the lock/);
+  const acquire = async () => hf.acquireLock(key);
+  const held = createGate();
+  const refused = held.then(acquire).then(() => hf.releaseLock(key));
+  assert.equal(await hf.acquireLock(key), true);
+  held.open();
+  assert.deepEqual([await refused, await hf.releaseLock(key)], [true, false]);
+  assert.match(warnings(), /a refused caller has freed its lock/);
 });
 
 test("a release after a forgotten await warns", async (t) => {

@@ -204,6 +204,17 @@ test("concurrent duplicates get the result of one run, and other arguments are r
   assert.deepEqual(steps, ["body"]);
 });
 
+test("a fake Date changes neither the digest nor the stored dates", async (t) => {
+  const { call, steps } = script([timeout(), ({ at }) => ({ at, seen: new Date() })]);
+  const at = new Date(1_000);
+  await assert.rejects(call({ id: "1", at }), /timeout/);
+  t.mock.timers.enable({ apis: ["Date"], now: 5_000 });
+  await hf.reconcile(call, NOW);
+  const stored = await call({ id: "1", at: new Date(1_000) });
+  t.mock.timers.reset();
+  assert.deepEqual([stored, steps], [{ at, seen: new Date(5_000) }, ["body", "recover"]]);
+});
+
 test("a key that was done without a payload gives its result to a function with arguments", async () => {
   const { call, steps, prefix } = script([]);
   await other.once(`${prefix}/{id}`, () => "paid", { payload: [] })(ARGS);

@@ -5,7 +5,7 @@
 
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
-import { errorFromProblem, HoldfastError, LockLost, UnknownOutcome } from "../errors.js";
+import { errorFromProblem, HoldfastError, LockLost, UnknownOutcome, warn } from "../errors.js";
 import * as wire from "../wire.js";
 import { type AskTerms, RANK } from "./admission.js";
 import { now } from "./clock.js";
@@ -57,6 +57,8 @@ export class Session {
   #renewedAt = -Infinity;
   #deadline = Infinity;
   #watchedAt = Infinity;
+  /** By how much the watch's timers have been late since the last renewal. */
+  #blockedMs = 0;
   #expiry: NodeJS.Timeout | undefined;
   #idleTimer: NodeJS.Timeout | undefined;
   #isRetired = false;
@@ -116,10 +118,14 @@ export class Session {
     if (now() > this.#renewedAt + this.ttlMs * STANDBY_FRACTION) collectStandbyRenewals();
     const hangsAt = this.#watchedAt + this.ttlMs * (1 + WATCH_FRACTION);
     const remaining = Math.min(this.#deadline, hangsAt) - now();
-    if (remaining <= 0)
+    if (remaining <= 0) {
+      const blockedMs = Math.round(this.#measureBlockedMs());
       this.#end(
-        "the lease was not renewed in time, because no node responded or the event loop was blocked",
+        blockedMs > this.ttlMs * RENEW_FRACTION
+          ? `the event loop was blocked, or the process paused, for ${blockedMs} ms; keep each synchronous step below half of ttlMs (${this.ttlMs})`
+          : "no node has renewed the lease in time",
       );
+    }
     return this.#ended.signal.aborted ? 0 : remaining;
   }
 
@@ -169,8 +175,9 @@ export class Session {
       return wire.isHoldGone(problem) ? undefined : problem;
     }
     const hold = new Hold(this, Object.assign(data, { keys: [...keys] }));
+    const isValid = this.remainingMs() > 0; // first, because a hold that nobody has had is no loss
     this.#holds.set(data.token, hold);
-    if (this.remainingMs() > 0) return hold;
+    if (isValid) return hold;
     await hold.release("unused", undefined, true);
     return undefined;
   }
@@ -274,7 +281,7 @@ export class Session {
       );
     this.known.learn(this.#namedCluster, renewed.cluster_id, sentAt);
     if (sentAt > this.#renewedAt) {
-      this.#renewedAt = sentAt;
+      [this.#renewedAt, this.#blockedMs] = [sentAt, 0];
       this.#deadline = sentAt + renewed.remaining_ms * LEASE_FRACTION;
       queueMicrotask(() => this.#armStandby());
     }
@@ -295,9 +302,14 @@ export class Session {
   #watchDeadline(): void {
     const remaining = this.remainingMs();
     if (remaining === 0) return;
+    this.#blockedMs = Math.min(this.#measureBlockedMs(), now() - this.#renewedAt);
     this.#watchedAt = now();
     const afterMs = Math.min(remaining, this.ttlMs * WATCH_FRACTION);
     this.#expiry = setTimeout(() => this.#watchDeadline(), afterMs).unref();
+  }
+
+  #measureBlockedMs(): number {
+    return this.#blockedMs + Math.max(0, now() - this.#watchedAt - this.ttlMs * WATCH_FRACTION);
   }
 
   #end(reason: string, cause?: unknown): void {
@@ -323,7 +335,7 @@ export class Hold {
 
   remainingMs(): number {
     const remaining = this.session.remainingMs();
-    if (remaining === 0) this.lose("the session has ended");
+    if (remaining === 0) this.#invalidate("the session has ended");
     return this.#loss ? 0 : remaining;
   }
 
@@ -336,7 +348,17 @@ export class Hold {
     else this.#listener = listener;
   }
 
+  /** End the work's claim to the lock, and warn of that once. */
   lose(reason: string, cause?: unknown): void {
+    if (!this.#loss) this.#warnOfLoss(cause ? `${reason}: ${cause}` : reason);
+    this.#invalidate(reason, cause);
+  }
+
+  #warnOfLoss(reason: string): void {
+    warn(`the lock '${this.response.keys.join("', '")}' was lost: ${reason}`, "lost");
+  }
+
+  #invalidate(reason: string, cause?: unknown): void {
     if (this.#loss) return;
     this.#loss = { reason, cause };
     this.#listener?.(this.#buildLoss());
@@ -355,7 +377,8 @@ export class Hold {
       response: { token },
     } = this;
     const remaining = session.remainingMs();
-    this.lose("it was released");
+    const wasHeld = remaining > 0 && !this.#loss;
+    this.#invalidate("it was released");
     // Without a lease the hold expires soon. Only one that was not used is worth a request, which prevents a doubt.
     const timeoutMs = outcome === "unused" ? Math.max(remaining, SILENCE_MS) : remaining;
     const body = { session: session.id, token, outcome, error };
@@ -365,8 +388,12 @@ export class Hold {
       { timeoutMs: Math.min(timeoutMs, session.transport.timeoutMs), isAdmitted },
       () => session.forget(token),
     );
-    if (response?.mayHaveActed && wire.isSessionGone(response.problem)) return undefined;
-    return response && !response.problem;
+    const problem = response?.problem;
+    if (response?.mayHaveActed && wire.isSessionGone(problem)) return undefined;
+    // A result whose response was lost has ended the hold too.
+    const isDone = problem && "ended" in problem && problem.ended === "completed";
+    if (problem && wasHeld && !isDone) this.#warnOfLoss(problem.detail);
+    return response && !problem;
   }
 
   async mark(
@@ -381,7 +408,7 @@ export class Hold {
   async complete(result: string, retainMs: number): Promise<void> {
     await this.#post("locks/complete", { result, retain_ms: retainMs });
     this.#hasEnded = true;
-    this.lose("its work is done");
+    this.#invalidate("its work is done");
     this.session.forget(this.response.token);
     await this.session.closeIfIdle();
   }

@@ -1,0 +1,120 @@
+// The warning for a lost lock, against scripted nodes in virtual time.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { connect, LockLost, UnknownOutcome } from "../dist/index.mjs";
+import { watchWarnings } from "./kit.mjs";
+import { HEALTHY, problem, SILENT, startNode } from "./nodes.mjs";
+import { block, sleep } from "./time.mjs";
+
+const GONE = () => problem(409, "session_expired");
+const NO_RENEWAL = /no node has renewed the lease in time$/;
+
+async function start(t, script) {
+  await sleep(60_000); // ends the summary of earlier tests' warnings
+  const hf = connect((await startNode(t, script)).url);
+  return { hf, warnings: watchWarnings(t) };
+}
+
+async function blockAndWait(...durationsMs) {
+  for (const ms of durationsMs) {
+    block(ms);
+    await sleep(0);
+  }
+  await sleep(20_000);
+}
+
+for (const [name, script, work, cause] of [
+  ["a long block", {}, () => block(15_000), /the event loop was blocked.* for 14000 ms/],
+  [
+    "several blocks",
+    { "sessions/renew": SILENT },
+    () => blockAndWait(3_000, 3_000, 3_000),
+    /the event loop was blocked/,
+  ],
+  ["silent nodes", { "sessions/renew": SILENT }, blockAndWait, NO_RENEWAL],
+  [
+    "silent nodes and a short block",
+    { "sessions/renew": SILENT },
+    () => blockAndWait(2_000),
+    NO_RENEWAL,
+  ],
+  ["the session's end", { "sessions/renew": GONE }, blockAndWait, /cluster has ended the session/],
+  [
+    "an operator",
+    {
+      "sessions/renew": () => ({ remaining_ms: 10_000, forced: [1] }),
+      "locks/release": () => problem(409, "not_held"),
+    },
+    blockAndWait,
+    /an operator/,
+  ],
+  ["an end that only the release finds", { "locks/release": GONE }, () => {}, /session_expired/],
+]) {
+  test(`a lock that is lost through ${name} warns once, with its key and that cause`, async (t) => {
+    const { hf, warnings } = await start(t, script);
+    await assert.rejects(
+      hf.withLock("k", () => work()),
+      LockLost,
+    );
+    await sleep(20_000);
+    assert.match(warnings(), /^the lock 'k' was lost: .*$/);
+    assert.match(warnings(), cause);
+  });
+}
+
+test("a block before the last renewal is not named as the cause", async (t) => {
+  const answers = [() => undefined];
+  const { hf, warnings } = await start(t, { "sessions/renew": () => (answers.pop() ?? SILENT)() });
+  await assert.rejects(
+    hf.withLock("k", () => blockAndWait(6_000)),
+    LockLost,
+  );
+  assert.match(warnings(), NO_RENEWAL);
+});
+
+test("a lock whose holder never looks at it warns when it is lost", async (t) => {
+  const { hf, warnings } = await start(t, { "sessions/renew": SILENT });
+  await hf.acquireLock("k");
+  await sleep(9_001);
+  assert.match(warnings(), /^the lock 'k' was lost: .*$/);
+});
+
+test("a once call whose result finds the hold ended warns once", async (t) => {
+  const { hf, warnings } = await start(t, { "locks/complete": GONE, "locks/release": GONE });
+  await assert.rejects(hf.once("k", () => {})({}), LockLost);
+  assert.match(warnings(), /^the lock 'k' was lost: .*$/);
+});
+
+test("the loss of a batch is summarized", async (t) => {
+  const { hf, warnings } = await start(t);
+  await Promise.all(Array.from({ length: 100 }, (_, key) => hf.acquireLock(String(key))));
+  await blockAndWait(15_000);
+  assert.equal(warnings().split("\n").length, 11);
+  assert.match(warnings(), /100 such warnings/);
+});
+
+test("a release, a result, a close and the end of an empty session are no loss", async (t) => {
+  const { hf, warnings } = await start(t);
+  await hf.withLock("k", () => blockAndWait(4_000));
+  await hf.once("k", () => {})({});
+  await blockAndWait(15_000);
+  const lock = await hf.tryLock("k");
+  await hf.close();
+  await sleep(20_000);
+  assert.deepEqual([await lock.release(), warnings()], [true, ""]);
+});
+
+test("a grant that arrives after its lease, and is asked for again, is no loss", async (t) => {
+  const delaysMs = [15_000];
+  const acquire = (body) => (block(delaysMs.pop() ?? 0), HEALTHY["locks/acquire"](body));
+  const { hf, warnings } = await start(t, { "locks/acquire": acquire });
+  assert.deepEqual([await hf.withLock("k", () => "ran"), warnings()], ["ran", ""]);
+});
+
+test("a hold that has ended through its own unanswered result is no loss", async (t) => {
+  const release = () => ({ ...problem(409, "not_held"), ended: "completed" });
+  const { hf, warnings } = await start(t, { "locks/complete": SILENT, "locks/release": release });
+  await assert.rejects(hf.once("k", () => {})({}), UnknownOutcome);
+  assert.equal(warnings(), "");
+});
