@@ -177,6 +177,16 @@ def test_payment_is_recorded_before_it_is_booked_and_uses_the_event_loop_only_fo
     assert (sent, booked) == (["k"], [(holdfast.Paid("ch_1"), [True])])
 
 
+def test_fast_call_on_a_direct_stream_ends_a_row_of_slow_responses(hf, monkeypatch, loop_calls):
+    monkeypatch.setattr("holdfast.connection.hedger.HEDGE_DELAY_SECONDS", PATIENCE_SECONDS)
+    cycle(hf, "opens the stream")
+    loop_calls.clear()
+    policy = hf._ensure_loop_thread().core.requester.hedger.policy
+    policy.slow_responses = 1
+    cycle(hf, "k")
+    assert (loop_calls, policy.slow_responses) == ([], 0)
+
+
 def test_calls_give_the_same_results_on_a_per_thread_connection_and_via_the_event_loop(
     cluster, hf, other
 ):

@@ -302,6 +302,8 @@ class BlockingDriver:
         sent = response, stream.sent_at, stream.parent.endpoint
         if response is not None:
             slot.stream = stream
+            if self._requester.hedger.policy.slow_responses:
+                self._requester.hedger.record_fast_path_result(response, sent[1])
         return sent
 
 
