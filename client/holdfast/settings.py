@@ -31,7 +31,7 @@ from holdfast.stores.store_address import SqlEngine, SqlUrl, StoreAddress
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Hashable, Sequence
 
 TTL_SECONDS: Final = 10.0
 """The default lease: long enough for a leader election or a GC pause, and short enough to wait out after a crash."""
@@ -69,6 +69,14 @@ class Settings:
     """The address of the memory, SQL or Redis store, or None for a cluster."""
     known_cluster: KnownCluster | None = field(default=None, compare=False, repr=False)
     """The remembered cluster id, or None for a store. It is part of the settings so that it survives a fork."""
+    is_copy: bool = field(default=False, compare=False, repr=False)
+    """Whether the settings were unpickled. Such clients share their connections, and close a session that is idle."""
+
+    @property
+    def connection_key(self) -> Hashable:
+        """A value that is equal for settings that lead to the same connections."""
+        tls = repr(getattr(self.tls, "holdfast_paths", None))
+        return self.endpoints, self.store, self.timeout, self.encoding, self.stream, self.token, tls
 
     @property
     def shown_owner(self) -> str:
@@ -105,7 +113,9 @@ def process_owner() -> str:
 
 def _unpickle_settings(values: dict[str, Any]) -> Settings:
     tls = values["tls"]
-    return Settings(**(values | {"tls": None if tls is None else tls_context(**tls)}))
+    return Settings(
+        **(values | {"tls": None if tls is None else tls_context(**tls), "is_copy": True})
+    )
 
 
 @dataclass(frozen=True, slots=True)

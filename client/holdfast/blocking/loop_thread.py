@@ -10,6 +10,7 @@ Invariants:
       time 1  a signal arrives, and its handler calls the client, which needs the same lock: a deadlock
 
 * At the end of the process every wait has a bound. The garbage collector never waits.
+* The unpickled copies of a client share one thread, each with sessions and holds of its own. It ends with the last of them.
 """
 
 from __future__ import annotations
@@ -28,16 +29,18 @@ from holdfast.blocking.grant import make_grant_factory
 from holdfast.client import AsyncClient
 from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
+from holdfast.runtime.boot_clock import boot_seconds
 from holdfast.runtime.clock import BootClock
 from holdfast.runtime.posix import HAS_POSIX
 from holdfast.runtime.threads import CALLBACK_EXECUTOR, DNS_EXECUTOR, is_patched_by_gevent
+from holdfast.settings import Ports
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine
 
     from holdfast.blocking.gevent_thread import HubResult, NativeThread
     from holdfast.locking.core import ClientCore
-    from holdfast.settings import Ports, Settings
+    from holdfast.settings import Settings
 
     Outcome = tuple[Any, BaseException | None]
     OutcomeQueue = SimpleQueue[Outcome] | HubResult[Outcome]
@@ -62,6 +65,8 @@ class LoopThread:
 
     def __init__(self, settings: Settings, ports: Ports) -> None:
         self._forks = forks.count_forks()
+        self._host: LoopThread = self
+        """The object that runs the loop."""
         self.is_stopped: bool = False
         self._calls: set[CrossThreadCall] = set()
         self._has_ended = False
@@ -74,7 +79,6 @@ class LoopThread:
             self._start_under_gevent(prepare)
         else:
             self._start(prepare, settings)
-        _threads.add(self)
 
     def _create_client(
         self, settings: Settings, ports: Ports, loop: asyncio.AbstractEventLoop
@@ -82,7 +86,9 @@ class LoopThread:
         self._loop = loop
         loop.time = BootClock.now  # type: ignore[method-assign]  # freezegun would stop the loop's timers
         self.client: AsyncClient = AsyncClient(settings, ports, make_grant=make_grant_factory(self))
-        self.core: ClientCore = self.client._current_core()  # noqa: SLF001 - both APIs drive one core
+        cores = self.client._cores  # noqa: SLF001 - both APIs drive one core
+        cores.pin(loop)
+        self.core: ClientCore = cores.first
         self.driver: BlockingDriver = BlockingDriver(self, self.core)
 
     def _start(
@@ -129,13 +135,14 @@ class LoopThread:
         if not self.is_in_this_process:
             work.close()
             raise ClientClosed(FORKED_MESSAGE)
-        if threading.current_thread() is self._runs_on:
+        if threading.current_thread() is self._host._runs_on:  # noqa: SLF001 - the same class
             work.close()
             raise RuntimeError("the blocking client cannot be used on its own event loop")
         if self.is_stopped:
             work.close()
             raise ClientClosed(CLOSED_MESSAGE)
         call = CrossThreadCall(work, undo_result, self._calls, self._new_queue)
+        call.sender = self
         try:
             self._submit_call(call)
             outcome, error = call.done.get() if HAS_POSIX else _wait_in_slices(call.done)
@@ -157,8 +164,8 @@ class LoopThread:
         """
         self._calls.add(call)
         self.call_soon(CrossThreadCall.start, call)
-        if self._has_ended:
-            call.fail_as_closed(self._end_reason)
+        if self._host._has_ended:  # noqa: SLF001 - the same class
+            call.fail_as_closed(self._host._end_reason)  # noqa: SLF001 - the same class
 
     @property
     def is_in_this_process(self) -> bool:
@@ -183,7 +190,8 @@ class LoopThread:
             return False
         if not self.is_stopped:
             self.is_stopped = True
-            self.driver.close()
+            if self._host is self:
+                self.driver.close()
             self.call_soon(self._start_shutdown, threading.current_thread())
         return True
 
@@ -191,7 +199,10 @@ class LoopThread:
         """Close the client on its loop, and then stop the loop."""
         self.core.sessions.closing_thread = closing
         self._ending = self._loop.create_task(self.client.aclose(), name="holdfast: close")
-        self._ending.add_done_callback(lambda _: self._loop.stop())
+        self._ending.add_done_callback(lambda _: self._end())
+
+    def _end(self) -> None:
+        self._loop.stop()
 
     def _run_loop(self) -> None:
         try:
@@ -211,6 +222,77 @@ class LoopThread:
             for call in list(self._calls):  # submitted after the loop's last iteration
                 call.fail_as_closed(self._end_reason)
             self._loop.close()
+
+
+class HostThread(LoopThread):
+    """The thread, connections and direct streams that copies of a client share. Its own client opens no session."""
+
+    def __init__(self, settings: Settings, ports: Ports) -> None:
+        self._guests: set[GuestThread] = set()
+        self._takes_guests = True
+        super().__init__(settings, ports)
+
+    def admit(self, guest: GuestThread) -> bool:
+        """Add a guest, or return False if the thread is ending. Either this sees the flag of `dismiss`, or that sees the guest."""
+        self._guests.add(guest)
+        if self._takes_guests and not self._has_ended:
+            return True
+        self.dismiss(guest)
+        return False
+
+    def dismiss(self, guest: GuestThread) -> None:
+        """Remove a guest, and stop the thread after the last."""
+        self._guests.discard(guest)
+        if not self._guests:
+            self._takes_guests = False
+            if not self._guests:
+                self.begin_stop()
+
+
+class GuestThread(LoopThread):
+    """An unpickled client's share of a `HostThread`."""
+
+    _host: HostThread
+
+    def _start(
+        self, prepare: Callable[[asyncio.AbstractEventLoop], None], settings: Settings
+    ) -> None:
+        with _hosts_mutex.get():
+            host = _hosts.get().get(settings.connection_key)
+            while host is None or not host.admit(self):
+                host = _hosts.get()[settings.connection_key] = HostThread(settings, Ports())
+        self._host, self._thread, self._calls = host, host._thread, host._calls  # noqa: SLF001 - its base class
+        self._has_left = threading.Event()
+        prepare(host._loop)  # noqa: SLF001 - its base class
+        self.driver._streams = host.driver._streams  # noqa: SLF001 - one set for each thread
+
+    def stop(self, seconds: float = SHUTDOWN_SECONDS) -> None:
+        """Close the client and wait up to `seconds` for that. After the last guest, wait for the thread too."""
+        if self.begin_stop() and threading.current_thread() is not self._thread:
+            give_up_at = boot_seconds() + seconds
+            if self._has_left.wait(seconds) and self._host.is_stopped:
+                self._host.stop(max(give_up_at - boot_seconds(), 0.0))
+
+    def _end(self) -> None:
+        for call in list(self._calls):
+            if call.sender is self and call.task is not None:
+                call.task.cancel()
+        self._host.dismiss(self)
+        self._has_left.set()
+
+
+_hosts: Final = forks.ProcessLocal[weakref.WeakValueDictionary[object, HostThread]](
+    weakref.WeakValueDictionary
+)
+_hosts_mutex: Final = forks.ProcessLocal(threading.RLock)
+
+
+def start_loop_thread(settings: Settings, ports: Ports) -> LoopThread:
+    """Start the event loop thread of a client, or join the one of the other copies if the client was unpickled."""
+    is_guest = settings.is_copy and ports.transport is None and not is_patched_by_gevent()
+    thread = (GuestThread if is_guest else LoopThread)(settings, ports)
+    _threads.add(thread)
+    return thread
 
 
 def _wait_in_slices(done: OutcomeQueue) -> Outcome:
@@ -262,19 +344,20 @@ class CrossThreadCall:
         """Prepare a call that removes itself from the set of pending `calls` when it ends."""
         # Result and error. A queue, because waiting for it holds no lock that the loop would need to put something in.
         self.done: OutcomeQueue = new_queue()
+        self.sender: object = None
         self._work = work
         self._undo_result = undo_result
         self._calls = calls
-        self._task: asyncio.Task[Any] | None = None
+        self.task: asyncio.Task[Any] | None = None
 
     def start(self) -> None:
         """Start the coroutine as a task on the running loop."""
-        self._task = asyncio.get_running_loop().create_task(self._work, name="holdfast: call")
-        self._task.add_done_callback(self._deliver_result)
+        self.task = asyncio.get_running_loop().create_task(self._work, name="holdfast: call")
+        self.task.add_done_callback(self._deliver_result)
 
     def cancel_or_undo(self) -> None:
         """Cancel the task, or undo its result, because the calling thread was interrupted."""
-        task = self._task
+        task = self.task
         if task is None:
             self.fail_as_closed()  # it was interrupted before the loop had started the call
         elif not (task.cancel() or task.cancelled()) and task.exception() is None:
@@ -283,7 +366,7 @@ class CrossThreadCall:
     def fail_as_closed(self, reason: str = CLOSED_MESSAGE) -> None:
         """Fail the call with `ClientClosed` because the loop has ended. This is safe to repeat."""
         self._calls.discard(self)
-        if self._task is None:
+        if self.task is None:
             self._work.close()
         self.done.put((None, ClientClosed(reason)))
 

@@ -100,8 +100,8 @@ class Requester:
     is_hedging: bool = False
     """Whether the transport is a `HedgingTransport`. Otherwise a try ends before the next one begins."""
 
-    bind_loop: Callable[[], None] = lambda: None
-    """A hook that binds the client to the running event loop before a user's request."""
+    find_local: Callable[[], Requester | None] = lambda: None
+    """A hook that returns the client's requester for the running event loop, or None if that is this one."""
 
     admission: Admission = field(default_factory=Admission)
     hedger: Hedger = field(init=False)

@@ -103,7 +103,6 @@ class Acquirer:
     def _check_open(self) -> None:
         if self._sessions.is_closed:
             raise ClientClosed("the client was closed")
-        self._requester.bind_loop()
 
     def check_request(self, keys: tuple[str, ...], options: LockOptions, holder: object) -> str:
         """Raise if a key is invalid or `holder` would deadlock with itself. Return the name of the calling task or thread.

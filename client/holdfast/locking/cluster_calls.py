@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from sys import get_asyncgen_hooks
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
 
 import msgspec
@@ -61,7 +62,7 @@ if TYPE_CHECKING:
 
     from holdfast.connection.requester import Requester
     from holdfast.connection.transport import Response
-    from holdfast.locking.core import ClientCore
+    from holdfast.locking.core import ClientCore, ClientCores
     from holdfast.portable import PortableRecord
     from holdfast.results.closed import ClosedBy, ClosedPage, Closure
     from holdfast.results.explanation import Explanation
@@ -86,12 +87,15 @@ class ClusterCalls:
     _settings: Settings
     _ports: Ports
     _is_closed: bool
+    _cores: ClientCores
     _core: ClientCore
+    """The first core, which is the only one unless several event loops have been open at once."""
 
     def _current_core(self) -> ClientCore:
-        """Return the client's connections, sessions and holds in this process. A forked child gets a new `ClientCore`."""
+        """Return the client's connections, sessions and holds for this process and the running event loop."""
         count_forks()
-        return self._core
+        core = self._core
+        return core if get_asyncgen_hooks()[0] is core.loop.run_marker else self._cores.find()
 
     @property
     def _requester(self) -> Requester:
@@ -700,7 +704,6 @@ class ClusterCalls:
     def _check_open(self) -> None:
         if self._is_closed:
             raise ClientClosed("the client was closed")
-        self._requester.bind_loop()
 
 
 def _select_due_keys(page: ClosedPage, due: wire.Due) -> list[Closure]:

@@ -1,9 +1,14 @@
-"""The per-process state of a client (connections, sessions and holds), used by both the asynchronous and the blocking API."""
+"""The per-process state of a client (connections, sessions and holds), used by both the asynchronous and the blocking API.
+
+A client has one core for each event loop that is open, and one registry of holds for all of them. A new loop takes over the core of
+a closed one, so short loops add no sessions. A core is used only on its loop, apart from the thread-safe steps of its sessions.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -13,6 +18,7 @@ from holdfast.connection.endpoints import Endpoints
 from holdfast.connection.error_responses import error_from_response
 from holdfast.connection.http import HttpTransport
 from holdfast.connection.requester import Requester
+from holdfast.connection.sharing import SharedTransport, TransportUse
 from holdfast.connection.stream.stream_transport import StreamTransport
 from holdfast.connection.transport import (
     HedgingTransport,
@@ -21,13 +27,15 @@ from holdfast.connection.transport import (
     NoResponse,
     NotSent,
 )
-from holdfast.errors import HoldfastError
+from holdfast.errors import ClientClosed, HoldfastError
 from holdfast.locking.acquiring import Acquirer
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import Request
-from holdfast.runtime.event_loop import EventLoopBinding
+from holdfast.runtime import forks
+from holdfast.runtime.event_loop import EventLoopBinding, find_running_loop
+from holdfast.runtime.threads import CALLBACK_EXECUTOR
 from holdfast.sessions.holds import HoldRegistry
-from holdfast.sessions.pool import SessionPool
+from holdfast.sessions.pool import CLOSE_SECONDS, SessionPool
 from holdfast.stores.address import create_store_transport
 from holdfast.stores.capabilities import SupportedOperations
 
@@ -53,41 +61,144 @@ REMEMBERED_REPORTS_MAX: Final = 1_000
 REPORT_TIMEOUT_SECONDS: Final = 1.0
 """The timeout of one report; short, because a closing client waits for its reports."""
 
+ABANDONED_LOOPS_MAX: Final = 4
+"""The number of abandoned event loops that keep their cores, in case the program runs them again."""
+
+OTHER_LOOP_SECONDS: Final = 3 * CLOSE_SECONDS
+"""How long a closing client waits for another event loop to close its core. That loop may be blocked."""
+OTHER_LOOP_POLL_SECONDS: Final = 0.005
+
 
 class ClientCore:
-    """The connections, sessions and holds of a client. A forked child gets a new core.
+    """The connections and sessions of a client on one event loop, and the holds of all its loops."""
 
-    The core has no reference to its client, so that an unused client can be garbage-collected.
-    """
-
-    def __init__(
-        self,
-        settings: Settings,
-        ports: Ports,
-        make_grant: Callable[[], Grant],
-        *,
-        is_lazy: bool = False,
-    ) -> None:
-        """Create the client's components without any I/O. With `is_lazy`, the transport is created at its first use."""
-        make_transport = partial(create_transport, settings, ports)
-        transport = ports.transport or (
-            LazyTransport(make_transport) if is_lazy else make_transport()
-        )
+    def __init__(self, cores: ClientCores, *, is_lazy: bool = False) -> None:
+        """Create the components without any I/O. With `is_lazy`, the transport is created at its first use."""
+        settings, ports = cores.settings, cores.ports
         endpoints = Endpoints(settings.endpoints, ports.draw)
-        if isinstance(transport, LeaderAwareTransport):
-            transport.track_leader(endpoints)
+
+        def make_transport(endpoints: Endpoints, given: Transport | None = None) -> Transport:
+            transport = given or create_transport(settings, ports)
+            if isinstance(transport, LeaderAwareTransport):
+                transport.track_leader(endpoints)
+            return transport
+
+        lazy = LazyTransport(partial(create_transport, settings, ports)) if is_lazy else None
+        transport = make_transport(endpoints, ports.transport or lazy)
         is_hedging = settings.store is None and isinstance(transport, HedgingTransport)
         requester = Requester(transport, endpoints, ports.clock, ports.draw, is_hedging=is_hedging)
         requester.admission = admission.Admission(_choose_capacity(settings), settings.timeout)
+        requester.find_local = lambda: None if self.loop.is_here() else cores.require().requester
+        if ports.transport and not cores.given:
+            cores.given = SharedTransport(requester)
         self.settings: Final = settings
         self.requester: Final = requester
-        self.holds: Final = HoldRegistry()
+        self.holds: Final = cores.holds
         self.sessions: Final = SessionPool(requester, self.holds, settings, ports)
         self.loop: Final = EventLoopBinding(
-            requester, self.sessions, self.holds, None if ports.transport else make_transport
+            TransportUse(requester, make_transport, settings, cores.given), self.sessions
         )
-        self.acquirer: Final = Acquirer(settings, requester, self.sessions, self.holds, make_grant)
+        self.acquirer: Final = Acquirer(
+            settings, requester, self.sessions, self.holds, cores.make_grant
+        )
         self.late_writes: Final = LateWriteReporter(requester, self.sessions)
+
+
+class ClientCores:
+    """The cores of a client in one process. It has no reference to its client, so that an unused one can be garbage-collected."""
+
+    def __init__(
+        self, settings: Settings, ports: Ports, make_grant: Callable[[], Grant], *, is_lazy: bool
+    ) -> None:
+        self.settings: Final = settings
+        self.ports: Final = ports
+        self.make_grant: Final = make_grant
+        self.holds: Final = HoldRegistry()
+        self.given: SharedTransport | None = None
+        self.first: Final = ClientCore(self, is_lazy=is_lazy or settings.is_copy)
+        self.all: tuple[ClientCore, ...] = (self.first,)
+        self._takes_loops = True
+        self._mutex = threading.RLock()
+        self._forks = forks.count_forks()
+
+    def pin(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Serve only `loop`, whichever loop runs on the calling threads. The blocking client does so."""
+        self._takes_loops = False
+        self.first.loop.bind(loop)
+
+    def find(self) -> ClientCore:
+        """Return the core of the running event loop. Return the first core if no loop runs, or a closed client has none for it."""
+        if (loop := find_running_loop()) is None:
+            return self.first
+        for core in self.all:
+            if core.loop.current is loop and core.loop.is_here():
+                return core
+        with self._mutex:
+            if not self._takes_loops:
+                return self.first
+            free = [each for each in self.all if each.loop.is_free]
+            if not free:
+                self._close_abandoned_cores()
+                free.append(ClientCore(self))
+                self.all += tuple(free)
+            core = min(free, key=lambda each: each.sessions.is_idle)  # held locks need renewals
+            core.loop.bind(loop)
+            return core
+
+    def require(self) -> ClientCore:
+        """Return the core of the running event loop, or raise `ClientClosed`."""
+        if not (core := self.find()).loop.is_here():
+            raise ClientClosed("the client was closed")
+        return core
+
+    def _close_abandoned_cores(self) -> None:
+        """Limit what a program uses up that makes a loop for each request and never closes it."""
+        idle = [each for each in self.all[1:] if each.loop.is_abandoned and each.sessions.is_idle]
+        for core in idle[:-ABANDONED_LOOPS_MAX]:
+            self.all = tuple(each for each in self.all if each is not core)
+            core.loop.schedule_close()
+            CALLBACK_EXECUTOR.submit(core.loop.clean_up_stopped_loop)
+
+    def close_after_gc(self) -> None:
+        """Close the sessions of a garbage-collected client, unless they belong to the parent process. It never blocks."""
+        if self._forks != forks.count_forks():
+            forks.prevent_garbage_collection(self)
+            return
+        self._takes_loops = False
+        for core in self.all:
+            core.loop.schedule_close()
+
+    async def aclose(self) -> None:
+        """Close every core on its own event loop, or on this one if its own has closed. Cancellation does not stop that."""
+        with self._mutex:
+            self._takes_loops = False
+        for core in self.all:
+            self._start_closing(core)
+        clock = asyncio.get_running_loop().time
+        give_up_at = clock() + OTHER_LOOP_SECONDS
+        for core in self.all:
+            binding = core.loop
+            if not binding.is_here() and binding.is_abandoned:
+                clean_up = partial(binding.clean_up_stopped_loop, is_last_chance=False)
+                await asyncio.wrap_future(CALLBACK_EXECUTOR.submit(clean_up))
+            # Polling, because the other loop may close at any moment without running what was sent to it.
+            while not (binding.is_here() or core.sessions.has_closed) and clock() < give_up_at:
+                await asyncio.sleep(OTHER_LOOP_POLL_SECONDS)
+                if binding.is_free:
+                    self._start_closing(core)
+                elif not (binding.is_running or binding.has_ended):
+                    break  # the core closes when its thread runs or closes the loop
+            if binding.is_here():
+                await core.sessions.aclose()
+
+    def _start_closing(self, core: ClientCore) -> None:
+        with self._mutex:
+            if core.loop.is_free and not core.sessions.has_closed:
+                core.loop.bind(asyncio.get_running_loop())
+        if core.loop.is_here():
+            core.sessions.start_closing()
+        else:
+            core.loop.schedule_close()
 
 
 def _choose_capacity(settings: Settings) -> admission.Capacity:
@@ -135,7 +246,6 @@ class LateWriteReporter:
         self._reported[write] = None
         if len(self._reported) > REMEMBERED_REPORTS_MAX:
             del self._reported[next(iter(self._reported))]
-        self._requester.bind_loop()
         self._sessions.spawn(self._send_to_all(stale), "late write")
 
     async def _send_to_all(self, stale: Stale) -> None:

@@ -1,13 +1,14 @@
-"""Binding of an asynchronous client to an event loop, and rebinding after that loop has closed.
+"""Binding of a `ClientCore` to an event loop, and rebinding after that loop has closed.
 
 Some programs call `asyncio.run` for each call (Celery tasks, Django's `async_to_sync`). At the end of each loop the connections and
-renewals of the client end too. On the next loop the client continues with new connections and the same sessions.
+renewals of its core end too. On the next loop the core continues with new connections and the same sessions.
 
 Invariants:
-* One loop at a time. Using a client on a second loop while the first one is open raises `RuntimeError`.
+* A core has one loop at a time. `locking/core.py` gives each open loop a core of its own.
 * Between two loops no lock is renewed. When a loop ends, the log names the locks that are still held.
 * Connections are closed on the loop that opened them. asyncio closes asynchronous generators when a loop ends, so an idle generator
-  is used to detect the end of the loop.
+  is used to detect the end of the loop. A loop that is driven by hand may skip that, so its `close` and the process's exit run it
+  once more. They do not if a task of the application would continue.
 * A binding belongs to one process. A forked child neither closes nor garbage-collects the parent's loop, sessions and connections.
 The binding has no reference to the client, so that an unused client can be garbage-collected.
 """
@@ -15,71 +16,91 @@ The binding has no reference to the client, so that an unused client can be garb
 from __future__ import annotations
 
 import asyncio
+import atexit
+import contextlib
 import logging
-import os
-import sys
-from threading import get_ident
-from typing import TYPE_CHECKING, Any, TypeVar
+import threading
+from functools import partial
+from sys import get_asyncgen_hooks
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from holdfast.connection.admission import Admission
-from holdfast.connection.transport import LeaderAwareTransport
+from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
 from holdfast.sessions.holds import describe_grants
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
 
-    from holdfast.connection.requester import Requester
-    from holdfast.connection.transport import Transport
-    from holdfast.sessions.holds import HoldRegistry
+    from holdfast.connection.sharing import TransportUse
     from holdfast.sessions.pool import SessionPool
 
 log: logging.Logger = logging.getLogger("holdfast")
 
 T = TypeVar("T")
 
+find_running_loop: Final[Callable[[], asyncio.AbstractEventLoop | None]] = asyncio._get_running_loop  # noqa: SLF001 - exported by asyncio
+
+_watching: Final = forks.ProcessLocal[dict["EventLoopBinding", "AsyncGenerator[None]"]](dict)
+"""The bindings that wait for the end of their loop, each with the generator that detects it."""
+
 
 class EventLoopBinding:
-    """The binding between an asynchronous client and its current event loop."""
+    """The binding between a core and its current event loop."""
 
-    def __init__(
-        self,
-        requester: Requester,
-        sessions: SessionPool,
-        holds: HoldRegistry,
-        make_transport: Callable[[], Transport] | None,
-    ) -> None:
-        """Create the binding. `make_transport` builds a transport for each new loop; None keeps the existing transport."""
-        self._requester = requester
+    def __init__(self, transport: TransportUse, sessions: SessionPool) -> None:
+        self._transport = transport
         self._sessions = sessions
-        self._holds = holds
-        self._make_transport = make_transport
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._is_running: Callable[[], bool] = bool  # returns False until a loop is bound
-        self._thread = 0
-        self._end: AsyncGenerator[None] | None = None
-        self.entered: asyncio.AbstractEventLoop | None = None
-        """The event loop on which `async with` entered the client, possibly before any request."""
-        requester.bind_loop = self.bind_running_loop
-        sessions.on_all_closed = self.aclose
-        self._pid = os.getpid()
+        self.current: asyncio.AbstractEventLoop | None = None
+        self.run_marker: object = self
+        """The generator hook of the loop's thread while the loop runs. Comparing it saves the system call of `get_running_loop`."""
+        self.has_ended: bool = False
+        """Whether the core has begun to clean up because its loop ends."""
+        self._thread = threading.current_thread()
+        sessions.on_all_closed = self._disconnect
 
-    def close_after_gc(self) -> None:
-        """Close the sessions of a garbage-collected client, unless they belong to the parent process."""
-        if self._pid == os.getpid():
-            self._sessions.schedule_close_after_gc()
-        else:
-            forks.prevent_garbage_collection(self)
+    def is_here(self) -> bool:
+        """Return whether the caller runs on the bound loop."""
+        if (marker := get_asyncgen_hooks()[0]) is self.run_marker:
+            return True
+        if self.current is None or self.current is not find_running_loop():
+            return False
+        self.run_marker, self._thread = marker or self, threading.current_thread()
+        return True
 
-    def bind_running_loop(self) -> None:
-        """Bind the client to the running event loop, or raise `RuntimeError` if it is bound to another open loop."""
-        if self._thread != get_ident() or not self._is_running():
-            self._rebind_loop()
+    @property
+    def is_free(self) -> bool:
+        """Whether another loop may take the core over."""
+        return self.current is None or self.current.is_closed()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether some thread runs the bound loop."""
+        return self.current is not None and self.current.is_running()
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the loop is open but stopped, and its thread has ended or is the caller's, which runs another loop."""
+        is_unattended = self._thread is threading.current_thread() or not self._thread.is_alive()
+        return is_unattended and not (self.is_free or self.is_running)
+
+    def bind(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Bind a free core to `loop`. Only the first loop may be one that does not run yet."""
+        is_first = self.current is None
+        self._transport.connect(loop, is_first=is_first)
+        self.run_marker, self.current, self.has_ended = self, loop, False
+        if not is_first:
+            self._sessions.resume_on_new_loop()
+        if self.is_here() and get_asyncgen_hooks()[0] is not None:  # a simulated loop has no hooks
+            end = _watching.get()[self] = self._clean_up_at_loop_shutdown()
+            with contextlib.suppress(StopIteration):
+                end.__anext__().send(None)  # starting the generator registers it
+            if getattr(loop.close, "func", None) is not _clean_up_and_close:
+                with contextlib.suppress(AttributeError):  # a loop class without attributes
+                    loop.close = partial(_clean_up_and_close, loop, loop.close)  # type: ignore[method-assign]
 
     def call_soon(self, what: Callable[[T], object], value: T) -> None:
-        """Schedule `what(value)` on the client's event loop from any thread. Do nothing if there is no open loop."""
-        loop = self._loop or self.entered
-        if loop is None:
+        """Schedule `what(value)` on the bound loop from any thread. Do nothing if there is no open loop."""
+        if (loop := self.current) is None:
             log.debug("callback dropped: the client is not yet bound to an event loop")
             return
         try:
@@ -88,57 +109,51 @@ class EventLoopBinding:
             log.debug("callback dropped: the client's event loop has closed")
 
     def bind_and_get_task(self) -> asyncio.Task[Any] | None:
-        """Bind the client to the running event loop and return the current task."""
-        if self._thread != get_ident() or not self._is_running():
-            self._rebind_loop()
-        return asyncio.current_task(self._loop)
+        """Return the current task of the bound loop, or raise `ClientClosed`: a closed client gives new loops no core."""
+        if self._sessions.is_closed:
+            raise ClientClosed("the client was closed")
+        return asyncio.current_task(self.current)
 
     def current_task(self) -> asyncio.Task[Any] | None:
         """Return the current task, or raise `RuntimeError` outside an event loop. Passing the loop avoids a system call."""
-        is_here = self._thread == get_ident() and self._is_running()
-        return asyncio.current_task(self._loop if is_here else None)
+        is_here = get_asyncgen_hooks()[0] is self.run_marker
+        return asyncio.current_task(self.current if is_here else None)
 
-    def _rebind_loop(self) -> None:
-        loop, before = asyncio._get_running_loop(), self._loop  # noqa: SLF001 - exported by asyncio
-        if loop is None or loop is before:
-            return  # no loop runs yet, or a simulation moved the loop to another thread
-        if before is not None and not before.is_closed():
-            raise RuntimeError(
-                "this client belongs to another event loop that is still open; create one client per event loop, or "
-                "use the thread-safe holdfast.connect_sync"
-            )
-        self._loop, self._is_running, self._thread = loop, loop.is_running, get_ident()
-        if before is not None:
-            # A loop that was closed with unfinished tasks has not given their places back.
-            old = self._requester.admission
-            self._requester.admission = Admission(old.capacity, old.timeout)
-            if self._make_transport is not None:
-                transport = self._requester.transport = self._make_transport()
-                if isinstance(transport, LeaderAwareTransport):
-                    transport.track_leader(self._requester.endpoints)
-            self._sessions.resume_on_new_loop()
-        self._register_shutdown_hook()
+    def schedule_close(self) -> None:
+        """Close the core as soon as its loop runs. It is safe from any thread and never blocks."""
+        self._sessions.is_closed = True
+        self.call_soon(self._start_closing, self.current)
 
-    def _register_shutdown_hook(self) -> None:
-        if sys.get_asyncgen_hooks().firstiter is None:
-            return  # a simulated loop does not close generators
-        self._end = self._clean_up_at_loop_shutdown()
-        try:
-            self._end.__anext__().send(None)  # starting the generator registers it
-        except StopIteration:
+    def _start_closing(self, loop: object) -> None:
+        if loop is self.current and not self.has_ended:
+            self._sessions.start_closing()
+
+    def clean_up_stopped_loop(self, *, is_last_chance: bool = True) -> None:
+        """Run a stopped loop until the core has cleaned up, unless that would also run a task of the application."""
+        loop, end = self.current, _watching.get().get(self)
+        if loop is None or end is None or self.is_running:
             return
+        is_ours = all(each.get_name().startswith("holdfast:") for each in asyncio.all_tasks(loop))
+        if is_ours and not (self.is_free or find_running_loop()):
+            loop.run_until_complete(end.aclose())
+        elif is_last_chance:
+            _watching.get().pop(self, None)
 
     async def _clean_up_at_loop_shutdown(self) -> AsyncGenerator[None]:
         try:
             yield
         finally:
-            if self._pid == os.getpid() and not self._sessions.is_closed:
-                self._warn_about_held_locks()
-                if self._make_transport is not None:
-                    await self._requester.transport.aclose()
+            if _watching.get().pop(self, None) is not None:
+                self.has_ended = True
+                if self._sessions.is_closed:
+                    await asyncio.wait({self._sessions.start_closing()})
+                else:
+                    self._warn_about_held_locks()
+                await self._sessions.suspend()
+                await self._transport.disconnect(is_final=self._sessions.is_closed)
 
     def _warn_about_held_locks(self) -> None:
-        held = self._holds.manual_grants()
+        held = self._sessions.manual_grants()
         if held:
             log.warning(
                 "the event loop has ended, and %s %s still held: not renewed until the client is used again, and lost in "
@@ -148,8 +163,22 @@ class EventLoopBinding:
                 min(grant.remaining() for grant in held),
             )
 
-    async def aclose(self) -> None:
-        """Stop watching for the shutdown of the event loop, when the client closes."""
-        end, self._end = self._end, None
-        if end is not None:
+    async def _disconnect(self) -> None:
+        await self._transport.disconnect(is_final=True)
+        if (end := _watching.get().pop(self, None)) is not None:
             await end.aclose()
+
+
+def _clean_up_and_close(loop: asyncio.AbstractEventLoop, close: Callable[[], None]) -> None:
+    try:
+        for each in list(_watching.get()):
+            if each.current is loop:
+                each.clean_up_stopped_loop()
+    finally:
+        close()
+
+
+@atexit.register
+def _clean_up_at_exit() -> None:
+    for each in list(_watching.get()):
+        each.clean_up_stopped_loop()

@@ -1,4 +1,4 @@
-"""The sessions of one client: one shared session, and a dedicated one for each lock that needs its own lease.
+"""The sessions of one client on one event loop: one shared session, and a dedicated one for each lock that needs its own lease.
 
 * The first acquire opens the shared session. Concurrent acquires await the same opening, even if the first is cancelled.
 * When an event loop ends, the sessions and their open requests resume on the next one.
@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import threading
 from functools import partial
@@ -70,13 +71,26 @@ class SessionPool:
         """The task or thread that has called `close` of a blocking client."""
         self.is_collected: bool = False
         self.on_all_closed: Callable[[], Awaitable[None]] | None = None
-        """A callback that is awaited after all sessions and connections have closed."""
+        """A callback that closes the connections after all sessions have closed."""
         self._ending: asyncio.Task[None] | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
 
     def __len__(self) -> int:
         """Return the number of open sessions."""
         return len(self._open)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no session has a hold or an open request. Safe from any thread."""
+        return all(each.is_idle for each in list(self._open))
+
+    @property
+    def has_closed(self) -> bool:
+        """Whether the closing of the sessions and connections has finished. Safe from any thread."""
+        return (ending := self._ending) is not None and ending.done() and not ending.cancelled()
+
+    def manual_grants(self) -> list[ClientHold]:
+        """Return the locks of these sessions that were taken with `acquire_lock` and are still held."""
+        return [each for each in self._holds.manual_grants() if each.session in self._open]
 
     def shared_session_if_usable(self, now: float) -> Session | None:
         """Return the shared session if it is usable without waiting, or None."""
@@ -112,9 +126,15 @@ class SessionPool:
     async def _open_shared(self) -> Session:
         try:
             self._shared = await self._open_session(self._settings.ttl)
+            self._retire_if_copy_is_idle()
             return self._shared
         finally:
             self._opening = None
+
+    def _retire_if_copy_is_idle(self) -> None:
+        """Let an unpickled client give up its session when that is idle, so that many finished copies cause no renewals."""
+        if self._settings.is_copy and self._shared is not None:
+            self._shared.retire_when_idle()
 
     async def _open_session(self, ttl: float, transit_ms: int | None = TRANSIT_MS) -> Session:
         """Open a session, naming the cluster used so far. Its silence plus `transit_ms` is sent too, unless that is None."""
@@ -171,7 +191,6 @@ class SessionPool:
     async def _request_session(
         self, ttl: float, cluster_id: str | None = None, silence_ms: int | None = None
     ) -> tuple[Session, FinalResponse]:
-        self._loop = asyncio.get_running_loop()
         session_id = self._new_session_id()
         ttl_ms, owner = round(ttl * MS_PER_SECOND), self._settings.shown_owner
         request = OpenSessionBody(ttl_ms, session_id, owner, cluster_id, silence_ms)
@@ -199,14 +218,24 @@ class SessionPool:
         self._open[session] = None
         session.ended.add_done_callback(lambda _: self._on_session_ended(session))
 
+    async def suspend(self) -> None:
+        """End all background tasks, because the event loop ends."""
+        groups = [self._background, *(each.background for each in self._open)]
+        for each in groups:
+            each.cancel_all()
+        with contextlib.suppress(TimeoutError):  # a callback ignores its cancellation
+            async with asyncio.timeout(CLOSE_SECONDS):
+                for each in groups:
+                    await each.wait_for_all()
+
     def resume_on_new_loop(self) -> None:
         """Restart the sessions' tasks on the running event loop after the previous loop has ended."""
-        self._loop = asyncio.get_running_loop()
         self._background = BackgroundTasks()
-        self._opening = None
+        self._opening = self._ending = None
         for session in list(self._open):
             session.resume_on_new_loop(self._background)
             self._track_open_session(session)
+        self._retire_if_copy_is_idle()
 
     def _on_session_ended(self, session: Session) -> None:
         self._open.pop(session, None)
@@ -223,7 +252,6 @@ class SessionPool:
         A lock that was lost, or whose client has closed, may still exist at the store. It is released too, as no code uses it.
         """
         requester = self._requester
-        requester.bind_loop()
         if not hold.leave(hold.kept):
             return hold.remaining() > 0.0
         if hold.state != "lost" and await hold.session.release(hold):
@@ -241,11 +269,12 @@ class SessionPool:
 
         It waits up to `CLOSE_SECONDS` for the cluster, and as long again for callbacks.
         """
-        await asyncio.shield(self._start_closing())
+        await asyncio.shield(self.start_closing())
 
     async def _close_all(self) -> None:
         try:
-            await asyncio.gather(*map(self._close_session, list(self._open)))
+            closes = map(self._close_session, list(self._open))
+            await asyncio.gather(*(asyncio.create_task(c, name="holdfast: close") for c in closes))
             try:
                 async with self._requester.clock.timeout(CLOSE_SECONDS):
                     await self._background.wait_for_all()
@@ -255,7 +284,6 @@ class SessionPool:
                 )
         finally:
             self._background.cancel_all()
-            await self._requester.transport.aclose()
             if self.on_all_closed is not None:
                 await self.on_all_closed()
 
@@ -314,18 +342,9 @@ class SessionPool:
         thread = getattr(hold.holder, "thread", None)
         return thread in running and (hold.is_attempt or thread is not self.closing_thread)
 
-    def schedule_close_after_gc(self) -> None:
-        """Schedule the closing of a garbage-collected client's sessions. It runs on any thread and never blocks."""
-        loop = self._loop
-        if loop is None or self.is_closed:
-            return
-        try:
-            loop.call_soon_threadsafe(self._start_closing)
-        except RuntimeError:  # that loop is closed: nothing is renewed, and the locks expire
-            log.debug("a client was dropped after its event loop had ended")
-
-    def _start_closing(self) -> asyncio.Task[None]:
-        if self._ending is None:
+    def start_closing(self) -> asyncio.Task[None]:
+        """Return the task that closes all sessions and connections. Start it unless it exists and was not cancelled."""
+        if self._ending is None or self._ending.cancelled():
             self.is_closed = True
             self._shared = None
             self._requester.admission.close()

@@ -13,6 +13,7 @@ Invariants:
 
 from __future__ import annotations
 
+import weakref
 from typing import TYPE_CHECKING, Final
 
 from holdfast.stores.base import Work
@@ -29,22 +30,32 @@ ATTEMPTS_MAX: Final = 10_000
 """The maximum number of running `once` attempts that a client tracks. The oldest is forgotten first."""
 
 
+class _SessionHolds(dict[int, "tuple[int, Granted]"]):
+    """The request id and the grant of each hold of a session, by token."""
+
+
+_all_sessions: Final = weakref.WeakValueDictionary[str, _SessionHolds]()
+"""The tracked sessions of all stores of the process. Another event loop releases a lock through its own store object."""
+
+
 class GrantedHolds:
     """A thread-safe record of the locks that a client believes it holds, by session."""
 
     def __init__(self) -> None:
-        self._sessions: dict[str, dict[int, tuple[int, Granted]]] = {}
-        """The request id and the grant of each hold, by session and token."""
+        self._sessions: dict[str, _SessionHolds] = {}
 
     def add(self, session: str, request_id: int, granted: Granted) -> None:
         """Start tracking a granted lock."""
-        self._sessions.setdefault(session, {})[granted.token] = request_id, granted
+        if (holds := self._sessions.get(session)) is None:
+            holds = _all_sessions[session] = self._sessions.setdefault(session, _SessionHolds())
+        holds[granted.token] = request_id, granted
         if len(self._sessions) > SESSIONS_MAX:
             self.forget_session(next(iter(self._sessions.copy())))
 
     def forget_token(self, session: str, token: int) -> None:
         """Stop tracking a hold. Call this before sending its release."""
-        self._sessions.get(session, {}).pop(token, None)
+        if holds := self._sessions.get(session) or _all_sessions.get(session):
+            holds.pop(token, None)
 
     def forget_request(self, session: str, request_id: int) -> None:
         """Stop tracking the hold of a request. Call this before sending its cancellation."""
@@ -61,7 +72,7 @@ class GrantedHolds:
         return {token: each.keys for token, (_, each) in self._copy_holds(session).items()}
 
     def _copy_holds(self, session: str) -> dict[int, tuple[int, Granted]]:
-        return self._sessions.get(session, {}).copy()
+        return holds.copy() if (holds := self._sessions.get(session)) else {}
 
     def filter_unreleased_tokens(self, session: str, missing: Iterable[int]) -> set[int]:
         """Return the tokens in `missing` that the client has not released in the meantime."""

@@ -130,8 +130,8 @@ async def wait_for_event(event: asyncio.Event, clock: Clock, instant: float) -> 
     """Wait until `event` is set or the clock reaches `instant`."""
     if event.is_set():
         return
-    waiting = asyncio.ensure_future(event.wait())
-    timer = asyncio.ensure_future(clock.sleep_until(instant))
+    waiting = asyncio.create_task(event.wait(), name="holdfast: wait")
+    timer = asyncio.create_task(clock.sleep_until(instant), name="holdfast: wait")
     try:
         await asyncio.wait({waiting, timer}, return_when=asyncio.FIRST_COMPLETED)
     finally:

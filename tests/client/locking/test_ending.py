@@ -74,12 +74,12 @@ def test_client_collected_after_its_loop_ended_logs_without_traceback(
 ) -> None:
     """Nothing can be sent without a loop; the TTL does the rest, and nobody is shown a traceback."""
     client = holdfast.connect("http://127.0.0.1:1")
-    loop = client._core.sessions._loop = asyncio.new_event_loop()
+    loop = client._core.loop.current = asyncio.new_event_loop()
     loop.close()
     with caplog.at_level("DEBUG", logger="holdfast"):
         del client
         gc.collect()
-    assert "after its event loop had ended" in caplog.text
+    assert "event loop has closed" in caplog.text
 
 
 def test_garbage_collection_of_client_never_blocks(threaded_cluster: Any) -> None:

@@ -127,25 +127,6 @@ def test_lock_is_lost_when_event_loop_closes_inside_its_block(
     assert list(threaded_cluster.holds) == ["k"]
 
 
-def test_use_from_two_concurrent_event_loops_raises(hf: Any) -> None:
-    """The first call says what is wrong, and what to do."""
-    there, done = threading.Event(), threading.Event()
-
-    async def stay() -> None:
-        await hf.status()
-        there.set()
-        await asyncio.to_thread(done.wait, 10)
-
-    thread = threading.Thread(target=asyncio.run, args=(stay(),))
-    thread.start()
-    assert there.wait(10)
-    with pytest.raises(RuntimeError, match=r"another event loop.*holdfast\.connect_sync"):
-        asyncio.run(hf.acquire_lock("k"))
-    done.set()
-    thread.join()
-    assert asyncio.run(hf.acquire_lock("k"))
-
-
 @pytest.mark.filterwarnings("error")
 def test_a_loop_that_ends_leaves_no_connection_open(threaded_cluster: Any) -> None:
     """Without `aclose`: the connections are closed on their loop, and nobody is warned when they are collected."""

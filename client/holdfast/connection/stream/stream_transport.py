@@ -218,7 +218,7 @@ class StreamTransport:
         if self.connections.get(endpoint) is connection:
             del self.connections[endpoint]
         if not self._is_closed:
-            closing = asyncio.get_running_loop().create_task(connection.aclose())
+            closing = asyncio.create_task(connection.aclose(), name="holdfast: close")
             self._closing.add(closing)
             closing.add_done_callback(self._closing.discard)
 

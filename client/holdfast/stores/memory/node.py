@@ -287,28 +287,31 @@ class MemoryNode:
 
 
 class ExpiryTimer:
-    """A context manager that expires leases and waits on time while callers of one event loop are inside it."""
+    """A context manager that expires leases and waits on time while callers are inside it, with a task on each of their loops."""
 
     def __init__(self, node: MemoryNode) -> None:
         self._node = node
         self._waiter_count = 0
-        self._task: asyncio.Task[None] | None = None
+        self._tasks: dict[asyncio.AbstractEventLoop, asyncio.Task[None]] = {}
 
     def __enter__(self) -> Self:
         self._waiter_count += 1
-        if self._task is None or self._task.done():
-            self._task = asyncio.get_running_loop().create_task(
-                self._run_timer(), name="holdfast: time"
+        loop = asyncio.get_running_loop()
+        if (task := self._tasks.get(loop)) is None or task.done():
+            task = self._tasks[loop] = loop.create_task(self._run_timer(), name="holdfast: time")
+            task.add_done_callback(
+                lambda end: self._tasks.get(loop) is end and self._tasks.pop(loop)
             )
         return self
 
     def __exit__(self, *_: object) -> None:
         self._waiter_count -= 1  # the task lives until the next deadline, for the next waiter
 
-    def stop(self) -> None:
-        """Cancel the background task that advances the table's time."""
-        if self._task is not None:
-            self._task.cancel()
+    async def stop(self) -> None:
+        """End the running loop's task that advances the table's time."""
+        if (task := self._tasks.get(asyncio.get_running_loop())) is not None:
+            task.cancel()
+            await asyncio.wait({task})
 
     async def _run_timer(self) -> None:
         loop, earlier = asyncio.get_running_loop(), asyncio.Event()

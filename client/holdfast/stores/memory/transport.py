@@ -136,7 +136,7 @@ class MemoryTransport:
     async def aclose(self) -> None:
         """Close this transport. The lock table lives on for other clients."""
         self._is_closed = True
-        self._expiry_timer.stop()
+        await self._expiry_timer.stop()
 
     def _check_open(self) -> None:
         if self._is_closed:
