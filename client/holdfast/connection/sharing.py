@@ -1,7 +1,7 @@
 """Which transport a core uses on its event loop, and who closes it.
 
-A core gets a new transport for each loop. The unpickled copies of a client share one for each loop, because a worker may keep a copy
-for each of its tasks. A transport that a test has supplied serves all loops. The last user of a transport closes it.
+A core gets a new transport for each loop. The unpickled copies of a client share one for each loop, because a worker may keep a
+copy for each of its tasks. A transport that a test has supplied serves all loops. A transport's last user closes it.
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ import pytest
 
 import holdfast
 from holdfast.sessions import session
+from holdfast_jepsen.threads.event_loops import check_event_loops
 from kit.waiting import block_until, until
 
 if TYPE_CHECKING:
@@ -100,6 +101,10 @@ def test_overlapping_loops_exclude_each_other_and_reuse_their_sessions(hf, key, 
     assert len(tokens) == 16
     assert "sessions=4 held=0" in repr(hf)
     assert [each.message for each in caplog.records if each.levelname != "INFO"] == []
+
+
+def test_locks_that_pass_between_short_loops_stay_exclusive_and_are_released(address, store):
+    assert check_event_loops(address, STORES.index(store), 300 if store == "memory" else 10) == []
 
 
 def test_once_runs_once_for_two_loops(hf, key, store):
