@@ -9,7 +9,6 @@ The blocking client runs this client on a background thread.
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import threading
 import weakref
@@ -25,7 +24,7 @@ from holdfast.keys.key_templates import KeyTemplates
 from holdfast.keys.key_validation import to_key_tuple
 from holdfast.lock import Lock
 from holdfast.locking.cluster_calls import ClusterCalls
-from holdfast.locking.core import ClientCore
+from holdfast.locking.core import ClientCores
 from holdfast.locking.decorator import (
     OnHeld,
     P,
@@ -163,7 +162,7 @@ def connect(
 
 @guard_unawaited_calls
 class AsyncClient(ClusterCalls):
-    """An asynchronous lock client, created by `connect`. The tasks of one event loop may share it."""
+    """An asynchronous lock client, created by `connect`. Any number of tasks and event loops may share it."""
 
     def __init__(
         self,
@@ -182,9 +181,10 @@ class AsyncClient(ClusterCalls):
         forks.register_for_fork_reset(self)
 
     def _start_core(self, *, is_lazy: bool) -> None:
-        self._core = ClientCore(self._settings, self._ports, self._make_grant, is_lazy=is_lazy)
+        self._cores = ClientCores(self._settings, self._ports, self._make_grant, is_lazy=is_lazy)
+        self._core = self._cores.first
         # If the client is dropped without `aclose`, its locks must not be renewed for ever.
-        self._finalizer = weakref.finalize(self, self._core.loop.close_after_gc)
+        self._finalizer = weakref.finalize(self, self._cores.close_after_gc)
         self._finalizer.atexit = False
 
     @property
@@ -197,7 +197,7 @@ class AsyncClient(ClusterCalls):
         if self._is_closed:
             return
         self._finalizer.detach()
-        forks.prevent_garbage_collection(self._core)
+        forks.prevent_garbage_collection(self._cores)
         # Opened at the first use: stores have fork handlers too, which may run after this one.
         self._start_core(is_lazy=True)
 
@@ -618,6 +618,8 @@ class AsyncClient(ClusterCalls):
             stale: The rejection that the guard or ledger raised.
         """
         core = self._current_core()
+        if not core.loop.is_here():
+            core = max(self._cores.all, key=lambda each: each.loop.is_running)
         core.loop.call_soon(core.late_writes.report, stale)
 
     # -- closing
@@ -637,11 +639,13 @@ class AsyncClient(ClusterCalls):
 
     async def __aenter__(self) -> AsyncClient:
         self._check_open()
-        self._current_core().loop.entered = asyncio.get_running_loop()
+        self._current_core()  # so that other threads can report late writes at once
         return self
 
     async def __aexit__(self, exc_type: object, exc: BaseException | None, tb: object) -> None:
-        self._current_core().sessions.has_failed = is_work_failure(exc)
+        forks.count_forks()
+        for core in self._cores.all:
+            core.sessions.has_failed = is_work_failure(exc)
         await self.aclose()
 
     async def aclose(self) -> None:
@@ -651,12 +655,10 @@ class AsyncClient(ClusterCalls):
 
         With asyncio, the client finishes closing even if the calling task is cancelled.
         """
-        core = self._current_core()
-        if not self._is_closed:
-            core.loop.bind_running_loop()
+        forks.count_forks()
         self._is_closed = True
         self._finalizer.detach()
-        await core.sessions.aclose()
+        await self._cores.aclose()
 
     async def _acquire_lock(
         self,
@@ -668,7 +670,7 @@ class AsyncClient(ClusterCalls):
     ) -> bool:
         options = manual_lock_options(wait, max_hold)
         core = self._current_core()
-        core.loop.bind_running_loop()
+        core.loop.bind_and_get_task()
         try:
             hold = await core.acquirer.acquire(keys, options, holder, MANUAL)
         except BaseException as error:
@@ -684,7 +686,7 @@ class AsyncClient(ClusterCalls):
         if isinstance(found, str):
             log_nothing_released(key, found)
             return False
-        self._core.loop.bind_running_loop()
+        self._current_core()  # a new loop resumes the sessions before the hold changes
         return await found.release_innermost()
 
     def _task_holder(self) -> object:
@@ -696,10 +698,11 @@ class AsyncClient(ClusterCalls):
 
     def __repr__(self) -> str:
         # Endpoints may carry credentials, and keys personal data: neither is shown.
-        core = self._current_core()
-        state = "closed" if self._is_closed else f"sessions={len(core.sessions)}"
+        forks.count_forks()
+        sessions = sum(len(each.sessions) for each in self._cores.all)
+        state = "closed" if self._is_closed else f"sessions={sessions}"
         count = len(self._settings.endpoints)
-        return f"<AsyncClient endpoints={count} {state} held={len(core.holds)}>"
+        return f"<AsyncClient endpoints={count} {state} held={len(self._cores.holds)}>"
 
 
 def _require_coroutine_function(function: Callable[..., object]) -> None:

@@ -26,7 +26,7 @@ from holdfast.blocking.cluster_calls import BlockingClusterCalls
 from holdfast.blocking.election import BlockingElection
 from holdfast.blocking.flows import run_flow
 from holdfast.blocking.lock import BlockingLock
-from holdfast.blocking.loop_thread import LoopThread
+from holdfast.blocking.loop_thread import LoopThread, start_loop_thread
 from holdfast.client import AsyncClient, connect
 from holdfast.errors import ClientClosed, NotAcquired
 from holdfast.exits import is_work_failure
@@ -465,7 +465,7 @@ class Client(BlockingClusterCalls):
             return thread
         with self._starting:
             if self._loop_thread_if_running() is None and not self._is_closed:
-                thread = LoopThread(self._settings, self._ports())
+                thread = start_loop_thread(self._settings, self._ports())
                 # If the client is dropped without `close`, its locks must not be renewed for ever.
                 finalizer = weakref.finalize(self, _stop_after_gc, thread)
                 finalizer.atexit = False

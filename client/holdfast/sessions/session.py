@@ -8,6 +8,8 @@
 * Acquire, mark, complete and release first try the fast path (`Requester.try_fast_path`). `test_fast_path.py` compares it with the
   general path. An acquire is admitted before it gets here (`locking/turn.py`), and the others by `Requester.send_in_turn`.
 * The steps marked as safe from any thread do no I/O. The blocking driver calls them too.
+* Another event loop of the client sends its requests about a hold through its own requester, so it never waits for this session's
+  loop, which may be blocked or closed. It passes the steps that are not thread-safe to that loop (`_is_passed_to_own_loop`).
 """
 
 from __future__ import annotations
@@ -44,6 +46,7 @@ from holdfast.protocol.decoding import decode_problem
 from holdfast.protocol.requests import CloseSessionBody, Request
 from holdfast.results.granted import GrantResponse, parse_grant_body
 from holdfast.runtime.background import BackgroundTasks
+from holdfast.runtime.event_loop import find_running_loop
 from holdfast.sessions import cleanup
 from holdfast.sessions.hold import ClientHold
 from holdfast.sessions.holds import log_lost_locks
@@ -68,6 +71,9 @@ RETAINED_OUTCOMES_MAX: Final = 4096
 
 It is well below a node's limit for a session.
 """
+
+IDLE_CHECK_SECONDS: Final = 3.0
+"""The interval at which `retire_when_idle` checks. It ends a session of the default TTL before its first renewal."""
 
 ENDED_BY_OPERATOR: Final = "ended by an operator"
 
@@ -106,7 +112,7 @@ class Session:
         self._request_timeout = request_timeout
         self._callbacks = callbacks
         self._registry = registry
-        self._background = BackgroundTasks()
+        self.background: BackgroundTasks = BackgroundTasks()
         self._holds: dict[ClientHold, None] = {}
         self._cleaning: set[ClientHold] = set()
         """The ended holds whose release or cancel is being retried in the background."""
@@ -127,7 +133,7 @@ class Session:
         if isinstance(transport, PushTransport):
             transport.subscribe_session(self.id, self._on_push)
             self.ended.add_done_callback(self._unsubscribe)
-        self._keeper.start_tasks(self._background, self._callbacks)
+        self._keeper.start_tasks(self.background, self._callbacks)
 
     def resume_on_new_loop(self, callbacks: BackgroundTasks) -> None:
         """Restart renewals and unfinished releases on a new event loop.
@@ -135,13 +141,42 @@ class Session:
         If the old loop closed inside a `with` block, the holds are lost, and left to expire.
         """
         self.ended = asyncio.get_running_loop().create_future()
-        self._callbacks, self._background, self._cleaning = callbacks, BackgroundTasks(), set()
-        if not all(each.is_manual for each in self.active_holds()):
+        self._callbacks, self.background, self._cleaning = callbacks, BackgroundTasks(), set()
+        if any(each.users and not each.is_manual for each in self.active_holds()):
             self.end("the event loop was closed while the lock was held")
             return
         self._start_tasks()
         for hold in list(self._holds):
-            self.clean_up(hold)
+            if not hold.is_active:  # another loop may be about to release an active one
+                self.clean_up(hold)
+        self.end_if_retired_and_idle()
+
+    def _is_passed_to_own_loop(self, step: Callable[..., object], *arguments: object) -> bool:
+        """On another event loop, pass `step` to the session's and return True. `resume_on_new_loop` makes up for a closed loop."""
+        loop = self.ended.get_loop()
+        if find_running_loop() in (loop, None):
+            return False
+        try:
+            loop.call_soon_threadsafe(step, *arguments)
+        except RuntimeError:
+            log.debug("a step is left to the session's next event loop")
+        return True
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the session has neither a hold nor an open request. Safe from any thread."""
+        return not self._holds
+
+    def retire_when_idle(self) -> None:
+        """End the session as soon as a regular check finds it idle."""
+
+        async def check() -> None:
+            while self.is_open:
+                await self._requester.clock.sleep_until(self._now() + IDLE_CHECK_SECONDS)
+                if self.is_idle:
+                    self.stop_accepting_acquires()
+
+        self.background.spawn(check(), "idle")
 
     def active_holds(self) -> list[ClientHold]:
         """Return the holds that are granted and have not ended."""
@@ -347,6 +382,8 @@ class Session:
         if hold.users:
             return
         hold.abandon()
+        if self._is_passed_to_own_loop(self.clean_up, hold):
+            return
         if hold.token:
             self._registry.unregister(hold)
         request = cleanup.build_cleanup_request(hold)
@@ -358,7 +395,7 @@ class Session:
             self._finish(hold)
         elif hold not in self._cleaning and not self.ended.done():
             self._cleaning.add(hold)
-            self._background.spawn(self._retry_cleanup(hold, request), "clean up")
+            self.background.spawn(self._retry_cleanup(hold, request), "clean up")
 
     async def _retry_cleanup(self, hold: ClientHold, request: Request) -> None:
         response = await cleanup.send_until_acknowledged(self._requester, request, self.lease.ttl)
@@ -400,7 +437,7 @@ class Session:
 
     async def send_release(self, hold: ClientHold, first: FirstTry | None = None) -> bool:
         """Send a release, and return whether it was acknowledged. `first` is set if a blocking client already tried it once."""
-        requester, entry = self._requester, None
+        entry = None
         request: Request
         if hold.outcome is None and hold.kept is None:
             request, entry = (
@@ -410,13 +447,15 @@ class Session:
         else:
             request = cleanup.build_release(hold)
         try:
+            local = self._requester.find_local()
+            requester, ended = (local, None) if local else (self._requester, self.ended)
             response = await requester.send_in_turn(
-                request, FINISHING, entry=entry, ended=self.ended, first=first
+                request, FINISHING, entry=entry, ended=ended, first=first
             )
             if response.code is not None:
                 give_up_at = self._now() + self._request_timeout
                 response = await cleanup.send_with_fallback(
-                    requester, request, give_up_at, self.ended, response
+                    requester, request, give_up_at, ended, response
                 )
         except BaseException as error:
             self.clean_up(hold)  # a release by token is idempotent, so a retry is always safe
@@ -496,13 +535,26 @@ class Session:
     ) -> None:
         """Send an idempotent request about a held lock, and raise if it is refused."""
         hold.require_held()
-        self._requester.bind_loop()
-        response = await self._requester.send_in_turn(request, FINISHING, entry=entry, first=first)
+        requester = self._requester.find_local() or self._requester
+        response = await requester.send_in_turn(request, FINISHING, entry=entry, first=first)
         if response.code is not None:
             await self._raise_refusal(hold, response)
 
     async def _raise_refusal(self, hold: ClientHold, response: Response) -> NoReturn:
         """Raise the exception for a refused request about a hold. A `not_held` refusal also marks the hold as lost locally."""
+        error = error_from_response(response, hold.response.keys)
+        if not self._is_passed_to_own_loop(self._follow_refusal, hold, response):
+            self._follow_refusal(hold, response)
+        elif response.code in cleanup.HOLD_ENDED_CODES:
+            is_forced = decode_problem(response.body).ended == "forced"
+            code = LossCode.FORCED if is_forced else LossCode.SESSION_ENDED
+            raise hold.build_loss_error((code, str(error)))
+        # This delivers the cancellation of the body, whose block then raises LockLost.
+        await asyncio.sleep(0)
+        hold.raise_if_lost()
+        raise error
+
+    def _follow_refusal(self, hold: ClientHold, response: Response) -> None:
         self.end_if_cluster_ended_it(response)
         if response.code == wire.Code.NOT_HELD:
             ended = decode_problem(response.body).ended or "over"
@@ -510,10 +562,6 @@ class Session:
                 self.handle_forced_releases((hold.token,))
             else:
                 self._lose(hold, LossCode.SESSION_ENDED, f"the cluster reports the hold as {ended}")
-        # This delivers the cancellation of the body, whose block then raises LockLost.
-        await asyncio.sleep(0)
-        hold.raise_if_lost()
-        raise error_from_response(response, hold.response.keys)
 
     # -- losses
 
@@ -536,7 +584,7 @@ class Session:
             if (hold := by_token.get(token)) is not None:
                 self._lose(hold, LossCode.FORCED, ENDED_BY_OPERATOR)
             if (hold is not None or not may_be_in_transit) and not self.ended.done():
-                self._background.spawn(self._acknowledge_forced_release(token), "acknowledge")
+                self.background.spawn(self._acknowledge_forced_release(token), "acknowledge")
 
     async def _acknowledge_forced_release(self, token: int) -> None:
         # The expected response is `not_held`. The end of the session cancels the retries.
@@ -568,7 +616,9 @@ class Session:
 
     def end(self, reason: str, *, code: LossCode = LossCode.SESSION_ENDED) -> None:
         """End the session and mark all its locks as lost. Send any remaining release and cancel requests in the background."""
-        if not self.ended.done():
+        if not (
+            self.ended.done() or self._is_passed_to_own_loop(partial(self.end, reason, code=code))
+        ):
             lost, requests = self._end_locally(reason, code)
             work = self._clean_up_at_cluster(requests, self.lease.ttl, may_close=not lost)
             self._callbacks.spawn(work, "close")
@@ -595,7 +645,7 @@ class Session:
         self.ended.set_result(reason)
         for sent in self._waits:
             sent.fail_with_no_response("the session ended while waiting for the lock")
-        self._background.cancel_all()
+        self.background.cancel_all()
         lost, requests = [], []
         for hold in list(self._holds):
             if self._revoke(hold, code, reason):
@@ -646,7 +696,9 @@ class Session:
             self._follow_cluster_end(response.code)
 
     def _follow_cluster_end(self, evidence: object) -> None:
-        if not self.ended.done():
+        if not (
+            self.ended.done() or self._is_passed_to_own_loop(self._follow_cluster_end, evidence)
+        ):
             self._end_locally(f"the cluster ended the session ({evidence})", LossCode.SESSION_ENDED)
 
     def _on_push(self, forced: tuple[int, ...] | None) -> None:
