@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import threading
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -119,7 +120,7 @@ class ClientCores:
         self.all: tuple[ClientCore, ...] = (self.first,)
         self._takes_loops = True
         self._mutex = threading.RLock()
-        self._forks = forks.count_forks()
+        self._pid = os.getpid()
 
     def pin(self, loop: asyncio.AbstractEventLoop) -> None:
         """Serve only `loop`, whichever loop runs on the calling threads. The blocking client does so."""
@@ -161,7 +162,7 @@ class ClientCores:
 
     def close_after_gc(self) -> None:
         """Close the sessions of a garbage-collected client, unless they belong to the parent process. It never blocks."""
-        if self._forks != forks.count_forks():
+        if self._pid != os.getpid():
             forks.prevent_garbage_collection(self)
             return
         self._takes_loops = False
