@@ -82,10 +82,8 @@ print("done")
     "Several event loops": """
 hf = holdfast.connect(url)
 async def elsewhere():
-    try:
-        await hf.acquire_lock("k")
-    except RuntimeError as error:
-        assert "connect_sync" in str(error)
+    assert not await hf.acquire_lock("k")
+    async with hf.lock("other"):
         print("done")
 async def main():
     async with hf.lock("k"):
@@ -115,6 +113,15 @@ if __name__ == "__main__":
             with multiprocessing.get_context(method).Pool(1) as pool:
                 assert pool.starmap(work, [(hf, "parent"), (hf, "child")]) == [False, True]
     print("done")
+""",
+    "Dask": """
+import pickle
+sent = pickle.dumps(holdfast.connect_sync(url))
+copies = [pickle.loads(sent) for _ in range(100)]
+for number, hf in enumerate(copies):
+    assert hf.acquire_lock(str(number))
+assert threading.active_count() < 10
+print("done")
 """,
     "A signal handler": """
 hf = holdfast.connect_sync(url)

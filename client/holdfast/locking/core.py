@@ -33,7 +33,8 @@ from holdfast.locking.acquiring import Acquirer
 from holdfast.protocol import bodies
 from holdfast.protocol.requests import Request
 from holdfast.runtime import forks
-from holdfast.runtime.event_loop import EventLoopBinding, find_running_loop
+from holdfast.runtime.background import find_running_loop
+from holdfast.runtime.event_loop import EventLoopBinding
 from holdfast.runtime.threads import CALLBACK_EXECUTOR
 from holdfast.sessions.holds import HoldRegistry
 from holdfast.sessions.pool import CLOSE_SECONDS, SessionPool

@@ -17,6 +17,8 @@ log: logging.Logger = logging.getLogger("holdfast")
 
 T = TypeVar("T")
 
+find_running_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio._get_running_loop  # noqa: SLF001 - exported by asyncio
+
 
 class BackgroundTasks:
     """A group of background tasks that can be cancelled and awaited together."""

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from holdfast.errors import ClientClosed
 from holdfast.runtime import forks
+from holdfast.runtime.background import find_running_loop
 from holdfast.sessions.holds import describe_grants
 
 if TYPE_CHECKING:
@@ -37,8 +38,6 @@ if TYPE_CHECKING:
 log: logging.Logger = logging.getLogger("holdfast")
 
 T = TypeVar("T")
-
-find_running_loop: Final[Callable[[], asyncio.AbstractEventLoop | None]] = asyncio._get_running_loop  # noqa: SLF001 - exported by asyncio
 
 _watching: Final = forks.ProcessLocal[dict["EventLoopBinding", "AsyncGenerator[None]"]](dict)
 """The bindings that wait for the end of their loop, each with the generator that detects it."""

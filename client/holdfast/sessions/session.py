@@ -45,8 +45,7 @@ from holdfast.protocol import bodies
 from holdfast.protocol.decoding import decode_problem
 from holdfast.protocol.requests import CloseSessionBody, Request
 from holdfast.results.granted import GrantResponse, parse_grant_body
-from holdfast.runtime.background import BackgroundTasks
-from holdfast.runtime.event_loop import find_running_loop
+from holdfast.runtime.background import BackgroundTasks, find_running_loop
 from holdfast.sessions import cleanup
 from holdfast.sessions.hold import ClientHold
 from holdfast.sessions.holds import log_lost_locks
@@ -112,7 +111,7 @@ class Session:
         self._request_timeout = request_timeout
         self._callbacks = callbacks
         self._registry = registry
-        self.background: BackgroundTasks = BackgroundTasks()
+        self._background = BackgroundTasks()
         self._holds: dict[ClientHold, None] = {}
         self._cleaning: set[ClientHold] = set()
         """The ended holds whose release or cancel is being retried in the background."""
@@ -133,7 +132,7 @@ class Session:
         if isinstance(transport, PushTransport):
             transport.subscribe_session(self.id, self._on_push)
             self.ended.add_done_callback(self._unsubscribe)
-        self._keeper.start_tasks(self.background, self._callbacks)
+        self._keeper.start_tasks(self._background, self._callbacks)
 
     def resume_on_new_loop(self, callbacks: BackgroundTasks) -> None:
         """Restart renewals and unfinished releases on a new event loop.
@@ -141,7 +140,7 @@ class Session:
         If the old loop closed inside a `with` block, the holds are lost, and left to expire.
         """
         self.ended = asyncio.get_running_loop().create_future()
-        self._callbacks, self.background, self._cleaning = callbacks, BackgroundTasks(), set()
+        self._callbacks, self._background, self._cleaning = callbacks, BackgroundTasks(), set()
         if any(each.users and not each.is_manual for each in self.active_holds()):
             self.end("the event loop was closed while the lock was held")
             return
@@ -163,6 +162,11 @@ class Session:
         return True
 
     @property
+    def background(self) -> BackgroundTasks:
+        """The tasks that end with the session or its event loop."""
+        return self._background
+
+    @property
     def is_idle(self) -> bool:
         """Whether the session has neither a hold nor an open request. Safe from any thread."""
         return not self._holds
@@ -176,7 +180,7 @@ class Session:
                 if self.is_idle:
                     self.stop_accepting_acquires()
 
-        self.background.spawn(check(), "idle")
+        self._background.spawn(check(), "idle")
 
     def active_holds(self) -> list[ClientHold]:
         """Return the holds that are granted and have not ended."""
@@ -395,7 +399,7 @@ class Session:
             self._finish(hold)
         elif hold not in self._cleaning and not self.ended.done():
             self._cleaning.add(hold)
-            self.background.spawn(self._retry_cleanup(hold, request), "clean up")
+            self._background.spawn(self._retry_cleanup(hold, request), "clean up")
 
     async def _retry_cleanup(self, hold: ClientHold, request: Request) -> None:
         response = await cleanup.send_until_acknowledged(self._requester, request, self.lease.ttl)
@@ -584,7 +588,7 @@ class Session:
             if (hold := by_token.get(token)) is not None:
                 self._lose(hold, LossCode.FORCED, ENDED_BY_OPERATOR)
             if (hold is not None or not may_be_in_transit) and not self.ended.done():
-                self.background.spawn(self._acknowledge_forced_release(token), "acknowledge")
+                self._background.spawn(self._acknowledge_forced_release(token), "acknowledge")
 
     async def _acknowledge_forced_release(self, token: int) -> None:
         # The expected response is `not_held`. The end of the session cancels the retries.
@@ -645,7 +649,7 @@ class Session:
         self.ended.set_result(reason)
         for sent in self._waits:
             sent.fail_with_no_response("the session ended while waiting for the lock")
-        self.background.cancel_all()
+        self._background.cancel_all()
         lost, requests = [], []
         for hold in list(self._holds):
             if self._revoke(hold, code, reason):
