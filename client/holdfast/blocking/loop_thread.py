@@ -84,7 +84,8 @@ class LoopThread:
         self, settings: Settings, ports: Ports, loop: asyncio.AbstractEventLoop
     ) -> None:
         self._loop = loop
-        loop.time = BootClock.now  # type: ignore[method-assign]  # freezegun would stop the loop's timers
+        if type(loop).time is asyncio.BaseEventLoop.time:  # a simulated loop keeps its own clock
+            loop.time = BootClock.now  # type: ignore[method-assign]  # freezegun would stop the loop's timers
         self.client: AsyncClient = AsyncClient(settings, ports, make_grant=make_grant_factory(self))
         cores = self.client._cores  # noqa: SLF001 - both APIs drive one core
         cores.pin(loop)

@@ -34,6 +34,7 @@ from holdfast.protocol import bodies
 from holdfast.protocol.requests import Request
 from holdfast.runtime import forks
 from holdfast.runtime.background import find_running_loop
+from holdfast.runtime.clock import BootClock
 from holdfast.runtime.event_loop import EventLoopBinding
 from holdfast.runtime.threads import CALLBACK_EXECUTOR
 from holdfast.sessions.holds import HoldRegistry
@@ -176,16 +177,16 @@ class ClientCores:
             self._takes_loops = False
         for core in self.all:
             self._start_closing(core)
-        clock = asyncio.get_running_loop().time
-        give_up_at = clock() + OTHER_LOOP_SECONDS
+        clock = BootClock()  # the other threads run in real time
+        give_up_at = clock.now() + OTHER_LOOP_SECONDS
         for core in self.all:
             binding = core.loop
             if not binding.is_here() and binding.is_abandoned:
                 clean_up = partial(binding.clean_up_stopped_loop, is_last_chance=False)
                 await asyncio.wrap_future(CALLBACK_EXECUTOR.submit(clean_up))
             # Polling, because the other loop may close at any moment without running what was sent to it.
-            while not (binding.is_here() or core.sessions.has_closed) and clock() < give_up_at:
-                await asyncio.sleep(OTHER_LOOP_POLL_SECONDS)
+            while not (binding.is_here() or core.sessions.has_closed) and clock.now() < give_up_at:
+                await clock.sleep_until(clock.now() + OTHER_LOOP_POLL_SECONDS)
                 if binding.is_free:
                     self._start_closing(core)
                 elif not (binding.is_running or binding.has_ended):
