@@ -452,6 +452,23 @@ def get_from_django(shop, view):
     return lambda: django.test.Client().get("/").json()
 
 
+@program("wait", style=["waiting_with_block"])
+@program("refused", style=["with_block", "acquire_lock"])
+def django_async_view(shop, style):
+    client = shop.client
+
+    async def view(request):
+        if style == "acquire_lock":
+            work = work_between_async(shop, client.acquire_lock, client.release_lock)
+        else:
+            work = work_under_async(
+                shop, client.lock(shop.key(), wait=0 if style == "with_block" else WAIT)
+            )
+        return JsonResponse(await work, safe=False)
+
+    return get_from_django(shop, view)
+
+
 @program("refused", keys=BOTH_KEYS)
 def django_view(shop):
     def view(request):
