@@ -24,12 +24,7 @@ from holdfast.once.serialization.digest import EMPTY_DIGEST, ArgumentHasher, dat
 from holdfast.once.serialization.errors import FinalErrorCodec
 from holdfast.once.serialization.results import ResultCodec
 from holdfast.once.transactions import TransactionOption
-from holdfast.once.undecided import (
-    UNDECIDED_CLASSES,
-    find_undecided_error,
-    is_undecided_class,
-    is_unsent_class,
-)
+from holdfast.once.undecided import UNDECIDED_CLASSES, find_undecided_error, is_unsafe_to_list
 from holdfast.options import AttemptOptions, lock_options, option_values
 from holdfast.runtime.durations import Duration
 from holdfast.runtime.functions import function_name, is_coroutine_or_generator, signature_of
@@ -176,15 +171,13 @@ class OnceFunction:
             )
         if self._recover is not None:
             _validate_recover_callback(function, self._recover)
-        for listed in filter(is_undecided_class, self._error_kinds):
-            if self._error_kinds[listed] == "no_effect" and is_unsent_class(listed):
-                continue
+        for listed, option in filter(lambda it: is_unsafe_to_list(*it), self._error_kinds.items()):
             log.warning(
                 "%s lists %s in %s, but after a timeout, a connection error or a server fault the work may have happened; "
                 "remove the class, so that recover decides",
                 self.name,
                 listed.__name__,
-                self._error_kinds[listed],
+                option,
             )
 
     def begin_call(

@@ -70,9 +70,10 @@ def is_undecided_class(kind: type[BaseException]) -> bool:
     )
 
 
-def is_unsent_class(kind: type[BaseException]) -> bool:
-    """Return whether an exception class stands for a failure to connect, so that its request cannot have had an effect."""
-    return any(_UNSENT_CLASS.fullmatch(_name_with_package(each)) for each in kind.__mro__)
+def is_unsafe_to_list(kind: type[BaseException], option: str) -> bool:
+    """Return whether `final` or `no_effect` would misjudge an exception class. A failure to connect does prove no effect."""
+    is_unsent = any(_UNSENT_CLASS.fullmatch(_name_with_package(each)) for each in kind.__mro__)
+    return is_undecided_class(kind) and not (is_unsent and option == "no_effect")
 
 
 def _name_with_package(kind: type) -> str:

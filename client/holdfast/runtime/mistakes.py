@@ -14,7 +14,7 @@ import logging
 import sys
 import warnings
 from collections.abc import Coroutine
-from types import CoroutineType, FrameType, MethodType
+from types import CoroutineType, MethodType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, TypeVar, cast
 
 from holdfast.runtime.functions import FunctionProxy, package_of
@@ -77,21 +77,17 @@ class ActsWhenUsed(AlwaysTrue):
     def __del__(self) -> None:
         if self._is_used or sys.is_finalizing():
             return
+        frame = getattr(inspect.currentframe(), "f_back", None)
+        is_dropped = frame and dis.opname[frame.f_code.co_code[frame.f_lasti]] == "POP_TOP"
         if self._is_tested:
             super().__bool__()
-        elif not self._has_logged and _is_dropping_a_value(inspect.currentframe()):
+        elif is_dropped and not self._has_logged:
             type(self)._has_logged = True  # noqa: SLF001 - its own class
             log.warning(
                 "a %s was created and never used: %s. This is logged once",
                 type(self).__name__,
                 self._truth_remedy,
             )
-
-
-def _is_dropping_a_value(finalizer: FrameType | None) -> bool:
-    """Return whether the code that has triggered `finalizer` is discarding the value of an expression statement."""
-    frame = finalizer and finalizer.f_back
-    return frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] == "POP_TOP"
 
 
 class LockDecorator(ActsWhenUsed):
