@@ -10,7 +10,7 @@ import contextvars
 from typing import TYPE_CHECKING, Final, NoReturn, cast
 
 from holdfast.errors import LossCode, NotEnoughTime
-from holdfast.runtime.durations import Duration, confirm_seconds
+from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.sessions.hold import ClientHold, Hooks
 from holdfast.sessions.lease import MARGIN_FRACTION, MARGIN_SECONDS, RENEW_FRACTION
 
@@ -207,7 +207,7 @@ class Grant:
         Returns:
             True if the lock is certainly held for longer than `seconds`.
         """
-        return self.remaining() > confirm_seconds("seconds", seconds)
+        return self.remaining() > to_seconds(seconds)
 
     def guard(self, seconds: Duration) -> Guard:
         """Refuse to start a call that might outlast the hold.
@@ -225,7 +225,7 @@ class Grant:
             NotEnoughTime: The lock is not certainly held for `seconds`.
             ValueError: `seconds` is negative.
         """
-        return Guard(self, confirm_seconds("seconds", seconds))
+        return Guard(self, to_seconds(seconds))
 
     def progress(self) -> None:
         """Report progress, which restarts the `progress_within` timer. Safe from any thread.

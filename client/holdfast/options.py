@@ -23,7 +23,7 @@ from holdfast.protocol import bodies
 from holdfast.results.locks import MS_PER_SECOND
 from holdfast.runtime.contexts import check_context_label
 from holdfast.runtime.docstrings import join_paragraphs, split_paragraphs
-from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
+from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.values import hashable_dataclass
 from holdfast.sessions.hold import NO_HOOKS, ClientHold, Hooks
 
@@ -118,8 +118,6 @@ class LockOptions:
         check_context_label(self.context)
         _check_mode(self.mode, self.limit)
         _check_on_unclean_option(self.on_unclean, self.delay)
-        for name in _DURATIONS:
-            setattr(self, name, confirm_seconds(name, getattr(self, name)))
 
     def body(self) -> dict[str, Any]:
         """Return a new dictionary of the acquire request's fields that these options set to non-default values."""

@@ -22,7 +22,7 @@ from holdfast.options import check_ttl, is_number
 from holdfast.protocol.bearer import find_bearer_token_error
 from holdfast.reading.small_files import read_env_variable
 from holdfast.runtime.clock import BootClock, Clock
-from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
+from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.sessions.hold import Hooks
 from holdfast.sessions.known_cluster import KnownCluster, recall_cluster
 from holdfast.stores import capabilities
@@ -176,9 +176,9 @@ def settings_of(
         store = replace(store, requires_disk=capabilities.is_disk_required(require))
     return Settings(
         endpoints=shown,
-        ttl=confirm_seconds("ttl", ttl),
+        ttl=ttl,
         owner=owner,
-        timeout=confirm_seconds("timeout", timeout),
+        timeout=timeout,
         encoding=encoding,
         stream=stream,
         token=token,

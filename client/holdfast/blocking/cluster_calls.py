@@ -9,7 +9,7 @@ from holdfast.blocking.iterating import check_timeout, iterate_blocking
 from holdfast.blocking.watch import BlockingWatch
 from holdfast.locking.cluster_calls import ClusterCalls
 from holdfast.runtime.docstrings import share_docstring
-from holdfast.runtime.durations import Duration, confirm_seconds
+from holdfast.runtime.durations import Duration
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -201,7 +201,6 @@ class BlockingClusterCalls(ABC):
     ) -> None:
         """Declare that records under `prefix` may be lost, so that `once` functions with `verify=True` call `recover` first."""
         thread = self._ensure_loop_thread()
-        duration = confirm_seconds("duration", duration)  # here, to name the caller's line
         thread.run_coroutine(
             thread.client.start_verification(
                 prefix, reason=reason, operator=operator, duration=duration
@@ -214,7 +213,6 @@ class BlockingClusterCalls(ABC):
     ) -> None:
         """End or shorten the period in which `once` functions with `verify=True` call `recover` first for keys under `prefix`."""
         thread = self._ensure_loop_thread()
-        after = confirm_seconds("after", after)  # here, to name the caller's line
         thread.run_coroutine(
             thread.client.end_verification(prefix, reason=reason, operator=operator, after=after)
         )

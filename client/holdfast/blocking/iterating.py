@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator
 from typing import TYPE_CHECKING, TypeVar
 
 from holdfast.runtime import forks
-from holdfast.runtime.durations import Duration, confirm_seconds
+from holdfast.runtime.durations import Duration, to_seconds
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -56,7 +56,7 @@ async def _close_generator(items: AsyncIterator[T]) -> None:
 
 def check_timeout(timeout: Duration | None) -> float | None:
     """Return `timeout` in seconds; raise `ValueError` if it is negative."""
-    timeout = confirm_seconds("timeout", timeout)
+    timeout = to_seconds(timeout)
     if timeout is not None and not timeout >= 0:
         raise ValueError(f"timeout must be None or a number of seconds, 0 or more; got {timeout!r}")
     return timeout

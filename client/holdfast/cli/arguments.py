@@ -19,7 +19,7 @@ from click.types import FloatRange, StringParamType
 from holdfast.cli.output import print_notice
 from holdfast.cli.streams import STANDARD_INPUT, STANDARD_OUTPUT, is_standard_output
 from holdfast.reading.spelling import normalize_text
-from holdfast.runtime.durations import Seconds, describe_milliseconds, looks_like_milliseconds
+from holdfast.wire import MS_PER_SECOND
 
 DATE_DIGITS: Final = 8
 SECOND_DIGITS: Final = (9, 10)
@@ -120,14 +120,23 @@ class DurationType(click.ParamType[float]):
         if not self._seconds_min <= seconds <= self._seconds_max:
             days_max = self._seconds_max // _UNIT_SECONDS["d"]
             self.fail(f"{value!r} is not between {self._seconds_min}s and {days_max}d", param, ctx)
-        return _confirm_seconds(seconds, param) if is_number else Seconds(seconds)
+        return _confirm_seconds(seconds, param) if is_number else seconds
 
 
-def _confirm_seconds(seconds: float, param: click.Parameter | None) -> Seconds:
-    """Warn if `seconds` looks like a number of milliseconds. Return it wrapped in `Seconds`, which suppresses a second warning."""
-    if param is not None and looks_like_milliseconds(seconds):
-        print_notice(f"warning: {param.opts[-1]} {describe_milliseconds(seconds)}")
-    return Seconds(seconds)
+def _confirm_seconds(seconds: float, param: click.Parameter | None) -> float:
+    """Return `seconds`, and warn if it looks like a number of milliseconds.
+
+    That is a multiple of 500 from 1,000 to 86,400,000, except whole hours up to a day, and whole days up to a year.
+    """
+    hour, day = _UNIT_SECONDS["h"], _UNIT_SECONDS["d"]
+    is_round_as_ms = MS_PER_SECOND <= seconds <= day * MS_PER_SECOND and seconds % 500 == 0
+    is_round_as_seconds = seconds % (hour if seconds <= day else day) == 0 and seconds <= 366 * day
+    if param is not None and is_round_as_ms and not is_round_as_seconds:
+        print_notice(
+            f"warning: {param.opts[-1]} {seconds:.0f} is in seconds, which is {seconds / hour:,.1f} hours; "
+            f"if you mean milliseconds, write {seconds / MS_PER_SECOND:g}"
+        )
+    return seconds
 
 
 def _sum_duration(text: str) -> float:

@@ -51,7 +51,7 @@ from holdfast.results.reconciliation import UPGRADE_MESSAGE
 from holdfast.results.records import HistoryGap, to_unix_ms
 from holdfast.results.reports import parse_node_report
 from holdfast.results.transfer import ImportResult
-from holdfast.runtime.durations import Duration, confirm_seconds, to_seconds
+from holdfast.runtime.durations import Duration, to_seconds
 from holdfast.runtime.forks import count_forks
 from holdfast.runtime.mistakes import guard_unawaited_calls
 from holdfast.watch import EventSource, Watch
@@ -721,4 +721,4 @@ def _duration_to_ms(name: str, duration: Duration) -> int:
     seconds, seconds_max = to_seconds(duration), wire.VERIFICATION_MS_MAX // 1000
     if not 0 <= seconds <= seconds_max:
         raise ValueError(f"{name} must be 0 to {seconds_max} seconds, not {seconds!r}")
-    return round(confirm_seconds(name, seconds) * wire.MS_PER_SECOND)
+    return round(seconds * wire.MS_PER_SECOND)
